@@ -15,7 +15,9 @@ from benchmarks.report import emit
 
 BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
-    *("failover", "detection", "checker", "consistency"),
+    *("failover", "detection", "checker", "consistency", "console", "growth"),
+    *("request", "footprint", "monitoring", "langgraph"),
+    "messages",
 )
 
 

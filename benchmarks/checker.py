@@ -5,6 +5,7 @@ recording live operations.
 from __future__ import annotations
 
 import json
+import os
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -19,7 +20,7 @@ from headwater.agent.operations import OperationRecorder
 from headwater.agent.publisher import Publisher
 from headwater.checking import MODELS, Answer, Operation, Outcome, check, read_history
 
-HISTORIES = ROOT.parent / "shared" / "histories"
+HISTORIES = Path(os.environ.get("HEADWATER_HISTORIES") or ROOT.parent / "shared" / "histories")
 ROUNDS = 3
 CLIENTS = 10
 VALUES = 5
@@ -87,7 +88,7 @@ def run(*, quick: bool) -> Report:
     )
     etcd = [each for each in recorded_histories() if each.path.name.startswith("etcd")]
     if not etcd:
-        report.notes.append(f"no recorded histories in {HISTORIES}")
+        report.notes.append(f"no recorded histories in {HISTORIES}; set HEADWATER_HISTORIES")
     for number in range(1, 2 if quick else ROUNDS + 1):
         say(f"round {number}")
         if etcd:

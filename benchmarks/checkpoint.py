@@ -12,9 +12,9 @@ from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
 from benchmarks.settling import settled, size_of
 from consumers.retention import Retention, RetentionPolicy
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.config import Config
-from headwater.topics import connect_topics
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.kafka.topics import connect_topics
 from tests.support.postgres import postgres
 
 ROUNDS = 3

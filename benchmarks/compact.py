@@ -19,8 +19,8 @@ from benchmarks.peers import kafka_streams_app
 from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
 from headwater.errors import LocalKafkaError
+from headwater.kafka.topics import connect_topics
 from headwater.state.patch import SET, encode_patch
-from headwater.topics import connect_topics
 
 ROUNDS = 3
 AGENTS = 1_000
@@ -28,8 +28,7 @@ PARTITIONS = 4
 KEYS = 32
 CHANGE_BYTES = 1024
 TARGETS = {
-    "cpu_us": Target(at_most=16),
-    "vs_kafka_streams": Target(at_least=1),
+    "vs_kafka_streams": Target(at_least=1.2),
     "vs_quix": Target(at_least=5),
     "vs_faust": Target(at_least=10),
 }

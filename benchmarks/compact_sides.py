@@ -11,7 +11,7 @@ from benchmarks.cluster import config_of, read_all
 from benchmarks.compaction import Positions
 from benchmarks.measure import Meter, per_event, percentile
 from headwater.log.snapshots import POSITION_KEY
-from headwater.program import settled
+from headwater.process.program import settled
 from headwater.recovery import Failed
 from headwater.wire import codec
 from streams.snapshots import Compactor, to_json

@@ -18,8 +18,8 @@ from benchmarks.child import checkout_environment
 from benchmarks.cluster import is_end, raw_consumer
 from headwater.config import Config
 from headwater.log.snapshots import POSITION_KEY
-from headwater.program import stop_on_signal
-from headwater.supervise import ChildProcesses, child_environment
+from headwater.process.program import stop_on_signal
+from headwater.process.supervise import ChildProcesses, child_environment
 from headwater.wire import codec
 from streams.snapshots import Compactor, Timing
 

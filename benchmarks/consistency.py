@@ -45,6 +45,7 @@ def run(*, quick: bool) -> Report:
         setup={"change_bytes": CHANGE_BYTES, "times": times, "replication": [1, 3]},
     )
     with LocalKafka(1) as one, LocalKafka(3) as three:
+        _warm_up(one.bootstrap_servers)
         for number in range(1, ROUNDS + 1):
             figures = [
                 _round(report, kafka.bootstrap_servers, replication, number, times)
@@ -52,6 +53,15 @@ def run(*, quick: bool) -> Report:
             ]
             report.add(**{name: max(each[name] for each in figures) for name in TARGETS})
     return report
+
+
+def _warm_up(servers: str) -> None:
+    """A broker gets three times as fast over its first thousands of requests, which would favour
+    the side that runs second.
+    """
+    config = fresh_config(Cluster(bootstrap_servers=servers, data_dir=None), 1, "warm-up")
+    make_topic(config, topic := f"{config.prefix}raw", 1)
+    raw_side({**settings_of(config), "topic": topic, "times": 2500, "seed": 0})
 
 
 def _round(

@@ -30,9 +30,9 @@ from benchmarks.failover_fleet import (
 from benchmarks.measure import percentile
 from benchmarks.report import Report, Target, say
 from headwater.config import Config
+from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import LocalKafka
 from headwater.recovery import Failed
-from headwater.topics import DEFAULT_PARTITIONS, connect_fleet
 
 ROUNDS, QUICK_ROUNDS = 10, 1
 LARGE_ROUNDS = 3
@@ -214,7 +214,8 @@ def _heard(config: Config) -> set[str]:
 
     pulse = HeartbeatFeed(config, history_s=2.0)
     try:
-        pulse.catch_up()
+        while not pulse.caught_up:
+            pulse.read(0.05)
         return {process.node_id for process in pulse.latest.values() if process.mode == "RUNNING"}
     finally:
         pulse.close()

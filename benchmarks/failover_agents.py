@@ -24,11 +24,17 @@ def _notes() -> int:
 class Counter(headwater.HostedAgent):
     """Counts its steps, one every few seconds. What it has counted stands in its messages, once."""
 
-    pause = timedelta(seconds=STEP_EVERY_S)
+    # A longer pause would be stored, and what is left of it would count as time for the takeover.
+    pause = timedelta(seconds=1)
+    every_s = STEP_EVERY_S
+    calls = -1
     state_bytes = 0
 
     async def step(self, agent: headwater.AsyncSession) -> None:
         """Count one on, and note it when it is acknowledged."""
+        self.calls += 1
+        if self.calls % self.every_s:
+            return
         number = agent.state.data.get("count", 0) + 1
         async with agent.change() as state:
             if number == 1 and self.state_bytes:
@@ -44,5 +50,5 @@ class Counter(headwater.HostedAgent):
 class LargeCounter(Counter):
     """The same with a state of 20 KB, and more rarely: there are many."""
 
-    pause = timedelta(seconds=LARGE_STEP_EVERY_S)
+    every_s = LARGE_STEP_EVERY_S
     state_bytes = LARGE_BYTES

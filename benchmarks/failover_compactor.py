@@ -13,9 +13,9 @@ from benchmarks.load import BEGIN, Feeder, make_chains, set_data
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
+from headwater.kafka.topics import DEFAULT_PARTITIONS
 from headwater.log.sealing import decode_snapshot
 from headwater.state.patch import encode_patch
-from headwater.topics import DEFAULT_PARTITIONS
 
 AGENTS = 1000
 _CALM_S = 5.0

@@ -26,7 +26,7 @@ from headwater.fleet.routes import Routes
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.log.records import parse
-from headwater.supervise import ChildProcesses, child_environment, headwater_command
+from headwater.process.supervise import ChildProcesses, child_environment, headwater_command
 
 PATIENCE_S = 60.0
 _AGAIN_S = 0.5

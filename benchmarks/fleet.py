@@ -13,10 +13,10 @@ from benchmarks.compaction import compacting
 from benchmarks.load import BEGIN, Chain, Event, Feeder, Texts, make_chains, set_data
 from benchmarks.report import say
 from headwater.config import Config
+from headwater.kafka.topics import connect_topics
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import decode_entry
 from headwater.state.patch import SET, encode_patch
-from headwater.topics import connect_topics
 
 STATE_KEYS = 50
 CHANGE_BYTES = 1024

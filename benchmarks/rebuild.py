@@ -14,9 +14,9 @@ from benchmarks.load import BEGIN, Event, Feeder, Texts, make_chains, set_data
 from benchmarks.report import Report, Target, say
 from consumers.backup import run_once
 from headwater.config import Config
+from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
 from headwater.state.patch import SET, encode_patch
 from headwater.tiers import open_tier
-from headwater.topics import DEFAULT_PARTITIONS, connect_topics
 
 ROUNDS = 3
 AGENTS = 10_000

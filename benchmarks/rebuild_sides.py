@@ -13,9 +13,9 @@ from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
 from headwater.config import Config
 from headwater.kafka import clients
+from headwater.kafka.topics import connect_topics
 from headwater.recovery import Failed
 from headwater.tiers import open_tier
-from headwater.topics import connect_topics
 
 _TOPICS = ("snapshots", "checkpoints", "index")
 _CACHE_BYTES = 256 << 20

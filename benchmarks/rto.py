@@ -12,8 +12,8 @@ from benchmarks.compaction import compacting
 from benchmarks.load import BEGIN, Chain, Event, Feeder, Texts, make_chains, set_data
 from benchmarks.report import Report, Target, say
 from headwater.config import Config
+from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
 from headwater.state.patch import SET, encode_patch
-from headwater.topics import DEFAULT_PARTITIONS, connect_topics
 
 ROUNDS = 3
 AGENTS = 1_000

@@ -24,9 +24,9 @@ from benchmarks.report import Report, Target, say
 from benchmarks.settling import Size, settled, size_of
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config import Config
+from headwater.kafka.topics import connect_topics
 from headwater.log.snapshots import decode_entry
 from headwater.state.patch import APPEND, SET, Op, encode_patch
-from headwater.topics import connect_topics
 
 ROUNDS = 3
 PARTITIONS = 4

@@ -15,6 +15,7 @@ x-headwater: &headwater
     HEADWATER_PROFILE: ${HEADWATER_PROFILE:-default}
     HEADWATER_REPLICATION: "3"
     HEADWATER_BACKUP: ${HEADWATER_BACKUP:-/backup}
+    HEADWATER_METRICS_LISTEN: 0.0.0.0:19400
     # Those without a value are passed on if they are set (docs/configuration.md).
     HEADWATER_CONFIG:
     HEADWATER_HEARTBEAT:
@@ -37,6 +38,9 @@ x-headwater: &headwater
     HEADWATER_CHAIN_COUNTED:
     HEADWATER_PARTITION_PATIENCE:
     HEADWATER_WEBHOOK:
+    HEADWATER_SLACK_WEBHOOK:
+    HEADWATER_MAX_COMPACTOR_LAG:
+    HEADWATER_INSIGHTS_STRATEGY:
     DEMO_AGENTS: ${DEMO_AGENTS:-6}
     DEMO_STEPS: ${DEMO_STEPS:-60}
   volumes:

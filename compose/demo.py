@@ -24,7 +24,7 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import CommandKind, NodeMode, RouteStatus
 from headwater.fleet.routes import Routes
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
 
 log = logging.getLogger("compose.demo")
 

@@ -9,12 +9,21 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
+
+from headwater.client import lifetime
+from headwater.kafka import clients
 
 # Machines are shared: how long an example takes says nothing about the code.
 EXAMPLES = 100 if os.environ.get("HEADWATER_TEST_ALL") else 40
-settings.register_profile("headwater", deadline=None, print_blob=True, max_examples=EXAMPLES)
+settings.register_profile(
+    "headwater",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
+    max_examples=EXAMPLES,
+)
 settings.load_profile("headwater")
 
 
@@ -59,6 +68,23 @@ def loggers() -> Iterator[None]:
     yield
     for name in _ours():
         logging.getLogger(name).setLevel(before.get(name, logging.NOTSET))
+
+
+@pytest.fixture(autouse=True)
+def client_log():
+    """What librdkafka repeated during a test's outage belongs to the log of that test."""
+    yield
+    clients._client_log.summarise()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def closed_connections():
+    """A connection that stays open keeps logging once its brokers are gone."""
+    yield
+    left = [each for each in list(lifetime._connections) if each._blocked is None]
+    for each in left:
+        each.close()
+    assert not left, "this module did not close its connections"
 
 
 def _ours() -> list[str]:

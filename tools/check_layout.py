@@ -32,6 +32,12 @@ FORBIDDEN = {
 }
 """For each folder, the packages that nothing in it may import."""
 
+CLIENT = "src/headwater/client/sync.py"
+"""May be longer: one class, whose methods document the API and delegate."""
+
+APPS = "src/headwater/cli/apps.py"
+"""Imports the apps for the type checker only."""
+
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and full name of each absolute import, wherever in the module it stands."""
@@ -53,7 +59,7 @@ def long_functions(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 def problems(path: str, source: str) -> Iterator[str]:
     """Everything that is wrong with the shape of one module; `path` is relative to the checkout."""
-    if (count := source.count("\n")) > MODULE_LINES:
+    if (count := source.count("\n")) > MODULE_LINES and path != CLIENT:
         yield f"{path}: has {count} lines, more than {MODULE_LINES}: split it"
     tree = ast.parse(source, path)
     for line, problem in long_functions(tree):
@@ -61,7 +67,7 @@ def problems(path: str, source: str) -> Iterator[str]:
     banned = [
         name
         for folder, names in FORBIDDEN.items()
-        if path.startswith(f"{folder}/")
+        if path.startswith(f"{folder}/") and path != APPS
         for name in names
     ]
     for line, name in imported(tree):

@@ -1,17 +1,17 @@
 """The `compact` job in Kafka Streams, exactly once: compiles and runs ``KafkaStreamsApp.java``.
 
 Settings: commits every 5 s, as ours, a record cache that holds all states, one thread, the serial
-garbage collector. The Java runtime has no compiler, so Eclipse's is used.
+garbage collector.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import subprocess
 from pathlib import Path
 from typing import Any
 
+from benchmarks.javac import compiled
 from benchmarks.measure import per_event
 from headwater.local.jars import Jar, ensure_kafka, fetch_jar
 from headwater.local.java import find_java
@@ -31,28 +31,16 @@ _JARS = (
         coordinate="org.rocksdb:rocksdbjni:10.1.3",
     ),
 )
-_COMPILER = Jar(
-    sha256="c786468c65e906498e7e36ece4e0d04c6d3dd34c9a61b34a3a5b512801911a82",
-    size_bytes=3329190,
-    coordinate="org.eclipse.jdt:ecj:3.43.0",
-)
 
 
 def prepare() -> str:
     """Download and compile what is missing; returns the class path. Raises
     :class:`~headwater.errors.LocalKafkaError` without a Java runtime.
     """
-    java, home = find_java(), cache_dir() / "benchmarks"
+    home = cache_dir() / "benchmarks"
     jars = [str(fetch_jar(jar, home)) for jar in _JARS]
     libraries = ":".join([*jars, ensure_kafka().classpath])
-    source = hashlib.sha256(_SOURCE.read_bytes()).hexdigest()
-    classes = home / f"kafka-streams-{source[:8]}"
-    if not (classes / f"{_SOURCE.stem}.class").exists():
-        compiler = str(fetch_jar(_COMPILER, home))
-        command = [str(java.path), "-cp", compiler, "org.eclipse.jdt.internal.compiler.batch.Main"]
-        options = ["-17", "-nowarn", "-cp", libraries, "-d", str(classes), str(_SOURCE)]
-        subprocess.run([*command, *options], check=True)
-    return f"{classes}:{libraries}"
+    return f"{compiled(_SOURCE, libraries)}:{libraries}"
 
 
 def run(params: dict[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from .job import (
     to_json,
     yield_to_others,
 )
-from .source import Source, local_place
+from .source import Source, local_place, location_conflict
 from .status import BackupStatus, PartitionStatus, cluster_versions, status
 
 __all__ = [
@@ -27,6 +27,7 @@ __all__ = [
     "Source",
     "cluster_versions",
     "local_place",
+    "location_conflict",
     "release",
     "run_once",
     "status",

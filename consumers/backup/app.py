@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 from contextlib import ExitStack
 from datetime import timedelta
 
 from headwater.backup.archive import SEGMENT_BYTES
 from headwater.config import Config
 from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of, stop_on_signal
+from headwater.process.endpoint import Monitor
+from headwater.process.program import serve
 from headwater.tiers import open_tier
 
 from .copier import HOLD
-from .job import INTERVAL, Backup, to_json, yield_to_others
+from .job import INTERVAL, Backup, check_hold, to_json, yield_to_others
 
 
 def run(
@@ -34,18 +36,25 @@ def run(
     JSON object with statistics. Raises Headwater's errors that no retry can resolve.
     """
     yield_to_others()
-    with stop_on_signal() as stop, ExitStack() as stack:
-        tier = stack.enter_context(open_tier(to))
-        second = None if replica is None else stack.enter_context(open_tier(replica))
-        backup = Backup(
-            config,
-            tier,
-            interval=interval,
-            segment_bytes=segment_bytes,
-            replica=second,
-            hold=hold,
-        )
-        with heartbeats_of(config, ProcessRole.BACKUP):
+    check_hold(hold)
+    monitor = Monitor(config, ProcessRole.BACKUP)
+
+    def work(stop: threading.Event) -> None:
+        with ExitStack() as stack:
+            backup = Backup(
+                config,
+                stack.enter_context(open_tier(to, config)),
+                interval=interval,
+                segment_bytes=segment_bytes,
+                replica=None
+                if replica is None
+                else stack.enter_context(open_tier(replica, config)),
+                hold=hold,
+            )
+            monitor.watch(backup)
+            monitor.conditions = backup.conditions
             backup.run(stop)
         if json_stats:
             sys.stdout.write(json.dumps(to_json(backup.stats())) + "\n")
+
+    serve(config, ProcessRole.BACKUP, work, monitor)

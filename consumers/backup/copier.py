@@ -35,13 +35,14 @@ from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import ConfigError, TerminalError, TooLarge, Unavailable, UndecodableRecord
 from headwater.fleet.feed import partitions_of
-from headwater.fleet.routes import Routes
+from headwater.fleet.routes import RouteTable
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
 from headwater.log.sealing import decode_snapshot, is_chunk_key
 from headwater.log.snapshots import FULL, POSITION_KEY, PROOF_ERRORS, Snapshot
 from headwater.tiers import Tier
 from headwater.wire import codec
 
+from .erasing import BackupEraser
 from .source import Pins, Source
 
 log = logging.getLogger("headwater.backup")
@@ -51,6 +52,7 @@ HOLD = timedelta(days=3)
 
 _LOOK_S = 0.02
 _PIN_AGAIN_MS = 600_000
+_IDLE_AFTER_S = 60.0
 # Brokers keep tombstones for a day after they compact them, which is ten minutes after they were
 # written or later. So a backup that runs once a day misses none.
 _TOMBSTONES_MS = 86_400_000 + 300_000
@@ -107,6 +109,10 @@ class Copier:
         self._seen = START
         self._segments: list[SegmentName] = []
         self._position = 0
+        self._eraser = BackupEraser(archive, partition, replica.tier if replica else None)
+        self._erase_at_ms = 0
+        self._settled = False
+        self._busy_until_s = float("-inf")
 
     @property
     def seen(self) -> Offsets | None:
@@ -119,6 +125,7 @@ class Copier:
 
         After a long stop, copy everything again, because Kafka may have forgotten deletions.
         """
+        self._settled = False
         self._resume()
         assert self._reach is not None
         asked_ms = self._clock() - round(1000 * (time.monotonic() - asked_s))
@@ -138,6 +145,17 @@ class Copier:
         self.complete_at, self._complete_ms = asked_s, asked_ms
         if asked_ms - self._published_ms > _PIN_AGAIN_MS:
             self._pin()
+        self._settled = True
+
+    def stay_idle(self, asked_s: float) -> bool:
+        """If there was nothing to copy for a while, note that the backup is complete, without a
+        call to the tier. Returns whether that was so.
+        """
+        due = asked_s < self._busy_until_s or self._clock() - self._published_ms > _PIN_AGAIN_MS
+        if due or not self._settled or self._source.ends(self.partition) != self._seen:
+            return False
+        self.complete_at = asked_s
+        return True
 
     def _copy(
         self, index_end: int, first: Offsets, seen: Offsets, replaced: Sequence[SegmentName] = ()
@@ -146,10 +164,14 @@ class Copier:
         entries = source.newest(INDEX, p, seen.indexed, index_end)
         marks_end = source.end(CHECKPOINTS, p)
         marks = source.newest(CHECKPOINTS, p, seen.checkpoints, marks_end)
+        self._eraser.take(marks.values())
+        marks = {key: kept for key, kept in marks.items() if not self._eraser.has_removed(kept)}
         snapshots_end = self._await_snapshots(entries, marks)
         generation = next_generation(replaced, whole=True) if replaced else 0
         builder = Builder(self._archive, p, first, self._segment_bytes, generation)
         for kept in source.read(SNAPSHOTS, p, seen.snapshots, snapshots_end):
+            if self._eraser.has_removed(kept):
+                continue
             builder.add(kept, kept.value)
             if self._replica is not None:
                 self._replica.take(p, kept)
@@ -191,6 +213,7 @@ class Copier:
         if is_behind(end_of(self._segments), end_of(builder.written)):
             raise Unavailable("the tier does not list the segments that were saved; trying again")
         self._reach = end_of(self._segments)
+        self._busy_until_s = time.monotonic() + _IDLE_AFTER_S
         self.copies.records += builder.records
         self.copies.segments += len(builder.written)
         self.copies.stored_bytes += sum(name.size_bytes for name in builder.written)
@@ -202,6 +225,13 @@ class Copier:
             whole = len(names) == len(self._segments)
             merge(self._archive, names, self._segment_bytes, whole=whole)
             self.copies.merges += 1
+
+    def erase(self) -> None:
+        """Remove erased agents. That reads all segments, so later ones wait for a while."""
+        now_ms, step_ms = self._clock(), self._source.config.erase_step_ms
+        if now_ms >= self._erase_at_ms:
+            self._erase_at_ms = now_ms + step_ms // 10  # after an error
+            self._erase_at_ms = now_ms + step_ms if self._eraser.run() else 0
 
     def _resume(self) -> None:
         """Continue from the end of the segments on the tier, and tell retention about it.
@@ -234,6 +264,8 @@ class Copier:
         except TerminalError as error:
             log.error("partition %d: the newest segment is damaged: %s", p, error)
             self._position = 0  # retention keeps all events
+        self._eraser = BackupEraser(archive, p, self._replica.tier if self._replica else None)
+        self._eraser.take(self._source.read(CHECKPOINTS, p, 0, self._source.end(CHECKPOINTS, p)))
         self._reach = self._seen = reach
         self._pin()
 
@@ -295,7 +327,7 @@ class SnapshotCopier:
     """Keeps the newest full snapshot of each agent on a tier, under the agent's own key."""
 
     def __init__(self, tier: Tier, source: Source) -> None:
-        self._tier = tier
+        self.tier = tier
         self._source = source
         self._pending: dict[str, Snapshot] = {}
 
@@ -317,15 +349,12 @@ class SnapshotCopier:
         while self._pending:  # what fails is saved by the next call
             agent_id, snapshot = next(iter(self._pending.items()))
             try:
-                self._tier.save(replica_key(agent_id), encode_replica(snapshot))
+                self.tier.save(replica_key(agent_id), encode_replica(snapshot))
             except TooLarge as error:
                 log.warning("snapshot of agent %r not replicated: %s", agent_id, error)
             del self._pending[agent_id]
             saved += 1
         return saved
-
-
-_READ_S = 0.05
 
 
 class RouteCopier:
@@ -334,23 +363,26 @@ class RouteCopier:
     def __init__(self, source: Source, archive: Archive) -> None:
         self._source = source
         self._archive = archive
-        self._routes: Routes | None = None
+        self._routes: RouteTable | None = None
+        self._read: dict[int, int] = {}
+        self._saved: dict[int, int] = {}
 
-    def copy(self) -> None:
-        """Save the current routes. A cluster without nodes has no such topic."""
+    def copy(self, *, compare: bool = True) -> None:
+        """Save the current routes; without ``compare`` only if there are new ones. A cluster
+        without nodes has no such topic.
+        """
         if self._routes is None:
             if not self._source.has_topic("routes"):
                 return
-            self._routes = Routes(self._source.config)
+            self._routes = RouteTable(with_labels=True)
         ends = {p: self._source.end_of("routes", p) for p in range(partitions_of("routes"))}
-        deadline = time.monotonic() + self._source.config.read_timeout.total_seconds()
-        while not all(self._routes.has_read(p, end) for p, end in ends.items()):
-            self._routes.read(_READ_S)
-            if time.monotonic() > deadline:
-                raise Unavailable("timeout while reading the routes of hosted agents; trying again")
-        save_hosted(self._archive, self._routes.all())
-
-    def close(self) -> None:
-        """Stop following."""
-        if self._routes is not None:
-            self._routes.close()
+        if ends == self._saved and not compare:
+            return
+        for partition, end in ends.items():
+            start = self._read.get(partition)
+            for message in self._source.routes(partition, start, end):
+                self._routes.take_message(message)
+            self._read[partition] = max(start or 0, end)
+        labels = [route for _, route in sorted(self._routes.labels.items())]
+        save_hosted(self._archive, [*self._routes.all(), *labels])
+        self._saved = ends

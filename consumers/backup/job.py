@@ -12,14 +12,16 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from headwater.access import BACKUP
 from headwater.backup.archive import SEGMENT_BYTES, Archive
 from headwater.backup.format import INDEX
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError
+from headwater.fleet.conditions import Condition
+from headwater.kafka.access import BACKUP
 from headwater.kafka.membership import Membership
+from headwater.kafka.topics import connect_topics
+from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 from headwater.tiers import Tier
-from headwater.topics import connect_topics
 
 from .copier import HOLD, Copier, Copies, RouteCopier, SnapshotCopier
 from .source import Pins, Source, begin, check
@@ -33,6 +35,9 @@ _REPORT_S = 60.0
 _FRESH_S = 60.0
 _POLL_S = 0.1
 _NICE = 10
+# Object stores charge for listings: without new records, only one of so many passes lists.
+_IDLE_PASSES = 30
+_HANGS_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,14 +80,21 @@ class Backup:
         self._hold = hold
         self._config = config
         self._archive = Archive(tier)
-        self._interval_s = interval.total_seconds()
+        self._interval_s = min(interval.total_seconds(), config.erase_step_ms / 1000)
         self._segment_bytes = segment_bytes
         self._replica_tier = replica
         self._copiers: dict[int, Copier] = {}
         self._lags: dict[int, int] = {}
         self._retired = Copies()
+        self._passes = 0
         self._lock = threading.Lock()
         self._failure: BaseException | None = None
+        self._joined = False
+        self._busy_since_s: float | None = None
+        self._errors: list[str] = []
+        """Those of the pass in progress."""
+        self._failed = 0, ""
+        """How many passes in a row have failed, and why the last one did."""
 
     def run(self, stop: threading.Event) -> None:
         """Work until ``stop`` is set; finish the current copy first.
@@ -98,7 +110,6 @@ class Backup:
             stack.callback(self._pins.close)
             self._manifest = begin(self._archive, self._source)
             self._routes = RouteCopier(self._source, self._archive)
-            stack.callback(self._routes.close)
             ended = threading.Event()
             work = threading.Thread(target=self._work, args=(stop, ended), name="backup")
             membership = Membership(
@@ -114,6 +125,7 @@ class Backup:
             try:
                 while not stop.is_set() and not ended.is_set():
                     membership.poll(_POLL_S)
+                    self._joined = membership.member.joined
             finally:
                 stop.set()
                 work.join()
@@ -138,6 +150,30 @@ class Backup:
                     lag_seconds=now - at if at else None,
                 )
         return BackupStats(copies=copies, partitions=shown)
+
+    def problem(self) -> str:
+        """Why it does not copy; empty if it does."""
+        since_s = self._busy_since_s
+        if since_s is not None and time.monotonic() - since_s > _HANGS_S:
+            return "the copy of one partition has taken more than an hour"
+        return self._failed[1] or ("" if self._joined else STARTING)
+
+    def conditions(self) -> list[Condition] | None:
+        """Its failure, from the second failed pass in a row on; None before its first copy."""
+        passes, error = self._failed
+        if passes > 1:
+            return [Condition("BackupFailing", "fleet", f"the backup fails: {error}")]
+        unknown = any(each.lag_seconds is None for each in self.stats().partitions.values())
+        return None if unknown else []
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        """Its totals, and the age of each partition's copy."""
+        stats = self.stats()
+        ages = {number: each.lag_seconds for number, each in stats.partitions.items()}
+        yield counter("backup_records", "Records that were copied.", stats.copies.records)
+        yield counter("backup_bytes", "Bytes of the segments written.", stats.copies.stored_bytes)
+        yield gauge("backup_lag_seconds", "Time since the copy was complete.", ages, "partition")
+        yield gauge("backup_failed_passes", "Passes in a row that failed.", self._failed[0])
 
     def _take(self, numbers: list[int]) -> None:
         """Copy these partitions from now on."""
@@ -188,36 +224,47 @@ class Backup:
         with self._lock:
             fresh = not self._copiers or any(not c.complete_at for c in self._copiers.values())
         whole = began + self._interval_s - time.monotonic()
+        if self._errors:
+            whole = min(whole, INTERVAL.total_seconds())
         return max(0.0, min(whole, 0.25) if fresh else whole)
 
     def _pass(self, stop: threading.Event) -> None:
         with self._lock:
             copiers = list(self._copiers.values())
-        with trying_again("the backup"):
+        self._errors, self._busy_since_s = [], time.monotonic()
+        with trying_again("the backup", self._errors):
             check(self._archive, self._manifest)
             self._copy(copiers, stop)
+        self._failed = (self._failed[0] + 1, self._errors[0]) if self._errors else (0, "")
+        self._busy_since_s = None
+        self._pins.end_pass()
 
     def _copy(self, copiers: list[Copier], stop: threading.Event) -> None:
         # All ends first, so that the copies of all partitions are from about the same time.
         asked_s = time.monotonic()
+        self._passes += 1
+        compare = self._passes % _IDLE_PASSES == 0
         ends = {}
         for copier in copiers:
-            with trying_again(f"partition {copier.partition}"):
+            with trying_again(f"partition {copier.partition}", self._errors):
                 ends[copier.partition] = self._source.end(INDEX, copier.partition)
         for copier in copiers:
             if stop.is_set():
                 return
+            self._busy_since_s = time.monotonic()
             if copier.partition in ends:
-                with trying_again(f"partition {copier.partition}"):
+                with trying_again(f"partition {copier.partition}", self._errors):
                     if time.monotonic() - asked_s > _FRESH_S:
                         asked_s = time.monotonic()
                         ends[copier.partition] = self._source.end(INDEX, copier.partition)
-                    copier.copy(ends[copier.partition], asked_s)
-                    copier.tidy()
+                    if compare or not copier.stay_idle(asked_s):
+                        copier.copy(ends[copier.partition], asked_s)
+                        copier.tidy()
                     self._look_at_lag(copier)
+                    copier.erase()
         if any(copier.partition == 0 for copier in copiers):  # one instance does it for all
-            with trying_again("the routes of hosted agents"):
-                self._routes.copy()
+            with trying_again("the routes of hosted agents", self._errors):
+                self._routes.copy(compare=compare)
 
     def _look_at_lag(self, copier: Copier) -> None:
         ends, seen = self._source.ends(copier.partition), copier.seen
@@ -237,18 +284,20 @@ class Backup:
 
 
 @contextmanager
-def trying_again(what: str) -> Iterator[None]:
-    """Log errors of one part of a pass, so that the others continue. Raises :class:`ConfigError`,
-    which no further pass can resolve.
+def trying_again(what: str, errors: list[str]) -> Iterator[None]:
+    """Log and note errors of one part of a pass, so that the others continue. Raises
+    :class:`ConfigError`, which no further pass can resolve.
     """
     try:
         yield
     except RetryableError as error:
         log.warning("%s: not copied, trying again: %s", what, error)
+        errors.append(str(error))
     except ConfigError:
         raise
     except HeadwaterError as error:
         log.error("%s: not copied: %s", what, error)
+        errors.append(str(error))
 
 
 def yield_to_others() -> None:
@@ -311,15 +360,14 @@ def run_once(
             try:
                 copier.copy(end, asked_s)
                 copier.tidy()
+                copier.erase()
             except ConfigError:
                 raise
             except HeadwaterError as error:  # the other partitions are copied nevertheless
                 log.error("partition %d: not copied: %s", partition, error)
                 failed = failed or error
             done[partition] = copier.copies
-        routes = RouteCopier(source, archive)
-        stack.callback(routes.close)
-        routes.copy()
+        RouteCopier(source, archive).copy()
         if failed is not None:
             raise failed
         return done

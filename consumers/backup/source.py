@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 
 from confluent_kafka import Message
 from confluent_kafka.admin import ClusterMetadata
+from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, TOPICS, Kept
-from headwater.backup.names import Manifest, Offsets
+from headwater.backup.names import MANIFEST_KEY, Manifest, Offsets, encode_manifest
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin, read_pin
 from headwater.config import Config
-from headwater.errors import ConfigError, PointNotFound, Unavailable
+from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
+from headwater.kafka.layout import topics_created_at
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
+from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.snapshots import POSITION_KEY
-from headwater.topics import topics_created_at
+from headwater.tiers import open_tier
+from headwater.wire import FORMAT
 
 log = logging.getLogger("headwater.backup")
 
@@ -35,6 +40,7 @@ class Source:
         self.config = config
         self.partitions = partitions
         self._readers = ReaderPool(config, _TUNING)
+        self._readers.kept = 1  # or each pass would connect anew
         self._undecided = ReaderPool(config, clients.UNDECIDED)
 
     def end(self, topic: int, partition: int) -> int:
@@ -61,7 +67,8 @@ class Source:
                 for message in batch:
                     key = message.key() or b""
                     # Owners of partitions and the progress of backups concern this cluster only.
-                    if key.startswith(b"!") and not (topic == INDEX and key == POSITION_KEY):
+                    copied = topic == INDEX and key.startswith((POSITION_KEY, POLICY_KEY))
+                    if key.startswith(b"!") and not copied:
                         continue
                     yield Kept(
                         topic, message.offset() or 0, message.timestamp()[1], key, message.value()
@@ -79,6 +86,12 @@ class Source:
                 name, partition, start, first - 1,
             )  # fmt: skip
         return reader.scan(name, partition, max(start, first) or None, until)
+
+    def routes(self, partition: int, start: int | None, until: int) -> Iterator[Message]:
+        """The records of routes from ``start`` (None: the earliest) to before ``until``."""
+        with self._readers.lend() as reader:
+            for batch in reader.scan(self.config.topic("routes"), partition, start, until):
+                yield from batch
 
     def newest(self, topic: int, partition: int, start: int, until: int) -> dict[bytes, Kept]:
         """The newest record of each key, in the order of their offsets."""
@@ -109,6 +122,7 @@ class Source:
             prefix=self.config.prefix,
             cluster_id=str(self._metadata().cluster_id),
             created_at=self._created_at(),
+            format=FORMAT,
         )
 
     def _metadata(self) -> ClusterMetadata:
@@ -141,7 +155,10 @@ def begin(archive: Archive, source: Source) -> Manifest:
     the backup belongs to other topics.
     """
     ours = source.manifest()
-    _compare(archive.begin(ours), ours)
+    theirs = archive.begin(ours)
+    _compare(theirs, ours)
+    if theirs.format != ours.format:
+        archive.tier.save(MANIFEST_KEY, encode_manifest(ours))
     return ours
 
 
@@ -158,13 +175,31 @@ def check(archive: Archive, ours: Manifest) -> None:
         ) from error
 
 
+def location_conflict(config: Config, partitions: int) -> str | None:
+    """Why the configured location cannot be continued, if it is known to back up other topics."""
+    if config.backup is None:
+        return None
+    try:
+        with open_tier(config.backup, config, must_exist=True) as tier:
+            theirs = Archive(tier).manifest()
+        with closing(Source(config, partitions)) as source:
+            ours = source.manifest()
+    except HeadwaterError:
+        return None  # no backup yet, or an outage, which the service outlasts
+    try:
+        _compare(theirs, ours)
+    except ConfigError as error:
+        return str(error)
+    return None
+
+
 def _compare(theirs: Manifest, ours: Manifest) -> None:
-    if theirs != ours:
+    if replace(theirs, format=ours.format) != ours:
         raise ConfigError(
             f"this URL has the backup of topics {theirs.prefix}* in cluster {theirs.cluster_id} "
             f"({theirs.partitions} partitions), not of {ours.prefix}* in cluster {ours.cluster_id} "
-            f"({ours.partitions} partitions), or those were recreated since: choose another "
-            "location"
+            f"({ours.partitions} partitions), or those were recreated since, as "
+            "`headwater upgrade` does: choose another location"
         )
 
 
@@ -175,15 +210,31 @@ class Pins:
 
     def __init__(self, config: Config) -> None:
         self._topic = config.topic("checkpoints")
-        timeout_s = config.send_timeout.total_seconds()
-        self._writer = Writer(clients.producer(config), timeout_s, f"writing to {self._topic}")
+        self._config = config
+        self._writer: Writer | None = None
+        self._written = False
 
     def write(self, partition: int, pin: BackupPin | None) -> None:
         """Write the progress and wait for the acknowledgement. None ends the backup."""
         value = None if pin is None else encode_pin(pin)
+        self._written = True
+        if self._writer is None:
+            timeout_s, doing = (
+                self._config.send_timeout.total_seconds(),
+                f"writing to {self._topic}",
+            )
+            self._writer = Writer(clients.producer(self._config), timeout_s, doing)
         self._writer.put(self._topic, partition, BACKUP_KEY, value)
         self._writer.settle()
 
+    def end_pass(self) -> None:
+        """Disconnect if nothing was written since the last call."""
+        if not self._written:
+            self.close()
+        self._written = False
+
     def close(self) -> None:
-        """Disconnect."""
-        self._writer.close()
+        """Disconnect, until the next write."""
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            writer.close()

@@ -10,10 +10,10 @@ from headwater.backup.format import TOPICS
 from headwater.backup.names import Manifest, Offsets
 from headwater.config import Config
 from headwater.errors import Unavailable
+from headwater.kafka.topics import connect_topics
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.tiers import Tier
-from headwater.topics import connect_topics
 
 from .source import Source, begin, check
 

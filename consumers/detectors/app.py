@@ -2,19 +2,49 @@
 
 from __future__ import annotations
 
+import shlex
+import threading
+from collections.abc import Sequence
 from datetime import timedelta
 
 from headwater.config import Config
+from headwater.fleet.alerts import strategies_down
+from headwater.fleet.conditions import Condition
 from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of, stop_on_signal
+from headwater.process.endpoint import Monitor
+from headwater.process.program import serve
 
+from ..strategies.local_alarm import LocalAlarm
+from ..strategies.notifiers import make_notifiers
 from .auditor import FIRST
 from .service import DetectionService
 
 
-def run(config: Config, *, audit_after: timedelta = FIRST) -> None:
+def run(
+    config: Config,
+    *,
+    audit_after: timedelta = FIRST,
+    webhooks: Sequence[str] = (),
+    slack_webhooks: Sequence[str] = (),
+    commands: Sequence[str] = (),
+) -> None:
     """Detect failures until SIGTERM or SIGINT; the first audit of the agents' states starts after
     ``audit_after``. Raises terminal errors.
+
+    Webhooks and ``commands`` get one alert: that the strategies, which send all others, are down.
     """
-    with stop_on_signal() as stop, heartbeats_of(config, ProcessRole.DETECTOR):
-        DetectionService(config, audit_after=audit_after).run(stop)
+    monitor = Monitor(config, ProcessRole.DETECTOR)
+    notifiers = make_notifiers(webhooks, [shlex.split(each) for each in commands], slack_webhooks)
+    running: list[DetectionService] = []
+
+    def work(stop: threading.Event) -> None:
+        service = DetectionService(config, audit_after=audit_after)
+        running[:] = [service]
+        monitor.watch(service)
+        service.run(stop)
+
+    def observe() -> Condition | None:
+        return strategies_down(running[0].open_failures) if running else None
+
+    with LocalAlarm(config, notifiers, observe).running():
+        serve(config, ProcessRole.DETECTOR, work, monitor)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -30,11 +31,16 @@ from headwater.errors import (
 )
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import agent_component, events_component
+from headwater.fleet.feed import Sender
 from headwater.fleet.records import FailureEvent, FailureType, Route
+from headwater.kafka.reader import LogEndsEarlier
+from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.log.snapshots import PROOF_ERRORS, Pointer, prove_chain
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import owned_heads
-from headwater.recovery.verify import Verified, verify
+from headwater.recovery.replay import strict_snapshots
+from headwater.recovery.verify import Verified, is_undecided, verify
+from headwater.text import Throttle
 
 from .data_inconsistency import (
     AuditScope,
@@ -47,9 +53,8 @@ from .detector import Finding, Topic, topic_of
 from .new_snapshots import NewSnapshotChecker
 from .replay import ReplayResult, replay
 from .state_corruption import (
-    Transitions,
+    TransitionHistory,
     corrupt_state,
-    undeclared,
     undeclared_transition,
     validate_snapshot,
 )
@@ -64,6 +69,9 @@ _LEAST_REST_S = 1.0
 _AGENTS_A_ROUND = 500
 _SUSPECT_S = 60.0
 _POLL_S = 0.25
+# A log that ends early for so long has lost records; before, its leader may be a replaced one.
+_SHORT_S = 60.0
+_REPORT_S = 600.0
 
 
 class StateAuditor:
@@ -75,9 +83,15 @@ class StateAuditor:
         agents_partitions: int,
         route: Callable[[str], Route | None],
         first: timedelta = FIRST,
+        *,
+        sender: Sender | None = None,
+        via: SharedConsumer | None = None,
     ) -> None:
+        self._connect = partial(CommandClient, config, f"detector:{config.node_id}", sender, via)
         self.scope = AuditScope()
-        self._config = config
+        self.transitions = TransitionHistory()
+        self._verified: Counter[str] = Counter()
+        self._log_due = Throttle(_REPORT_S)
         self._first_s = first.total_seconds()
         self._route = route
         self._recovery = Recovery(config, agents_partitions)
@@ -87,6 +101,7 @@ class StateAuditor:
         self._correct_since: dict[Topic, int] = {}
         self._suspects: dict[str, float] = {}
         self._doubted: dict[Topic, float] = {}
+        self._short_since: dict[int, float] = {}
         self._turns: dict[int, int] = {}
         self._mine: frozenset[int] = frozenset()
         self._last_partition = -1
@@ -118,7 +133,7 @@ class StateAuditor:
             while not self._stop.is_set():
                 try:
                     if control is None:
-                        control = CommandClient(self._config, f"detector:{self._config.node_id}")
+                        control = self._connect()
                         verifier = CopyVerifier(self._recovery, control, self._route)
                     self._follow(fresh)
                     for agent_id, snapshot, why in fresh.read(_POLL_S):
@@ -163,6 +178,12 @@ class StateAuditor:
         self._suspects |= dict.fromkeys(self._wrong(number, ids), time.monotonic() + _SUSPECT_S)
         self._check_transitions(number, ids)
         self._report_copies(verifier.verify_next(number, ids, self.scope))
+        if self._log_due.allow() is not None:
+            counts, self._verified = self._verified, Counter()
+            log.info(
+                "audit: %d agents verified, %d events replayed, %d could not be",
+                counts["agents"], counts["replayed"], counts["unreplayed"],
+            )  # fmt: skip
 
     def _wrong(self, number: int, ids: Sequence[str]) -> list[str]:
         """The agents that fail the verification."""
@@ -170,13 +191,27 @@ class StateAuditor:
         try:
             for each in verify(self._recovery, ids):
                 if isinstance(each, Verified) and each.ok:
+                    self._verified.update(
+                        agents=1, replayed=each.replayed, unreplayed=each.unreplayed
+                    )
                     self._mark_correct(each.agent_id, "snapshots")
                 elif not _is_unknown(each):
                     wrong.append(each.agent_id)
             self._end(FailureType.STATE_CORRUPTION, events_component(number), "", wall_ms())
+            self._short_since.pop(number, None)
+        except LogEndsEarlier:
+            self._recovery.doubt_leaders()
+            self._short_since.setdefault(number, time.monotonic())
+            if not self._stays_short(number):
+                raise
+            return list(ids)
         except CorruptData as error:
             self._report(_broken_log(number, str(error)))
         return wrong
+
+    def _stays_short(self, partition: int) -> bool:
+        since_s = self._short_since.get(partition)
+        return since_s is not None and time.monotonic() - since_s >= _SHORT_S
 
     def _recheck(self, verifier: CopyVerifier) -> None:
         """Check suspect agents, and those with open failures."""
@@ -199,11 +234,6 @@ class StateAuditor:
                     self._report_copies(
                         verifier.verify(number, sorted(k.decode() for k in keys), scope)
                     )
-        ids = scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
-        for number, keys in self._recovery.by_partition(ids):
-            if keys and number in scope.partitions:
-                with _apart(events_component(number)):
-                    self._check_transitions(number, sorted(k.decode() for k in keys))
 
     def _check_owner(self, event: FailureEvent) -> None:
         """Check whether a failed client still owns agents."""
@@ -223,6 +253,8 @@ class StateAuditor:
         if each is None or _is_unknown(each):
             return
         if isinstance(each, Failed):
+            if is_undecided(each):
+                raise each.error
             self._report(corrupt_state(agent_id, self._mark(agent_id), str(each.error), began_ms))
         elif each.ok:
             self._mark_correct(agent_id, "snapshots", began_ms)
@@ -238,8 +270,12 @@ class StateAuditor:
                 entry, _ = self._recovery.lookup(partition, key)
                 if entry is None or not entry.snapshots:
                     return ""
-                prove_chain(self._recovery.snapshots(partition).read_chain(entry), entry)
+                prove_chain(strict_snapshots(self._recovery, partition).read_chain(entry), entry)
                 why = self._malformed(partition, entry.snapshots)
+            except LogEndsEarlier as error:
+                if not self._stays_short(partition):
+                    raise
+                why = str(error)
             except PROOF_ERRORS as error:
                 why = str(error)
             if not why:
@@ -262,21 +298,23 @@ class StateAuditor:
         return str(entry.snapshots[0].offset), entry.snapshot_hash.hex()
 
     def _check_transitions(self, number: int, ids: Sequence[str]) -> None:
-        """Check changes of status against the declared transitions."""
-        declared = {a: self.scope.transitions.get(self._kind(a), {}) for a in ids}
-        wanted: dict[str, set[int]] = {a: set() for a, t in declared.items() if t}
+        """Check changes of status against the transitions that were declared at their time."""
+        reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
+        wanted: dict[str, set[int]] = {
+            a: set() for a in ids if a in reported or self._kind(a) in self.transitions.kinds
+        }
         if not wanted:
             return
         began_ms = wall_ms()
         for agent_id, found in replay(self._recovery, number, wanted).items():
-            self._report_transitions(agent_id, found, declared[agent_id], began_ms)
+            self._report_transitions(agent_id, found, began_ms)
 
-    def _report_transitions(
-        self, agent_id: str, found: ReplayResult, transitions: Transitions, at_ms: int
-    ) -> None:
-        wrong = list(undeclared(found.statuses, transitions, found.restored_at))
+    def _report_transitions(self, agent_id: str, found: ReplayResult, at_ms: int) -> None:
+        kind = self._kind(agent_id)
+        changes = (each for each in found.statuses if each.version > found.restored_at)
+        wrong = [each for each in changes if self.transitions.forbids(kind, each)]
         if wrong:
-            self._report(undeclared_transition(agent_id, wrong[-1], at_ms, self._kind(agent_id)))
+            self._report(undeclared_transition(agent_id, wrong[-1], at_ms, kind))
         elif not found.error:
             self._mark_correct(agent_id, "transitions", at_ms)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import agent_component
@@ -27,7 +27,6 @@ from headwater.recovery import Recovery
 
 from .detector import Finding
 from .replay import replay
-from .state_corruption import Transitions
 
 SNAPSHOTS = "snapshots"
 
@@ -109,13 +108,12 @@ def snapshots_differ(agent_id: str, version: int, problems: Sequence[str], at_ms
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditScope:
-    """What the audit needs to know of the fleet: the partitions to audit, the declared transitions,
-    the live nodes, those with replicas, the open failures of states, and those of clients that left
-    agents. Replaced as a whole, since another thread reads it.
+    """What the audit needs to know of the fleet: the partitions to audit, the live nodes, those
+    with replicas, the open failures of states, and those of clients that left agents. Replaced as a
+    whole, since another thread reads it.
     """
 
     partitions: frozenset[int] = frozenset()
-    transitions: dict[str, Transitions] = field(default_factory=dict)
     living: frozenset[str] = frozenset()
     with_replicas: frozenset[str] = frozenset()
     open: tuple[FailureEvent, ...] = ()

@@ -15,8 +15,8 @@ from headwater.fleet.records import (
     FailureType,
     Severity,
 )
+from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
-from headwater.topics import HEARTBEATS
 
 Topic = tuple[FailureType, str, str]
 """Type, component and subject of a failure. At most one failure of each topic is open."""

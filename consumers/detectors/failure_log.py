@@ -14,6 +14,7 @@ from headwater.crash import crash_point
 from headwater.fleet.audit import audit
 from headwater.fleet.feed import Feed, Sender, SentRecord, decoded, partition_for
 from headwater.fleet.records import FailureEvent, FailureType, Severity
+from headwater.kafka.shared_consumer import SharedConsumer
 
 from .detector import Finding, Topic, topic_of
 
@@ -63,11 +64,11 @@ class FailureLog:
     Nothing may be reported before everything was read that the topic held at the start.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, via: SharedConsumer | None = None) -> None:
         self._node_id = config.node_id
         self._actor = f"detector:{config.node_id}"
-        self._feed = Feed(config, "recovery")
-        self._sender = Sender(config)
+        self._feed = Feed(config, "recovery", via=via)
+        self.sender = Sender(config)
         self._table = FailureTable()
         self._sent: dict[Topic, tuple[FailureEvent, SentRecord]] = {}
 
@@ -88,7 +89,7 @@ class FailureLog:
 
     def read(self) -> None:
         """Apply new records."""
-        self._sender.poll()
+        self.sender.poll()
         self._take(self._feed.read(0))
         for topic, (event, sent) in tuple(self._sent.items()):
             if sent.done and sent.error is None:
@@ -133,7 +134,7 @@ class FailureLog:
         # audit has it twice rather than not at all.
         detail = event.context | {"type": event.type.value, "severity": event.severity.value}
         audit(
-            self._sender,
+            self.sender,
             self._actor,
             action,
             event.component,
@@ -142,15 +143,15 @@ class FailureLog:
             detail=detail,
         )
         crash_point("detector.audited")
-        sent = self._sender.send("recovery", event.failure_id, event, by=event.component)
+        sent = self.sender.send("recovery", event.failure_id, event, by=event.component)
         self._sent[topic_of(event)] = event, sent
         log.warning("%s %s %s: %s", action, event.type.value, event.failure_id, message)
 
     def settle(self) -> None:
         """Wait until everything that was reported is acknowledged. Raises Headwater's errors."""
-        self._sender.settle(*(sent for _, sent in self._sent.values()))
+        self.sender.settle(*(sent for _, sent in self._sent.values()))
 
     def close(self) -> None:
         """Flush for a few seconds at most, and close the connections."""
         self._feed.close()
-        self._sender.close()
+        self.sender.close()

@@ -128,7 +128,6 @@ class CanarySender:
         self._interval_s = timing.heartbeat.total_seconds()
         lease_s = timing.lease.total_seconds()
         self._topic = config.topic("heartbeats")
-        self._node_id = config.node_id
         self._lease_ms = timing.lease_ms
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._sequence = 0
@@ -156,7 +155,7 @@ class CanarySender:
         for number in partitions:
             self._sequence += 1
             record = Heartbeat(
-                node_id=self._node_id,
+                node_id="",  # known by its incarnation; a name would be a third of its bytes
                 incarnation=self._incarnation,
                 kind="PROBE",
                 sequence=self._sequence,
@@ -165,7 +164,7 @@ class CanarySender:
             )
             self.each[number].sent(self._sequence, now_s)
             try:
-                self._producer.produce(self._topic, record.encode(), self._node_id.encode(), number)
+                self._producer.produce(self._topic, record.encode(), None, number)
             except (BufferError, KafkaException) as error:
                 log.warning("a canary was not sent: %s", error)
 

@@ -336,11 +336,11 @@ def _named(left: Collection[str]) -> str:
 
 
 def lost_clients(clients: Iterable[NodeProcess], lease_s: float) -> Iterator[Finding]:
-    """A finding for each of these clients that owned agents when it fell silent, and has a lease of
-    less than ``lease_s``. No heartbeat of theirs was read since.
+    """A finding for each of these processes that is a detector or owned agents when it fell
+    silent, and has a lease of less than ``lease_s``. No heartbeat of theirs was read since.
     """
     for client in clients:
-        if client.agents and client.lease_s < lease_s:
+        if (client.agents or client.beat.role is ProcessRole.DETECTOR) and client.lease_s < lease_s:
             silent_s = (wall_ms() - client.beat.sent_at) / 1000
             yield process_failure(client.beat, silent_s, client=client)
 

@@ -23,11 +23,12 @@ from dataclasses import dataclass, field
 from headwater.checking import Counterexample, Operation, Outcome
 from headwater.clock import wall_ms
 from headwater.config import Config
+from headwater.config.levels import CAUSAL, STRONG
 from headwater.errors import RetryableError
 from headwater.fleet.components import agent_component
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import ClientOperation, FailureEvent, FailureType, OperationKind
-from headwater.levels import CAUSAL, STRONG
+from headwater.kafka.shared_consumer import SharedConsumer
 
 from .detector import Finding
 
@@ -191,10 +192,12 @@ class OperationDetector:
     accepts by their component.
     """
 
-    def __init__(self, config: Config, is_mine: Callable[[str], bool]) -> None:
+    def __init__(
+        self, config: Config, is_mine: Callable[[str], bool], via: SharedConsumer | None = None
+    ) -> None:
         self.type = FailureType.DATA_INCONSISTENCY
         self._is_mine = is_mine
-        self._feed = Feed(config, "operations", "end")
+        self._feed = Feed(config, "operations", "end", via)
         self._windows = OperationWindows()
         self._found: dict[str, Finding] = {}
         self._stop = threading.Event()

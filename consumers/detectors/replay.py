@@ -9,8 +9,9 @@ from functools import partial
 from confluent_kafka import Message
 
 from headwater.errors import HeadwaterError, UndecodableRecord, Unprovable
+from headwater.log.fold import new_agent
 from headwater.recovery import Recovery
-from headwater.recovery.replay import Replay, begin_replay
+from headwater.recovery.replay import Replay, begin_replays
 from headwater.state.model import state_hash
 
 from .state_corruption import StatusChange
@@ -46,33 +47,43 @@ def _replay(
     recovery: Recovery, partition: int, wanted: Mapping[str, set[int]], first: int
 ) -> dict[str, ReplayResult]:
     found = {agent_id: ReplayResult() for agent_id in wanted}
-    replays: dict[str, Replay | None] = {}
+    replays = _begin(recovery, partition, found, first)
     keys = {agent_id.encode() for agent_id in wanted}
     _, end = recovery.events_range(partition)
     for event in recovery.events(partition, keys, first, end):
         agent_id, offset = (event.key() or b"").decode(), event.offset() or 0
-        if agent_id not in replays:
-            replays[agent_id] = _begin(recovery, partition, agent_id, first, found[agent_id])
-        one = replays[agent_id]
-        if one is not None and offset >= one.offset:
+        one, result = replays.get(agent_id), found[agent_id]
+        if one is not None and offset >= one.offset and not result.error:
             try:
-                _fold(recovery, one, event, found[agent_id], wanted[agent_id])
+                _fold(recovery, one, event, result, wanted[agent_id])
             except Unprovable:  # parts of a large change were deleted
-                again = _begin(recovery, partition, agent_id, offset + 1, found[agent_id])
-                replays[agent_id] = again
+                replays |= _begin(recovery, partition, {agent_id: result}, offset + 1)
     return found
 
 
 def _begin(
-    recovery: Recovery, partition: int, agent_id: str, first: int, found: ReplayResult
-) -> Replay | None:
-    try:
-        begun = begin_replay(recovery, partition, agent_id, first=first)
-    except HeadwaterError as error:
-        found.error = str(error)
-        return None
-    found.restored_at = found.version = begun.agent.head.version
-    return begun
+    recovery: Recovery, partition: int, found: Mapping[str, ReplayResult], first: int
+) -> dict[str, Replay]:
+    """The replays of these agents. Notes in ``found`` where each begins, or why it cannot."""
+    replays = {agent_id: Replay(new_agent(agent_id)) for agent_id in found}
+    if first == 0:
+        return replays
+    index, entries = recovery.index(partition), {}
+    for agent_id, result in found.items():
+        try:
+            if (entry := index.entry(agent_id.encode())) is not None:
+                entries[agent_id.encode()] = entry
+        except UndecodableRecord as error:
+            result.error = str(error)
+    begun = begin_replays(recovery, partition, entries, first=first, position=index.next_offset)
+    for key, each in begun.items():
+        result = found[key.decode()]
+        if isinstance(each, HeadwaterError):
+            result.error = str(each)
+        else:
+            replays[key.decode()] = each
+            result.restored_at = result.version = each.agent.head.version
+    return replays
 
 
 def _fold(
@@ -97,7 +108,15 @@ def _fold(
     if change.kind in ("RESTORE", "DELETE"):
         found.restored_at = head.version
     elif change.kind == "CHANGE" and after != before:
-        found.statuses.append(StatusChange(version=head.version, before=before, after=after))
+        found.statuses.append(
+            StatusChange(
+                version=head.version,
+                before=before,
+                after=after,
+                writer=change.incarnation if head.owned else None,
+                made_at=change.created_at,
+            )
+        )
     if head.version in versions:
         digest = state_hash(head.agent_id, agent.document).hex()
         found.hashes[head.version] = found.hashes.get(head.version, frozenset()) | {digest}

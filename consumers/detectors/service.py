@@ -16,11 +16,10 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from headwater.access import DETECTOR
 from headwater.clock import Clock, suspended_clock
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError, TopicMismatch
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.feed import Feed, decoded, shared_consumer
 from headwater.fleet.nodes import HeartbeatFeed, NodeProcess, NodeTable, ReceivedHeartbeat
 from headwater.fleet.records import (
     FailureEvent,
@@ -32,10 +31,12 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.routes import Routes
 from headwater.kafka import clients
+from headwater.kafka.access import DETECTOR
 from headwater.kafka.membership import Membership
 from headwater.kafka.reader import Reader
-from headwater.throttle import Throttle
-from headwater.topics import HEARTBEATS, connect_fleet
+from headwater.kafka.topics import HEARTBEATS, connect_fleet
+from headwater.process.endpoint import MetricFamily, counter, gauge, loop_problem
+from headwater.text import Throttle
 
 from .auditor import FIRST, AuditDetector, StateAuditor
 from .data_inconsistency import AuditScope
@@ -128,19 +129,26 @@ class DetectionService:
         self._lease_s = timing.lease.total_seconds()
         self.health = LocalHealth(self._interval_s)
         self._agents_partitions = connect_fleet(config)
-        self._heartbeats = HeartbeatFeed(
-            config, clock, history_s=max(_SHORTEST_HISTORY_S, _HISTORY_LEASES * self._lease_s)
-        )
+        self._consumer = via = shared_consumer(config)
+        history_s = max(_SHORTEST_HISTORY_S, _HISTORY_LEASES * self._lease_s)
+        self._heartbeats = HeartbeatFeed(config, clock, history_s=history_s, via=via)
         self._earlier = self._heartbeats.positions.copy()
         self._lost_clients: dict[bytes, NodeProcess] = {}
-        self._routes = Routes(config)
-        self._journal = FailureLog(config)
+        self._routes = Routes(config, via)
+        self._journal = FailureLog(config, via)
         self._canaries = CanarySender(config)
         self._membership = Membership(config, DETECTOR.group_id(config), "heartbeats")
-        self._metrics = Feed(config, "metrics", "end")
-        self._auditor = StateAuditor(config, self._agents_partitions, self._routes.get, audit_after)
+        self._metrics = Feed(config, "metrics", "end", via)
+        self._auditor = StateAuditor(
+            config,
+            self._agents_partitions,
+            self._routes.get,
+            audit_after,
+            sender=self._journal.sender,
+            via=via,
+        )
         processes, silent_s = self._heartbeats.latest, self._canaries.silent_s
-        self._operations = OperationDetector(config, self._is_mine)
+        self._operations = OperationDetector(config, self._is_mine, via)
         self._nodes = NodeFailureDetector(
             self._canaries.each,
             self.health,
@@ -156,6 +164,8 @@ class DetectionService:
         self._started_s = clock()
         self._loop_s = self._started_s
         self._jobs = self._plan()
+        self.open_failures: list[FailureEvent] = []
+        """Those that this instance reports, for other threads."""
 
     def _plan(self) -> list[PeriodicTask]:
         """The periodic tasks. An error in one does not affect the others."""
@@ -181,6 +191,7 @@ class DetectionService:
             PeriodicTask("ownership", self._tend, _TEND_S),
             PeriodicTask("unseen processes", self._report_unseen, _UNSEEN_S),
             PeriodicTask("metrics", self._read_metrics, _METRICS_S),
+            PeriodicTask("open failures", self._list_open, _LOOK_S),
             PeriodicTask("scope", self._update_audit_scope, _SCOPE_S),
             PeriodicTask("forgetting", self._forget_silent_nodes, _FORGET_EVERY_S),
             *(
@@ -194,10 +205,27 @@ class DetectionService:
         """The partitions whose components this instance reports."""
         return frozenset(self._membership.owned)
 
+    def problem(self) -> str:
+        """Why it detects nothing; empty if it does."""
+        ran_s = self._loop_s if self._ready() else None
+        return loop_problem(ran_s, joined=self._membership.member.joined)
+
+    def metrics(self) -> Iterable[MetricFamily]:
+        """The open failures of its partitions, and its own errors."""
+        counts = {of: sum(each.type is of for each in self.open_failures) for of in FailureType}
+        errors = sum(job.errors for job in self._jobs)
+        yield gauge("failures_open", "Failures that have not ended.", counts, "type")
+        yield counter("detector_errors", "Checks that raised an exception.", errors)
+
+    def _list_open(self, now_s: float) -> None:
+        if self._ready():
+            self.open_failures = [event for of in FailureType for event in self._mine(of)]
+
     def run(self, stop: threading.Event) -> None:
         """Detect failures until ``stop`` is set, then leave the group. Raises terminal errors."""
         log.info("detector %s started, profile %s", self._config.node_id, self._config.profile)
         try:
+            self._consumer.start()
             self._auditor.start()
             self._operations.start()
             self._look_back()
@@ -218,15 +246,13 @@ class DetectionService:
             self._operations,
             self._canaries,
             self._journal,
-            self._metrics,
-            self._routes,
-            self._heartbeats,
+            self._consumer,
         ):
             part.close()
         log.info("detector %s stopped", self._config.node_id)
 
     def _look_back(self) -> None:
-        """Find clients that sent their last heartbeat before this instance began to read."""
+        """Find clients and detectors whose last heartbeat is older than what this one reads."""
         table = NodeTable()
         with closing(Reader(self._config, clients.SCANS)) as reader:
             for partition, end in self._earlier.items():
@@ -242,7 +268,10 @@ class DetectionService:
         start = max(reader.range(topic, partition)[0], end - _LOOK_BACK)
         for message in chain.from_iterable(reader.scan(topic, partition, start, end)):
             record = decoded(Heartbeat, message)
-            if record is not None and record.role is ProcessRole.CLIENT:
+            if record is None:
+                continue
+            self._auditor.transitions.take(record)
+            if record.role in (ProcessRole.CLIENT, ProcessRole.DETECTOR):
                 offset = message.offset() or 0
                 table.take(ReceivedHeartbeat(
                     record=record, partition=partition, offset=offset, read_s=0.0
@@ -266,6 +295,7 @@ class DetectionService:
     def _take(self, beat: ReceivedHeartbeat, now_s: float) -> None:
         record = beat.record
         self._lost_clients.pop(record.incarnation, None)
+        self._auditor.transitions.take(record)
         if self._heartbeats.is_replaced(record.incarnation):
             return
         self._take_heartbeat((record, beat.partition, now_s))
@@ -344,9 +374,6 @@ class DetectionService:
         ]
         self._auditor.scope = AuditScope(
             partitions=frozenset(p for p in range(self._agents_partitions) if p % _PLACES in owned),
-            transitions={
-                k.kind: k.transitions for process in living for k in process.kinds.values()
-            },
             living=frozenset(process.node_id for process in living),
             with_replicas=frozenset(
                 process.node_id

@@ -4,12 +4,12 @@ kind does not declare. Pure.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from headwater.errors import InvalidState, UndecodableRecord
 from headwater.fleet.components import agent_component
-from headwater.fleet.records import FailureType
+from headwater.fleet.records import FailureType, Heartbeat, ProcessRole
 from headwater.log.sealing import Fetch, decode_snapshot
 from headwater.log.snapshots import FULL, INCREMENTAL, check_payload, split_patches
 from headwater.state.model import check_structure, state_hash
@@ -19,6 +19,8 @@ from headwater.state.values import decode
 from .detector import Finding
 
 Transitions = Mapping[str, Sequence[str]]
+
+_MOST_PROCESSES = 10_000
 
 
 def validate_snapshot(value: bytes, fetch: Fetch) -> str:
@@ -63,22 +65,66 @@ def is_declared(transitions: Transitions, before: str, after: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusChange:
-    """A change of an agent's status, and the version that made it."""
+    """A change of an agent's status, and the version that made it. ``writer`` is the incarnation of
+    the owner, if there was one; ``made_at`` is in milliseconds since 1970.
+    """
 
     version: int
     before: str
     after: str
+    writer: bytes | None = None
+    made_at: int = 0
 
 
-def undeclared(
-    changes: Sequence[StatusChange], transitions: Transitions, restored_at: int
-) -> Iterator[StatusChange]:
-    """The undeclared changes of status since the last restore."""
-    for change in changes:
-        if change.version > restored_at and not is_declared(
-            transitions, change.before, change.after
-        ):
-            yield change
+@dataclass(frozen=True, slots=True)
+class _Declaration:
+    """The transitions of a node's process by kind, and when it is known to have run."""
+
+    kinds: dict[str, Transitions]
+    since: int
+    until: int
+
+
+class TransitionHistory:
+    """Which process declared which transitions, from heartbeats. Other threads may read it."""
+
+    def __init__(self) -> None:
+        self.kinds: set[str] = set()
+        """Those for which any process has declared transitions."""
+        self._nodes: dict[bytes, _Declaration] = {}
+        self._clients: dict[bytes, None] = {}
+
+    def take(self, beat: Heartbeat) -> None:
+        """Apply a heartbeat; those of one process arrive in order."""
+        if beat.kind != "BEAT":
+            return
+        if beat.role is ProcessRole.CLIENT:
+            self._clients[beat.incarnation] = None
+        known, until = self._nodes.get(beat.incarnation), beat.sent_at + beat.lease_ms
+        if known is not None:
+            self._nodes[beat.incarnation] = _Declaration(known.kinds, known.since, until)
+        elif beat.kinds:
+            kinds: dict[str, Transitions] = {each.kind: each.transitions for each in beat.kinds}
+            self._nodes[beat.incarnation] = _Declaration(kinds, beat.sent_at, until)
+            self.kinds.update(kind for kind, transitions in kinds.items() if transitions)
+        for table in (self._nodes, self._clients):
+            if len(table) > _MOST_PROCESSES:
+                del table[next(iter(table))]
+
+    def forbids(self, kind: str, change: StatusChange) -> bool:
+        """Whether the transitions of its own time are known, and do not allow a change."""
+        declared = [each.kinds[kind] for each in self._in_force(change) if kind in each.kinds]
+        allowed = (is_declared(each, change.before, change.after) for each in declared)
+        return bool(declared) and not any(allowed)
+
+    def _in_force(self, change: StatusChange) -> list[_Declaration]:
+        """That of the node that made a change; for a client's, those of all nodes at the time."""
+        if change.writer is not None:
+            if (own := self._nodes.get(change.writer)) is not None:
+                return [own]
+            if change.writer not in self._clients:
+                return []
+        return [n for n in tuple(self._nodes.values()) if n.since <= change.made_at <= n.until]
 
 
 def corrupt_state(

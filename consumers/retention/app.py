@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from dataclasses import replace
 from datetime import timedelta
 
 from headwater.clock import wall_ms
@@ -12,11 +13,14 @@ from headwater.errors import ConfigError, Fenced, HeadwaterError
 from headwater.fleet.audit import audit
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of, stop_on_signal
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
+from headwater.process.endpoint import Monitor
+from headwater.process.program import serve
 
 from .expiry import BackupExpiry
+from .finished import expire_finished
 from .job import PassResult, Retention
+from .monitoring import RetentionMetrics
 from .plan import RetentionPolicy
 
 log = logging.getLogger("headwater.retention")
@@ -27,38 +31,60 @@ _LISTED = 100
 
 
 def run(
-    config: Config, *, policy: RetentionPolicy | None = None, interval: timedelta = INTERVAL
+    config: Config,
+    *,
+    policy: RetentionPolicy | None = None,
+    interval: timedelta = INTERVAL,
+    grace: timedelta | None = None,
 ) -> None:
     """Make a pass now and after each ``interval``, until SIGTERM or SIGINT.
 
     Logs a failed pass, and continues with the next one. Raises :class:`ConfigError` for invalid
-    settings and topics.
+    settings and topics. ``grace`` replaces that of the policy.
     """
-    with stop_on_signal() as stop, heartbeats_of(config, ProcessRole.RETENTION):
+    step = timedelta(milliseconds=config.erase_step_ms)
+    interval = min(interval, step / 2, max(config.finished_keep or step, timedelta(seconds=1)))
+    if grace is not None:
+        policy = replace(policy or RetentionPolicy.configured(config), grace=min(grace, step))
+    monitor, passes = Monitor(config, ProcessRole.RETENTION), RetentionMetrics()
+    monitor.conditions = passes.conditions
+
+    def work(stop: threading.Event) -> None:
         retention = Retention(config, connect_fleet(config), policy)
         try:
             log.info("retention %s started: a pass every %s", config.node_id, interval)
-            follow(retention, BackupExpiry(config), interval, stop)
+            monitor.watch(passes)
+            follow(retention, BackupExpiry(config), interval, stop, passes)
         finally:
             retention.close()
 
+    serve(config, ProcessRole.RETENTION, work, monitor)
+
 
 def follow(
-    retention: Retention, expiry: BackupExpiry, interval: timedelta, stop: threading.Event
+    retention: Retention,
+    expiry: BackupExpiry,
+    interval: timedelta,
+    stop: threading.Event,
+    passes: RetentionMetrics | None = None,
 ) -> None:
     """Make passes until ``stop`` is set."""
+    passes = passes or RetentionMetrics()
     while not stop.is_set():
         try:
             done = retention.run(wall_ms(), stop=stop)
             report(done)
+            passes.succeeded(done.plan.total.size, retention.backups, wall_ms())
             record_pass(retention.config, done, f"retention:{retention.config.node_id}")
             expiry.update(retention.backups, wall_ms())
+            expire_finished(retention.config, wall_ms(), stop)
         except ConfigError:
             raise
         except Fenced as error:
             log.info("retention pass ended, because another instance began one: %s", error)
         except HeadwaterError as error:
             log.warning("retention pass failed, next one in %s: %s", interval, error)
+            passes.failed(error)
         stop.wait(interval.total_seconds())
 
 

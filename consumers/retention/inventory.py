@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from confluent_kafka import Message
+from msgspec.structs import replace
 
 from headwater.backup.pin import BACKUP_KEY, BackupPin, decode_pin
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
-from headwater.log.checkpoints import decode_checkpoint, decode_state, is_state_key
+from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint, decode_state, is_state_key
+from headwater.log.deletions import Deletion, decode_deletion, is_deletion_key
 from headwater.log.snapshots import INCREMENTAL, POSITION_KEY, decode_entry
 from headwater.wire import codec
 
@@ -45,6 +47,8 @@ class Followed:
     entries: dict[str, tuple[bytes, int]] = field(default_factory=dict)
     checkpoints: dict[bytes, Marked] = field(default_factory=dict)
     states: dict[bytes, State] = field(default_factory=dict)
+    policies: dict[str, bytes] = field(default_factory=dict)
+    erasures: dict[str, Deletion] = field(default_factory=dict)
     position: int = 0
     backup: BackupPin | None = None
 
@@ -71,6 +75,12 @@ class Followed:
         key, value = message.key() or b"", message.value()
         if key == POSITION_KEY and value is not None:
             self.position = int(codec("Position").decode(value)["next_offset"])
+        elif key.startswith(POLICY_KEY):
+            name = key.removeprefix(POLICY_KEY).decode()
+            if value is None:
+                self.policies.pop(name, None)
+            else:
+                self.policies[name] = value
         elif not key.startswith(b"!"):
             if value is None:
                 self.entries.pop(key.decode(), None)
@@ -132,6 +142,10 @@ class Followed:
         elif value is None:
             self.checkpoints.pop(key, None)
             self.states.pop(key, None)
+        elif is_deletion_key(key):
+            if (deletion := decode_deletion(value)).erases:
+                # By the compactor's clock, like all periods; never before the erasure itself.
+                self.erasures[deletion.agent_id] = replace(deletion, at=message.timestamp()[1])
         elif is_state_key(key):
             self.states[key] = _state(message, key, value)
         else:

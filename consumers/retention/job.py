@@ -59,12 +59,14 @@ from .plan import (
     count_losses,
     make_plan,
 )
+from .traces import TraceRemover
 
 log = logging.getLogger("headwater.retention")
 
 MARKER_KEY = b"!retention"
 _AT_ONCE = 500
 _SAMPLE = 200
+_SKEW_MS = 5_000
 
 _NOT_RESTORABLE: tuple[type[HeadwaterError], ...] = (
     *PROOF_ERRORS,
@@ -105,8 +107,9 @@ class Retention:
         self._numbers = range(partitions)
         self._recovery = Recovery(config, partitions)
         self._broker = Broker(config)
+        self._traces = TraceRemover(config, self._broker)
         self._followed = [Followed(p) for p in self._numbers]
-        self._created_at = self._broker.created_at()
+        self._created_at: int | None = None
 
     @property
     def backups(self) -> list[BackupPin]:
@@ -147,6 +150,7 @@ class Retention:
         Ends early when ``stop`` is set. Raises :class:`Fenced` if another instance has begun a
         pass, which then does the rest.
         """
+        began_ms = wall_ms()
         # Before reading, because a dead predecessor's open transaction hides later records.
         writer = RetentionWriter(self.config)
         try:
@@ -158,7 +162,38 @@ class Retention:
         done.plan = self._counted(done.plan, fleet, measure)
         if stop is None or not stop.is_set():
             self._delete_events(done)
+            self._remove_traces(fleet, began_ms, now_ms)
+            self._report_overdue(done.plan, fleet, now_ms)
+        self._broker.end_pass()
         return done
+
+    def _remove_traces(self, fleet: list[PartitionRecords], began_ms: int, now_ms: int) -> None:
+        erased = {}
+        for part in fleet:
+            for name, erasure in part.erasures.items():
+                entry = part.index.get(name)
+                is_last = entry is not None and entry.version == erasure.version
+                # Records can be late, and clocks differ: without a successor, all are its own.
+                erased[name] = max(erasure.at, began_ms - _SKEW_MS) if is_last else erasure.at
+        self._traces.run(erased, (part.partition for part in fleet if part.erasures), now_ms)
+
+    def _report_overdue(
+        self, plan: RetentionPlan, fleet: list[PartitionRecords], now_ms: int
+    ) -> None:
+        due_ms = now_ms - self.policy.events_ms - 4 * self.config.erase_step_ms
+        for part, records in zip(plan.partitions, fleet, strict=True):
+            number, times = (
+                part.partition,
+                [e.at for e in records.erasures.values() if e.at < due_ms],
+            )
+            if (
+                times
+                and part.low_water < self._broker.since("events", [number], max(times))[number]
+            ):
+                log.error(
+                    "erased content may stay for longer than erase_within: events[%d] is kept "
+                    "from offset %d on for: %s", number, part.low_water, part.because,
+                )  # fmt: skip
 
     def _planned(
         self, fleet: list[PartitionRecords], now_ms: int, cannot: frozenset[bytes] = frozenset()
@@ -261,6 +296,8 @@ class Retention:
                 index=each.index(),
                 checkpoints=each.checkpoints,
                 states=each.states,
+                erasures=each.erasures,
+                policies=each.policies,
                 position=each.position,
                 events_start=starts[each.partition],
                 young=young[each.partition],

@@ -9,13 +9,13 @@ from functools import partial
 from confluent_kafka import Message
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
-from headwater.access import RETENTION
 from headwater.config import Config
 from headwater.kafka import clients
+from headwater.kafka.access import RETENTION
+from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.writer import TransactionalWriter
-from headwater.topics import topics_created_at
 
 _LONGEST_MS = 10_000
 """Transaction timeout. An open transaction hides all later records from readers, and if an instance
@@ -28,13 +28,24 @@ class Broker:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._admin: AdminClient = clients.admin(config)
+        self._client: AdminClient | None = None
         self._timeout_s = config.read_timeout.total_seconds()
         self._decided = ReaderPool(config, clients.SCANS)
         self._undecided = ReaderPool(config, clients.UNDECIDED)
 
+    @property
+    def _admin(self) -> AdminClient:
+        if self._client is None:
+            self._client = clients.admin(self._config)
+        return self._client
+
+    def end_pass(self) -> None:
+        """Disconnect the admin client until it is needed. Idle readers close by themselves."""
+        self._client = None
+
     def close(self) -> None:
         """Disconnect."""
+        self.end_pass()
         self._decided.close()
         self._undecided.close()
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from headwater.backup.pin import BackupPin
+from headwater.log.deletions import Deletion
 from headwater.log.notes import CheckpointType
 from headwater.log.snapshots import FULL, INCREMENTAL
 
@@ -88,7 +89,8 @@ class PartitionRecords:
     """The records of one partition.
 
     ``chunks``: keys and sizes by the snapshot that they belong to. ``position`` is the compactor's,
-    ``young`` the offset of the first event that the policy keeps by its age.
+    ``young`` the offset of the first event that the policy keeps by its age. ``policies`` are
+    agents' own settings for checkpoints.
     """
 
     partition: int
@@ -97,6 +99,8 @@ class PartitionRecords:
     index: Mapping[str, Indexed] = field(default_factory=dict)
     checkpoints: Mapping[bytes, Marked] = field(default_factory=dict)
     states: Mapping[bytes, State] = field(default_factory=dict)
+    policies: Mapping[str, bytes] = field(default_factory=dict)
+    erasures: Mapping[str, Deletion] = field(default_factory=dict)
     position: int = 0
     events_start: int = 0
     young: int = 0

@@ -8,6 +8,8 @@ that a running backup has not copied yet can still be recovered. So it keeps
 - increments that were merged, only for a short while;
 - the events since the first one that is young enough, that the compactor or a backup has not read,
   or that a checkpoint needs. All older changes are in snapshots.
+
+The snapshots and checkpoints of an erased agent are kept for the grace period only.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.config import Config
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.tables import with_own_policy
 from headwater.errors import ConfigError
 
 from .chains import Range, StoredChain, chains_of, count, held, minus, redundant, union
@@ -55,7 +58,10 @@ class RetentionPolicy:
     @classmethod
     def configured(cls, config: Config) -> RetentionPolicy:
         """The policy that a configuration sets."""
+        usual, step = cls(), timedelta(milliseconds=config.erase_step_ms)
         return cls(
+            grace=min(usual.grace, step),
+            parts_keep=min(usual.parts_keep, step),
             history=config.snapshots_keep,
             listed=config.snapshots_listed,
             checkpoints=config.checkpoints,
@@ -94,6 +100,7 @@ class AgentRecords:
 
     agent_id: str
     entry: Indexed | None = None
+    policy: bytes = b""
     snapshots: list[Stored] = field(default_factory=list)
     checkpoints: list[Marked] = field(default_factory=list)
     states: list[State] = field(default_factory=list)
@@ -140,6 +147,8 @@ def plan_agent(
     verdict = AgentRetention()
     chains = chains_of(agent.snapshots)
     checkpoints = policy.checkpoints.of(agent.agent_id)
+    if agent.policy:
+        checkpoints = with_own_policy(checkpoints, agent.policy)
     _keep_checkpoints(agent, chains, checkpoints, now_ms, cannot, verdict)
     for chain, end in zip(chains, _ends(agent, chains), strict=True):
         _keep_chain(agent, chain, end, policy, now_ms, verdict)
@@ -443,8 +452,13 @@ def make_plan(
         if holdings.backup is not None and holdings.backup.expires_at <= now_ms:
             holdings = replace(holdings, backup=None)
         agents = _by_agent(holdings)
-        judged = {n: plan_agent(agent, policy, now_ms, cannot) for n, agent in agents.items()}
         part = PartitionPlan(partition=holdings.partition, events_start=holdings.events_start)
+        for name in sorted(agents.keys() & holdings.erasures.keys()):
+            erasure = holdings.erasures[name]
+            erased, agents[name] = _split(agents[name], erasure.version)
+            if now_ms - erasure.at >= policy.grace_ms:
+                part.drops += _drops(replace(holdings, backup=None), erased, AgentRetention())
+        judged = {n: plan_agent(agent, policy, now_ms, cannot) for n, agent in agents.items()}
         for name, verdict in judged.items():
             part.drops += _drops(holdings, agents[name], verdict)
             part.holds += verdict.holds
@@ -456,12 +470,25 @@ def make_plan(
     return plan
 
 
+def _split(agent: AgentRecords, version: int) -> tuple[AgentRecords, AgentRecords]:
+    """An agent's records of the versions below ``version``, and the others."""
+    older, newer = (AgentRecords(agent_id=agent.agent_id, entry=agent.entry) for _ in range(2))
+    for record in agent.snapshots:
+        (older if record.to_version < version else newer).snapshots.append(record)
+    for checkpoint in agent.checkpoints:
+        (older if checkpoint.version < version else newer).checkpoints.append(checkpoint)
+    for state in agent.states:
+        (older if state.version < version else newer).states.append(state)
+    return older, newer
+
+
 def _by_agent(holdings: PartitionRecords) -> dict[str, AgentRecords]:
     agents: dict[str, AgentRecords] = {}
 
     def of(name: str) -> AgentRecords:
         if name not in agents:
-            agents[name] = AgentRecords(agent_id=name, entry=holdings.index.get(name))
+            entry, own = holdings.index.get(name), holdings.policies.get(name, b"")
+            agents[name] = AgentRecords(agent_id=name, entry=entry, policy=own)
         return agents[name]
 
     for record in holdings.snapshots.values():

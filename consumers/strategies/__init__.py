@@ -3,6 +3,10 @@
 ``headwater heal`` and ``python -m consumers.strategies`` run one instance; several share the work.
 """
 
+from functools import partial
+
+from headwater._compat import former_name
+
 from .context import AgentReplies, HandedOver, RecoveryContext
 from .node_failure import NodeFailureStrategy
 from .service import RecoveryService, ServiceSettings
@@ -19,3 +23,5 @@ __all__ = [
     "StrategyResult",
     "choose",
 ]
+
+__getattr__ = partial(former_name, __name__)

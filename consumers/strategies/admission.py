@@ -1,9 +1,9 @@
 """Limits how many recoveries start, and decides which start first. Pure.
 
 Recoveries must not do more harm than the failure, even after many failures or false alarms. So they
-start at a limited rate, for the fleet and for each component; the most severe first, then the
-oldest. The less severe ones, which may be many, leave half of the rate and three quarters of the
-places to the others.
+start at a limited rate, for the fleet and for each component; the most severe first, then by the
+priority of their strategies, then the oldest. The less severe ones, which may be many, leave half
+of the rate and three quarters of the places to the others.
 """
 
 from __future__ import annotations
@@ -70,11 +70,12 @@ class AdmissionRequest:
     component: str
     severity: Severity
     number: int
+    priority: int = 0
 
     @property
-    def rank(self) -> tuple[int, int]:
+    def rank(self) -> tuple[int, int, int]:
         """The sort key: the smallest starts first."""
-        return _RANK[self.severity], self.number
+        return _RANK[self.severity], self.priority, self.number
 
 
 class RecoveryAdmission:

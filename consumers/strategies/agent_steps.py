@@ -98,16 +98,14 @@ def stop(context: RecoveryContext, agent: str) -> Origin | None:
     return Origin(done["kind"], done["epoch"]) if done["kind"] else None
 
 
-def repair_from_replica(context: RecoveryContext, agent: str) -> dict[str, Any]:
-    """A step: have the node with a stopped agent's warm replica write the state again. Returns the
-    result as :func:`send_command` does, with ``node_id``.
-    """
-    route = context.fleet.route(agent)
-    living = {node.node_id for node in context.fleet.nodes() if node.alive}
-    node_id = None if route is None else replica_node(agent, living - {route.node_id})
-    if node_id is None:
-        return {"ok": False, "error": "no other node can have a warm replica"}
-    return send_command(context, "replica", CommandKind.REPAIR, agent, node_id)
+def replica_nodes(context: RecoveryContext, agent: str) -> list[str]:
+    """The nodes that may have a warm replica of an agent, the likeliest first."""
+    route, nodes = context.fleet.route(agent), context.fleet.nodes()
+    if route is None:
+        return []
+    likely = replica_node(agent, {node.node_id for node in nodes if node.alive} - {route.node_id})
+    others = [n.node_id for n in nodes if n.present and n.resources and n.resources.replicas]
+    return list(dict.fromkeys([likely, *others] if likely else others))
 
 
 def start(

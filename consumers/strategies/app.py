@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import shlex
+import threading
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from datetime import timedelta
+from functools import partial
 
 from headwater.config import Config
-from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of, stop_on_signal
+from headwater.errors import HeadwaterError
+from headwater.fleet.audit import audit
+from headwater.fleet.conditions import Condition
+from headwater.fleet.feed import Sender
+from headwater.fleet.records import Escalation, ProcessRole
+from headwater.process.endpoint import Monitor
+from headwater.process.program import serve
 
 from .data_inconsistency import DataInconsistencyStrategy
+from .local_alarm import LocalAlarm
 from .network_partition import PATIENCE, NetworkPartitionStrategy
 from .node_failure import NodeFailureStrategy
 from .notifiers import make_notifiers
@@ -20,7 +29,7 @@ from .recovery_run import RetryPolicy
 from .resource_exhaustion import ResourceExhaustionStrategy
 from .service import RecoveryService, ServiceSettings
 from .state_corruption import StateCorruptionStrategy
-from .strategy import Strategy, user_strategies
+from .strategy import Strategy, check_names, user_strategies
 from .timeout import TimeoutStrategy
 
 
@@ -43,6 +52,7 @@ def run(
     config: Config,
     *,
     webhooks: Sequence[str] = (),
+    slack_webhooks: Sequence[str] = (),
     commands: Sequence[str] = (),
     attempts: int = RetryPolicy().attempts,
     quarantine_after: int = LIMIT,
@@ -51,15 +61,36 @@ def run(
     """Recover from failures until SIGTERM or SIGINT; other instances continue the recoveries in
     progress.
 
-    Escalations go to the log, to the ``webhooks`` and to the ``commands``, which are split like
+    Alerts go to the log, to the webhooks and to the ``commands``, which are split like
     shell words. Raises terminal errors.
     """
     settings = ServiceSettings(
         patience=RetryPolicy(attempts=attempts),
-        notifiers=make_notifiers(webhooks, [shlex.split(each) for each in commands]),
+        notifiers=make_notifiers(
+            webhooks, [shlex.split(each) for each in commands], slack_webhooks
+        ),
     )
     own = built_in(quarantine_after=quarantine_after, partition_patience=partition_patience)
     strategies = [*own, *user_strategies()]
-    handler = RecoveryService(config, strategies, settings)
-    with stop_on_signal() as stop, heartbeats_of(config, ProcessRole.STRATEGIES):
-        handler.run(stop)
+    check_names(strategies)
+    monitor = Monitor(config, ProcessRole.STRATEGIES)
+
+    def work(stop: threading.Event) -> None:
+        service = RecoveryService(config, strategies, settings)
+        monitor.watch(service)
+        service.run(stop)
+
+    def outage() -> Condition | None:
+        message = f"Kafka at {config.bootstrap_servers} acknowledges no writes of {config.node_id}"
+        return None if monitor.reaches_kafka else Condition("BrokersUnreachable", "kafka", message)
+
+    with LocalAlarm(config, settings.notifiers, outage, partial(_audit_outage, config)).running():
+        serve(config, ProcessRole.STRATEGIES, work, monitor)
+
+
+def _audit_outage(config: Config, over: Escalation) -> None:
+    with suppress(HeadwaterError), closing(Sender(config)) as sender:  # the log has it, too
+        audit(
+            sender, f"strategy:{config.node_id}", "alert.resolved", over.component,
+            failure_id=over.failure_id, message=over.message, detail={"fired_at": over.opened_at},
+        )  # fmt: skip

@@ -10,12 +10,14 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from headwater._compat import former_attribute
 from headwater.client import Client
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError
 from headwater.fleet.feed import Sender
+from headwater.fleet.nodes import command_time_ms
 from headwater.fleet.records import (
     Command,
     CommandAgent,
@@ -28,7 +30,7 @@ from headwater.fleet.records import (
 from headwater.fleet.sizes import pieces
 
 from .fleet_view import FleetView
-from .journal import CLEARED, MUST_FINISH, RecoveryJournal, Unrecorded
+from .journal import CLEARED, MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded
 
 Act = Callable[[dict[str, Any]], Mapping[str, Any] | None]
 """Executes a step: takes the detail that was recorded before it, and returns the detail to record
@@ -87,6 +89,8 @@ class RecoveryContext:
     """One recovery, for its strategy. Every method that waits raises :class:`HandedOver` once
     another instance continues the recovery.
     """
+
+    world = former_attribute("world", "fleet")
 
     def __init__(
         self,
@@ -208,6 +212,13 @@ class RecoveryContext:
         """
         self.journal.note(MUST_FINISH, {})
 
+    def require_acknowledgement(self, message: str) -> None:
+        """Leave an escalation open when the recovery ends, until a person acknowledges it. Call it
+        before state is discarded. A later call replaces ``message``; an empty one withdraws it.
+        """
+        self.journal.end(TO_ACKNOWLEDGE, {"message": message})
+        self.journal.settle()
+
     def escalate(self, message: str) -> None:
         """Notify a person, and continue: for problems that only a person may solve."""
         self._escalate(message)
@@ -264,7 +275,7 @@ class RecoveryContext:
         Their ids follow from the failure, attempt, ``name``, node and agents: created again, they
         are the same commands, which a node executes once.
         """
-        now = wall_ms()
+        now = command_time_ms(self.fleet.process(node_id))
         return [
             Command(
                 command_id=self._command_id(name, node_id, kind, piece),

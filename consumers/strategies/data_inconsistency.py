@@ -6,13 +6,17 @@ owner's state is compared with the log.
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
-from headwater.effects import recorded_effects
 from headwater.errors import AgentNotFound, RetryableError
 from headwater.fleet.components import agent_of, agent_with_effects
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
+from headwater.recovery import Recovery
+from headwater.recovery.verify import Verified, verify
+from headwater.state.ledger import recorded_effects
 
+from ..detectors.data_inconsistency import SNAPSHOTS
 from ..detectors.operations import OPERATIONS
 from .agent_steps import running, send_command, start, stop
 from .context import RecoveryContext
@@ -39,7 +43,7 @@ class DataInconsistencyStrategy:
     """Rebuilds the agent from the log, publishes it again, and verifies its owner's state."""
 
     name = "data-inconsistency"
-    priority = 100
+    priority = 2
 
     def can_handle(self, failure_type: FailureType) -> bool:
         """Handles DATA_INCONSISTENCY."""
@@ -53,6 +57,11 @@ class DataInconsistencyStrategy:
             # The log is right, and a client was not: only a person can correct that.
             return StrategyResult(success=False, message=failure.description, again=False)
         agent = agent_of(failure.component)
+        untouched = failure.subject == SNAPSHOTS and context.attempt == 1
+        if untouched and context.step("confirm", lambda _: self._verify(context, agent))["ok"]:
+            return StrategyResult(
+                success=True, message=f"{agent} was verified again, and is intact"
+            )
         route = running(context, agent)
         if route is not None:
             send_command(context, "freeze", CommandKind.READ_ONLY, agent, route.node_id)
@@ -77,6 +86,12 @@ class DataInconsistencyStrategy:
         )  # fmt: skip
 
     @staticmethod
+    def _verify(context: RecoveryContext, agent: str) -> dict[str, Any]:
+        # With new connections: the detector may have read from a leader that was replaced.
+        with closing(Recovery(context.config, context.client.partitions)) as recovery:
+            return {"ok": all(isinstance(e, Verified) and e.ok for e in verify(recovery, [agent]))}
+
+    @staticmethod
     def _replay(context: RecoveryContext, agent: str) -> dict[str, Any]:
         found = context.client.recover(agent, upgrade=False)
         return {"version": found.version, "hash": found.state_hash.hex()}
@@ -84,7 +99,7 @@ class DataInconsistencyStrategy:
     @staticmethod
     def _rewrite(context: RecoveryContext, agent: str) -> int:
         client = context.client
-        return client.rewrite(client.recover(agent, upgrade=False))
+        return client._rewrite(client.recover(agent, upgrade=False))
 
     @staticmethod
     def _prove(context: RecoveryContext, agent: str, node_id: str) -> None:

@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
+
+from msgspec.structs import replace
 
 from headwater.clock import wall_ms
 from headwater.errors import HeadwaterError
+from headwater.fleet.alerts import Alert, firing
 from headwater.fleet.audit import audit
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import Escalation, EscalationStatus, RecoveryResult
+from headwater.fleet.records import Escalation, EscalationStatus, RecoveryResult, RecoveryStatus
 from headwater.fleet.sizes import RECORD_BYTES
-from headwater.text import error_text
 
+from .delivery import (
+    REPEAT_S,
+    RETRY_FOR_S,
+    Delivery,
+    DeliveryQueue,
+    DeliveryReceipts,
+    await_attempts,
+)
 from .fleet_view import FleetView
-from .journal import RECEIVED, RecoveryJournal, bounded_record
-from .notifiers import Notifier
+from .journal import RECEIVED, RecoveryJournal, bounded_record, failure_of
+from .notifiers import LogNotifier, Notifier
 
 log = logging.getLogger("headwater.strategies")
+
+_ATTEMPT_S = 12.0
+_JUST_SENT_S = 5.0
 
 
 class Escalator:
@@ -30,15 +42,18 @@ class Escalator:
     ) -> None:
         self._sender = sender
         self._fleet = fleet
-        self._notifiers = notifiers
+        self._queues = [DeliveryQueue(each, self._note) for each in notifiers]
+        self.receipts = DeliveryReceipts()
         self._by = f"strategy:{node_id}"
 
-    def open(self, journal: RecoveryJournal, message: str, *, wait: bool = True) -> None:
+    def open(
+        self, journal: RecoveryJournal, message: str, *, wait: bool = True, anew: bool = False
+    ) -> None:
         """Open an escalation with everything that was tried, or update it, and notify. Without
-        ``wait``, notify in the background. An acknowledgement stays.
+        ``wait``, notify in the background. An acknowledgement stays, unless ``anew``.
         """
         result = journal.result
-        known = self._fleet.escalation(result.failure_id)
+        known = None if anew else self._fleet.escalation(result.failure_id)
         ours = (
             known if known is not None and known.status is not EscalationStatus.RESOLVED else None
         )
@@ -80,49 +95,94 @@ class Escalator:
         journal.audit("escalation.closed", message)
         self._put(journal, closed, wait=False)
 
-    def notify_later(self, escalation: Escalation, *, again: bool = False) -> None:
-        """Call the notifiers in the background; with ``again``, only those whose alerts expire
-        unless repeated.
-        """
-        to = [n for n in self._notifiers if n.repeats] if again else list(self._notifiers)
-        threading.Thread(target=self._tell, args=(escalation, to), daemon=True).start()
-
-    def _tell(self, escalation: Escalation, to: Sequence[Notifier]) -> None:
-        for notifier in to:
-            problem = ""
-            try:
-                notifier.notify(escalation)
-            except HeadwaterError as error:
-                log.error("escalation %s: %s", escalation.failure_id, error)
-                problem = str(error)
-            except Exception as error:
-                log.exception("notifier %s failed", notifier.name)
-                problem = error_text(error)
-            try:
-                self._note(escalation, notifier.name, problem)
-            except HeadwaterError as error:
-                log.warning("escalation %s: not in the audit: %s", escalation.failure_id, error)
-
-    def _note(self, escalation: Escalation, name: str, problem: str) -> None:
-        self._sender.settle(
-            audit(
-                self._sender,
-                self._by,
-                "notify.failed" if problem else "notified",
-                escalation.component,
-                failure_id=escalation.failure_id,
-                message=problem or f"{name}: {escalation.status}",
-                detail={"notifier": name},
-            )
+    def publish(self, escalation: Escalation) -> None:
+        """Write the escalation of a condition, or its end, and notify in the background."""
+        over = escalation.status is EscalationStatus.RESOLVED
+        # The end may follow an erasure, which leaves later records if the id is used again.
+        message = "the condition has ended" if over else escalation.message
+        self._audit("alert.resolved" if over else "alert.fired", escalation, message)
+        self._sender.put("escalations", escalation.failure_id, escalation)
+        self._notify(escalation)
+        self._fleet.wait_for(
+            lambda: self._fleet.escalation(escalation.failure_id) == escalation, _ATTEMPT_S
         )
+
+    def end_failure(self, failure_id: str) -> None:
+        """Report that an escalated failure has cleared, which closes its escalation."""
+        result = self._fleet.outcome(failure_id)
+        if result is not None and result.status is RecoveryStatus.ESCALATED:
+            over = replace(failure_of(result), resolved=True, resolved_at=wall_ms())
+            self._sender.put("recovery", failure_id, over, by=over.component)
+
+    def notify_later(self, escalation: Escalation, *, again: bool = False) -> None:
+        """Call the notifiers that have not received this, in the background. With ``again``, only
+        those that an earlier instance has missed, and those whose alerts expire unless repeated.
+        """
+        if again:
+            self._notify(escalation, lambda each: self._is_due_again(escalation, each))
+        else:
+            self._notify(escalation, lambda each: not self.receipts.has(escalation, each))
+
+    @property
+    def undelivered(self) -> int:
+        """The number of notifications that wait for their delivery."""
+        return sum(map(len, self._queues))
+
+    def stop(self) -> None:
+        """Leave undelivered notifications to the next instance."""
+        for queue in self._queues:
+            queue.close()
+
+    def _is_due_again(self, escalation: Escalation, notifier: Notifier) -> bool:
+        age_s = (wall_ms() - escalation.updated_at) / 1000
+        missed = _JUST_SENT_S < age_s < RETRY_FOR_S and not self.receipts.has(escalation, notifier)
+        if escalation.status is EscalationStatus.RESOLVED:
+            return missed and self.receipts.has(escalation, notifier, any_version=True)
+        if isinstance(notifier, LogNotifier):
+            return False
+        return missed or (notifier.repeats and age_s > REPEAT_S / 2)
+
+    def _notify(
+        self, escalation: Escalation, wanted: Callable[[Notifier], bool] = lambda _: True
+    ) -> list[Delivery]:
+        queues = [each for each in self._queues if wanted(each.notifier)]
+        if queues and self._is_part_of_crash_loop(escalation):
+            queues = [each for each in queues if isinstance(each.notifier, LogNotifier)]
+        return [each.put(escalation) for each in queues]
+
+    def _is_part_of_crash_loop(self, escalation: Escalation) -> bool:
+        """Whether it is one more crash of a service whose crash loop has an alert."""
+        service = f"service:{escalation.component.partition(':')[0]}"
+        return Alert.of(escalation).name == "ServiceDown" and any(
+            each.component == service and each.since < escalation.opened_at
+            for each in firing(self._fleet.escalations())
+        )
+
+    def _note(self, escalation: Escalation, notifier: Notifier, problem: str) -> None:
+        # Without waiting for Kafka, whose outage must not delay further notifications.
+        try:
+            if not problem and not isinstance(notifier, LogNotifier):
+                receipt = self.receipts.key(escalation, notifier)
+                self.receipts.take(receipt)
+                self._sender.send("escalations", receipt, None)
+            message = problem or f"{notifier.name}: {escalation.status}"
+            action = "notify.failed" if problem else "notified"
+            self._audit(action, escalation, message, notifier=notifier.name)
+        except (HeadwaterError, BufferError) as error:
+            log.warning("escalation %s: not in the audit: %s", escalation.failure_id, error)
+
+    def _audit(self, action: str, escalation: Escalation, message: str, **detail: str) -> None:
+        audit(
+            self._sender, self._by, action, escalation.component,
+            failure_id=escalation.failure_id, message=message, detail=detail,
+        )  # fmt: skip
 
     def _put(self, journal: RecoveryJournal, escalation: Escalation, *, wait: bool) -> None:
         journal.settle()
         self._sender.put("escalations", escalation.failure_id, escalation)
+        deliveries = self._notify(escalation)
         if wait:
-            self._tell(escalation, self._notifiers)
-        else:
-            self.notify_later(escalation)
+            await_attempts(deliveries, _ATTEMPT_S)
 
 
 def attempts_of(result: RecoveryResult) -> list[dict[str, Any]]:

@@ -19,7 +19,7 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TerminalError, Unavailable
 from headwater.fleet.components import isolated_nodes, nodes_of
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.feed import Feed, decoded, shared_consumer
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess
 from headwater.fleet.records import (
     UNDER_WAY,
@@ -44,6 +44,7 @@ _REPLIES_MAX = 20_000
 _METRICS_MS = 300_000
 _DAY_MS = 86_400_000
 _LOST_LEASES = 5
+_SILENT_LEASES = 3
 _NODES = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
 
 
@@ -67,8 +68,9 @@ class FleetView:
         self._stop = threading.Event()
         self._changed = threading.Condition()
         self._changes = 0
+        self._consumer = via = shared_consumer(config)
         self._heartbeats = HeartbeatFeed(
-            config, history_s=2 * config.timing.lease.total_seconds() + 2
+            config, history_s=2 * config.timing.lease.total_seconds() + 2, via=via
         )
         self._routes = RouteTable()
         self._outcomes: dict[str, RecoveryResult] = {}
@@ -83,20 +85,21 @@ class FleetView:
         self._failures: defaultdict[str, list[int]] = defaultdict(list)
         self.on_outcome: Callable[[int, RecoveryResult], None] = lambda partition, result: None
         self.on_escalation: Callable[[Escalation], None] = lambda escalation: None
+        self.on_receipt: Callable[[str], None] = lambda key: None
         self.fault: HeadwaterError | None = None
         # The topics whose older records are in the tables.
         self._complete: set[str] = set()
         now = wall_ms()
         self._feeds: dict[str, Feed] = {
-            "routes": Feed(config, "routes"),
-            "outcomes": Feed(config, "outcomes"),
-            "escalations": Feed(config, "escalations"),
-            "commands": Feed(config, "commands", now - _REPLIES_MS),
-            "replies": Feed(config, "replies", now - _REPLIES_MS),
-            "metrics": Feed(config, "metrics", now - _METRICS_MS),
+            "routes": Feed(config, "routes", "beginning", via),
+            "outcomes": Feed(config, "outcomes", "beginning", via),
+            "escalations": Feed(config, "escalations", "beginning", via),
+            "commands": Feed(config, "commands", now - _REPLIES_MS, via),
+            "replies": Feed(config, "replies", now - _REPLIES_MS, via),
+            "metrics": Feed(config, "metrics", now - _METRICS_MS, via),
         }
-        take: dict[str, Callable[[Message], None]] = {
-            "routes": self._take_route,
+        take: dict[str, Callable[[Message], object]] = {
+            "routes": self._routes.take_message,
             "outcomes": self._take_outcome,
             "escalations": self._take_escalation,
             "commands": self._take_command,
@@ -112,6 +115,7 @@ class FleetView:
     def start(self) -> None:
         """Start the threads, and wait until all topics were read to their ends."""
         self._complete.update(topic for topic, feed in self._feeds.items() if feed.caught_up)
+        self._consumer.start()
         for thread in self._threads:
             thread.start()
         timeout_s, wanted = self._config.read_timeout.total_seconds(), {*self._feeds, "heartbeats"}
@@ -132,9 +136,7 @@ class FleetView:
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join()
-        self._heartbeats.close()
-        for feed in self._feeds.values():
-            feed.close()
+        self._consumer.close()
 
     def wait_for(self, true: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until ``true`` returns True; it is called again after each change. Returns its last
@@ -195,6 +197,17 @@ class FleetView:
     def instances(self, role: ProcessRole) -> list[NodeProcess]:
         """The live processes of a service."""
         return self._heartbeats.instances(role, suspended_clock())
+
+    def live_and_silent(self) -> tuple[list[NodeProcess], list[NodeProcess]]:
+        """The processes with a heartbeat in the last three leases, and those without."""
+        now_s, table = suspended_clock(), self._heartbeats
+        live, silent = [], []
+        for each in (*self.processes().values(), *tuple(table.others.values())):
+            if now_s - each.read_s > _SILENT_LEASES * each.lease_s:
+                silent.append(each)
+            elif each.read_s > table.live_since_s:
+                live.append(each)
+        return live, silent
 
     def lost(self, role: ProcessRole) -> NodeProcess | None:
         """The last process of a service, if it was silent for several leases without shutting down
@@ -285,6 +298,11 @@ class FleetView:
         with self._changed:
             return self._escalations.get(failure_id)
 
+    def escalations(self) -> list[Escalation]:
+        """All escalations, resolved ones too."""
+        with self._changed:
+            return list(self._escalations.values())
+
     def exhausted(self) -> frozenset[str]:
         """The nodes that lack a resource, and get no agents until that is resolved."""
         with self._changed:
@@ -326,7 +344,7 @@ class FleetView:
         self._stop.set()
         self.wake()
 
-    def _loop(self, topic: str, take: Callable[[Message], None]) -> Callable[[], None]:
+    def _loop(self, topic: str, take: Callable[[Message], object]) -> Callable[[], None]:
         feed = self._feeds[topic]
 
         def loop() -> None:
@@ -347,12 +365,6 @@ class FleetView:
             self._complete.add("heartbeats")
         if beats:
             self.wake()
-
-    def _take_route(self, message: Message) -> None:
-        key = (message.key() or b"").decode(errors="replace")
-        route = decoded(Route, message)
-        if route is not None or message.value() is None:
-            self._routes.take(key, route)
 
     def _take_outcome(self, message: Message) -> None:
         result: RecoveryResult | None = decoded(RecoveryResult, message)
@@ -388,7 +400,9 @@ class FleetView:
     def _take_escalation(self, message: Message) -> None:
         escalation: Escalation | None = decoded(Escalation, message)
         if escalation is None and message.value() is None:
-            self._escalations.pop((message.key() or b"").decode(errors="replace"), None)
+            key = (message.key() or b"").decode(errors="replace")
+            self._escalations.pop(key, None)
+            self.on_receipt(key)
         elif escalation is not None:
             self._escalations[escalation.failure_id] = escalation
             self.on_escalation(escalation)
@@ -419,7 +433,7 @@ class FleetView:
 
     def _take_metric(self, message: Message) -> None:
         metric: Metric | None = decoded(Metric, message)
-        if metric is not None:
+        if metric is not None and metric.complete:
             known = self._metrics.get((metric.name, metric.component))
             if known is None or known.window_start <= metric.window_start:
                 self._metrics[metric.name, metric.component] = metric

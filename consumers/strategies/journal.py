@@ -31,6 +31,7 @@ RECEIVED = "received"
 CLEARED = "cleared"
 FOUND = "found"
 MUST_FINISH = "must-finish"
+TO_ACKNOWLEDGE = "to-acknowledge"
 _ITEMS_BYTES = 150_000
 
 

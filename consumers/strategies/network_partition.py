@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from headwater.clock import suspended_clock, wall_ms
+from headwater.clock import back_off, suspended_clock, wall_ms
 from headwater.errors import TerminalError
 from headwater.fleet.components import THAW, nodes_of
 from headwater.fleet.records import (
@@ -68,7 +68,7 @@ class NetworkPartitionStrategy:
     """
 
     name = "network-partition"
-    priority = 100
+    priority = 2
 
     def __init__(self, patience: timedelta = PATIENCE) -> None:
         self._patience_s = patience.total_seconds()
@@ -114,7 +114,7 @@ class NetworkPartitionStrategy:
         """
         frozen: set[bytes] = set()
         left: dict[str, str] = {}
-        turn, pause_s, notified = 1, _PAUSE_S, False
+        turn, failures, notified = 1, 0, False
         # An instance that takes over does not wait from the beginning.
         lasts_s = max(0.0, (wall_ms() - context.journal.result.started_at) / 1000)
         move_s = suspended_clock() + max(0.0, self._patience_s - lasts_s)
@@ -134,8 +134,9 @@ class NetworkPartitionStrategy:
                 continue
             left = move(context, mover, name, fitting(sorted(mover.origins), _WAVE_BYTES))
             turn += 1
+            failures = failures + 1 if left else 0
+            pause_s = back_off(failures, _PAUSE_S, _LONGEST_PAUSE_S)
             move_s = suspended_clock() + (pause_s if left else 0.0)
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S) if left else _PAUSE_S
 
 
 # While the partition lasts.

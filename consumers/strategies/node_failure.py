@@ -10,16 +10,16 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import msgspec
 
 from headwater.agent.transaction import end_transaction, transactional_prefix
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.components import SERVICES, role_of
 from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.records import FailureEvent, FailureType, ProcessRole, RouteStatus
+from headwater.fleet.records import LEAVING, FailureEvent, FailureType, ProcessRole, RouteStatus
 from headwater.fleet.sizes import fitting, pieces
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import owned_heads
@@ -53,7 +53,7 @@ class NodeFailureStrategy:
     """
 
     name = "node-failure"
-    priority = 100
+    priority = 1
 
     def __init__(self, limit: int = LIMIT, *, patience_s: float = _PATIENCE_S) -> None:
         self._limit = limit
@@ -192,6 +192,8 @@ class NodeFailureStrategy:
             # Agents whose steps are unknown are not blamed, nor are paused ones.
             complete = process is not None and process.all_listed
             judged = [a for a in late if (complete or a in steps) and not _is_paused(context, a)]
+            if process is not None and process.mode in LEAVING:  # it was shut down
+                judged = [a for a in judged if steps.get(a)]
             verdict = count_strikes(judged, steps, context.fleet.strikes(), self._limit)
             routed = {route.agent_id for route in context.fleet.routes(node_id)}
             unrouted = {a: p for a, p in late.items() if a not in routed}
@@ -283,6 +285,7 @@ class NodeFailureStrategy:
             for agent in detail["agents"]:
                 route = context.fleet.route(agent)
                 if route is not None and route.needs_node and not mover.elsewhere(agent):
+                    _tell_parent(context, agent, f"it is quarantined: {why}")
                     context.publish_route(
                         msgspec.structs.replace(route, status=RouteStatus.QUARANTINED, reason=why)
                     )
@@ -291,7 +294,7 @@ class NodeFailureStrategy:
 
         context.step("quarantine", act, lambda: {"agents": list(agents)})
         for agent in agents:
-            mover.fail(agent, f"quarantined: {why}")
+            mover.fail(agent, f"quarantined: {why}; `headwater start ID --force` continues it")
         mover.find_moved(agents)
 
     def _result(
@@ -325,6 +328,13 @@ def noted_strikes(strikes: Mapping[str, int]) -> dict[str, int]:
     """The strikes that fit into a record: first those that were reset to 0, then the highest."""
     by_weight = sorted(strikes.items(), key=lambda item: -item[1] if item[1] else -math.inf)
     return dict(fitting(by_weight, 2 * _FOUND_BYTES))
+
+
+def _tell_parent(context: RecoveryContext, agent: str, error: str) -> None:
+    # An agent whose state cannot be read is quarantined all the same.
+    with suppress(TerminalError):
+        document = context.client.recover(agent, upgrade=False).agent.document
+        context.client._lives.report(agent, document, error)
 
 
 def _is_paused(context: RecoveryContext, agent: str) -> bool:

@@ -1,24 +1,34 @@
-"""Notifies people by the log, by a command, or by a webhook for Alertmanager."""
+"""Notifies people by the log, by a command, or by a webhook for Alertmanager or Slack."""
 
 from __future__ import annotations
 
+import html
 import json
 import logging
+import re
 import subprocess
 import urllib.request
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPException
+from string import punctuation
 from typing import Any, Protocol
-from urllib.parse import unquote, urlsplit, urlunsplit
+from urllib.error import HTTPError
+from urllib.parse import SplitResult, quote, unquote, urlsplit, urlunsplit
 
 from headwater.errors import ConfigError, Unavailable
+from headwater.fleet.alerts import Alert, condition_name
 from headwater.fleet.records import Escalation, EscalationStatus
+from headwater.text import clean_text, printable
 
 log = logging.getLogger("headwater.strategies")
 
 _TIMEOUT_S = 10.0
+_SLACK_HOSTS = ("hooks.slack.com", "hooks.slack-gov.com")
+_URL = re.compile(r"(\w+://)(?:\S*@)?([^/?#\s]*)\S*")
 _ALERTS = "/api/v2/alerts"
 # Alertmanager ends an alert after this time, unless it is repeated.
 _LASTS = timedelta(hours=1)
@@ -55,11 +65,12 @@ class LogNotifier:
     def notify(self, escalation: Escalation) -> None:
         """Log an error while the escalation is open, and an info message when it is resolved."""
         over = escalation.status is EscalationStatus.RESOLVED
+        named = Alert.of(escalation)
         log.log(
             logging.INFO if over else logging.ERROR,
-            "escalation %s: %s of %s (%s): %s [headwater incident %s]",
-            escalation.status, escalation.type, escalation.component, escalation.severity,
-            escalation.message, escalation.failure_id,
+            "escalation %s: %s (%s): %s [%s]",
+            escalation.status, summary(escalation), escalation.severity, escalation.message,
+            named.command,
         )  # fmt: skip
 
 
@@ -69,6 +80,8 @@ class CommandNotifier:
     repeats = False
 
     def __init__(self, command: Sequence[str]) -> None:
+        if not command:
+            raise ConfigError("a command to notify is empty")
         self.name = f"command {command[0]}"
         self._command = list(command)
 
@@ -83,66 +96,118 @@ class CommandNotifier:
                 timeout=_TIMEOUT_S,
                 check=False,
             )
-        except (OSError, subprocess.TimeoutExpired) as error:
+        except subprocess.TimeoutExpired:  # whose text has the arguments
+            raise Unavailable(f"{self.name} did not end in {_TIMEOUT_S:g} s") from None
+        except OSError as error:
             raise Unavailable(f"{self.name}: {error}") from error
         if done.returncode:
-            said = done.stderr.decode(errors="replace").strip()[-500:]
+            said = _URL.sub(r"\1\2", done.stderr.decode(errors="replace").strip())[-500:]
             raise Unavailable(f"{self.name} ended with {done.returncode}: {said}")
 
 
-class WebhookNotifier:
-    """Posts to Alertmanager's ``/api/v2/alerts``, or to any URL that accepts the same JSON array.
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """urllib would follow a redirect by a GET, without the alert."""
 
-    A URL without a path is that of an Alertmanager.
+    def http_error_302(self, *_: Any, **__: Any) -> None:
+        return None
+
+    http_error_301 = http_error_303 = http_error_307 = http_error_308 = http_error_302
+
+
+class WebhookNotifier:
+    """Posts to Alertmanager's ``/api/v2/alerts``, or to any URL that accepts the same JSON array;
+    with ``slack``, or to Slack's own host, a message in Slack's format.
+
+    A URL without a path is that of an Alertmanager. Only its scheme, host and port are ever shown:
+    the rest may be secret.
     """
 
-    repeats = True
-
-    def __init__(self, url: str) -> None:
-        parts = urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ConfigError("a webhook's address begins with http:// or https:// and a host")
+    def __init__(self, url: str, *, slack: bool = False) -> None:
+        parts = _split(url.strip())
+        self._slack = slack or parts.hostname in _SLACK_HOSTS
+        self.repeats = not self._slack
         place = parts._replace(netloc=parts.netloc.rpartition("@")[2])
-        self.name = f"webhook {urlunsplit(place)}"
-        self._url = urlunsplit(place if parts.path.strip("/") else place._replace(path=_ALERTS))
+        self.name = f"webhook {place.scheme}://{place.netloc}"
+        path = parts.path if parts.path.strip("/") or self._slack else _ALERTS
+        path, query = (
+            quote(each, punctuation, errors="surrogateescape") for each in (path, parts.query)
+        )
+        self._url = urlunsplit(place._replace(path=path, query=query))
         self._headers = {"Content-Type": "application/json"}
         if parts.username is not None:
             secret = f"{unquote(parts.username)}:{unquote(parts.password or '')}".encode()
             self._headers["Authorization"] = f"Basic {b64encode(secret).decode()}"
 
     def notify(self, escalation: Escalation) -> None:
-        """Post one alert. Raises :class:`Unavailable` if it is not accepted."""
-        request = urllib.request.Request(
-            self._url,
-            data=json.dumps([alert(escalation, datetime.now(UTC))]).encode(),
-            headers=self._headers,
-            method="POST",
-        )
+        """Post one alert. Raises :class:`Unavailable` unless the answer's status is 2xx."""
+        body = slack_message(escalation) if self._slack else [alert(escalation, datetime.now(UTC))]
+        request = urllib.request.Request(self._url, json.dumps(body).encode(), self._headers)
         try:
-            with urllib.request.urlopen(request, timeout=_TIMEOUT_S):
-                pass
-        except (OSError, HTTPException) as error:
-            raise Unavailable(f"{self.name}: {error}") from error
+            with urllib.request.build_opener(_NoRedirects).open(request, timeout=_TIMEOUT_S):
+                return
+        # Never the text of an answer, which may quote the URL.
+        except HTTPError as error:
+            error.close()
+            moved = ", a redirect: configure the final URL" if 300 <= error.code < 400 else ""
+            problem = f"status {error.code}{moved}"
+        except OSError as error:
+            problem = str(getattr(error, "reason", error))
+        except (HTTPException, ValueError) as error:
+            problem = type(error).__name__
+        raise Unavailable(f"{self.name}: {problem}")
+
+
+def _split(url: str) -> SplitResult:
+    with suppress(ValueError):  # whose text quotes a part of it
+        parts = urlsplit(url)
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
+            return parts
+    raise ConfigError(
+        "a webhook's address begins with http:// or https:// and a host; special characters in "
+        "its password must be percent-encoded"
+    )
+
+
+def summary(escalation: Escalation) -> str:
+    """What is wrong with which component, in a few words."""
+    return f"{condition_name(escalation) or escalation.type} of {escalation.component}"
+
+
+def slack_message(escalation: Escalation) -> dict[str, Any]:
+    """A message for an incoming webhook of Slack. Ids and errors stay text, and mention no one."""
+    named = Alert.of(escalation)
+    is_open = escalation.status is EscalationStatus.OPEN
+    status = f"FIRING, {escalation.severity.lower()}" if is_open else escalation.status
+    lines = [f"[{status}] {named.name}: {named.component}", clean_text(named.message)]
+    if is_open:
+        lines += [named.advice, f"$ {named.command}"]
+    elif escalation.by.startswith("user:"):
+        lines.append(f"{escalation.by} {escalation.note}")
+    text = html.escape("\n".join(map(printable, lines)), quote=False)
+    return {"text": text, "mrkdwn": False, "unfurl_links": False, "unfurl_media": False}
 
 
 def alert(escalation: Escalation, now: datetime) -> dict[str, Any]:
     """An alert for Alertmanager's API (v2). The labels identify the escalation."""
     over = escalation.status is EscalationStatus.RESOLVED
+    named = Alert.of(escalation)
     opened = datetime.fromtimestamp(escalation.opened_at / 1000, UTC)
     return {
         "labels": {
-            "alertname": "HeadwaterEscalation",
+            "alertname": f"Headwater{condition_name(escalation) or 'Escalation'}",
             "failure_id": escalation.failure_id,
             "type": escalation.type.value,
             "severity": escalation.severity.value.lower(),
             "component": escalation.component,
         },
         "annotations": {
-            "summary": f"{escalation.type} of {escalation.component}",
+            "summary": summary(escalation),
+            "alert": named.name,
+            "advice": named.advice,
             "description": escalation.message,
             "status": escalation.status.value,
             "attempts": str(len(escalation.tried)),
-            "command": f"headwater incident {escalation.failure_id}",
+            "command": named.command,
         },
         "startsAt": opened.isoformat(),
         "endsAt": (now if over else now + _LASTS).isoformat(),
@@ -151,15 +216,22 @@ def alert(escalation: Escalation, now: datetime) -> dict[str, Any]:
 
 def escalation_json(escalation: Escalation) -> dict[str, Any]:
     """An escalation as JSON for commands, with ``tried`` as a list."""
-    return {**escalation.to_record(), "tried": escalation.tried}
+    named = Alert.of(escalation)
+    about = {"alert": named.name, "advice": named.advice, "command": named.command}
+    return {**escalation.to_record(), "tried": escalation.tried, **about}
 
 
 def make_notifiers(
-    webhooks: Sequence[str] = (), commands: Sequence[Sequence[str]] = ()
+    webhooks: Sequence[str] = (), commands: Sequence[Sequence[str]] = (), slack: Sequence[str] = ()
 ) -> list[Notifier]:
     """The log notifier, and one for each webhook and command."""
-    return [
-        LogNotifier(),
+    made: list[WebhookNotifier | CommandNotifier] = [
         *(WebhookNotifier(url) for url in webhooks),
+        *(WebhookNotifier(url, slack=True) for url in slack),
         *(CommandNotifier(command) for command in commands),
     ]
+    names: Counter[str] = Counter()
+    for each in made:  # receipts and the audit tell them apart by name
+        names[each.name] += 1
+        each.name += f" #{names[each.name]}" if names[each.name] > 1 else ""
+    return [LogNotifier(), *made]

@@ -163,7 +163,7 @@ class PerformanceDegradationStrategy:
     """
 
     name = "performance-degradation"
-    priority = 100
+    priority = 3
 
     def __init__(self, check_s: float = _CHECK_S) -> None:
         self._check_s = check_s

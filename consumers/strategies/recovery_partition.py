@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 from headwater.clock import suspended_clock, wall_ms
-from headwater.fleet.feed import partitions_of
+from headwater.fleet.alerts import condition_name
+from headwater.fleet.feed import partition_for
 from headwater.fleet.records import (
     UNDER_WAY,
     Escalation,
@@ -24,10 +25,10 @@ from headwater.fleet.records import (
     Severity,
     StepState,
 )
-from headwater.log.chain import partition_of
 
 from .admission import AdmissionRequest, RecoveryAdmission, is_worse
 from .context import ServiceContext
+from .delivery import REPEAT_S
 from .escalation import Escalator
 from .journal import CLEARED, RecoveryJournal, first_result
 from .recovery_run import RecoveryRun, RetryPolicy
@@ -69,17 +70,22 @@ class FailureQueue:
         return self._by_id.get(failure_id)
 
     def heads(
-        self, busy: Collection[str], held: Callable[[FailureEvent], bool]
+        self,
+        busy: Collection[str],
+        held: Callable[[FailureEvent], bool],
+        strategies: Sequence[Strategy] = (),
     ) -> Iterator[tuple[AdmissionRequest, QueuedFailure]]:
         """Of each component without a recovery in progress the first failure that is not held."""
         for component, queue in self._waiting.items():
             free = (each for each in queue if not held(each.failure))
             if component not in busy and (first := next(free, None)) is not None:
+                strategy = choose(strategies, first.failure.type)
                 yield (
                     AdmissionRequest(
                         component=component,
                         severity=first.failure.severity,
                         number=first.offset,
+                        priority=0 if strategy is None else strategy.priority,
                     ),
                     first,
                 )
@@ -113,7 +119,6 @@ class FailureQueue:
 log = logging.getLogger("headwater.strategies")
 
 _ENDED = 1000
-_REPEAT_S = 1200.0
 _TAKEN_OVER_S = 10.0
 _FORGET_S = 3600.0
 _KEPT_MS = 31 * 86_400_000
@@ -218,7 +223,7 @@ class RecoveryPartition:
 
     def on_escalation(self, escalation: Escalation) -> None:
         """Handle a change of an escalation. Other people are notified of what a person changed."""
-        if partition_of(escalation.component.encode(), partitions_of("recovery")) != self.number:
+        if not self._has(escalation):
             return
         if escalation.by.startswith("user:"):
             self._making.escalator.notify_later(escalation)
@@ -232,17 +237,24 @@ class RecoveryPartition:
             escalation = self._fleet.escalation(result.failure_id)
             if result.status in UNDER_WAY or not 0 < result.finished_at < before:
                 continue
+            if escalation is not None and escalation.status is EscalationStatus.OPEN:
+                continue
             sender.send("outcomes", result.failure_id, None, by=result.component)
             if escalation is not None and escalation.status is EscalationStatus.RESOLVED:
                 sender.send("escalations", result.failure_id, None)
+        for each in filter(self._has, self._fleet.escalations()):
+            over = each.status is EscalationStatus.RESOLVED and each.updated_at < before
+            if over and condition_name(each):
+                sender.send("escalations", each.failure_id, None)
+
+    def _has(self, escalation: Escalation) -> bool:
+        return partition_for("recovery", escalation.component) == self.number
 
     def _repeat(self) -> None:
-        """Repeat the notifications of open escalations, whose alerts would expire."""
-        self._repeat_s = suspended_clock() + _REPEAT_S
-        for result in self._fleet.outcomes(self.number):
-            escalation = self._fleet.escalation(result.failure_id)
-            if escalation is not None and escalation.status is not EscalationStatus.RESOLVED:
-                self._making.escalator.notify_later(escalation, again=True)
+        """Repeat the notifications that were not delivered, or whose alerts would expire."""
+        self._repeat_s = suspended_clock() + REPEAT_S
+        for escalation in filter(self._has, self._fleet.escalations()):
+            self._making.escalator.notify_later(escalation, again=True)
 
     def _settle_escalated(self, run: RecoveryRun) -> None:
         """Handle what came while the recovery was ending: a person has resolved the escalation, or
@@ -365,7 +377,7 @@ class RecoveryPartition:
 
     def _admit(self, running: Sequence[Severity]) -> None:
         busy = {run.component for run in self.runs.values()}
-        heads = dict(self._queues.heads(busy, self._held))
+        heads = dict(self._queues.heads(busy, self._held, self._making.strategies))
         if heads:
             for waiting in self._admission.admit(heads, running, suspended_clock()):
                 self._start_new(heads[waiting])

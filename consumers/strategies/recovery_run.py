@@ -9,15 +9,17 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
+from headwater.clock import back_off, back_offs
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.components import NotAnAgent
 from headwater.fleet.records import FailureEvent, RecoveryStatus, Severity, StepState
 from headwater.text import error_text
+from headwater.tracing import span
 
 from .context import HandedOver, RecoveryContext, ServiceContext, Superseded
 from .escalation import Escalator
-from .journal import MUST_FINISH, RecoveryJournal, Unrecorded, failure_of
+from .journal import MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded, failure_of
 from .strategy import Strategy, StrategyResult
 
 log = logging.getLogger("headwater.strategies")
@@ -36,7 +38,7 @@ class RetryPolicy:
 
     def wait_s(self, attempts: int) -> float:
         """The wait after a number of attempts."""
-        return min(self.longest_s, self.first_s * 2.0 ** min(attempts - 1, 32))
+        return back_off(attempts, self.first_s, self.longest_s)
 
 
 class RecoveryRun:
@@ -139,7 +141,7 @@ class RecoveryRun:
         self._escalator.open(self.journal, message, wait=False)
 
     def _run(self) -> None:
-        again_s = _AGAIN_S
+        pauses = back_offs(_AGAIN_S, 10.0)
         while True:
             try:
                 if self._resumed:
@@ -157,8 +159,7 @@ class RecoveryRun:
                     logging.ERROR if serious else logging.WARNING,
                     "recovery %s is delayed: %s", self.failure_id, error,
                 )  # fmt: skip
-                time.sleep(again_s)
-                again_s = min(2 * again_s, 10.0)
+                time.sleep(next(pauses))
                 self._resumed = True
             except Exception as error:
                 log.error("recovery %s: ended by an internal error", self.failure_id, exc_info=True)
@@ -215,7 +216,7 @@ class RecoveryRun:
                 return
             attempt = self.journal.result.attempt
             made = attempt - self._first_attempt() + 1
-            if self.context.cleared and result.again and not self._must_finish:
+            if self.context.cleared and result.again and not (self._must_finish or result.healing):
                 self._finish(
                     RecoveryStatus.SKIPPED, f"the failure has cleared; last error: {result.error}"
                 )
@@ -256,6 +257,7 @@ class RecoveryRun:
                 error=recorded["error"],
                 items=tuple(journal.result.items),
                 again=recorded["again"],
+                healing=recorded.get("healing", False),
             )
         began_s = time.monotonic()
         result = self._guarded()
@@ -276,6 +278,7 @@ class RecoveryRun:
                 "message": result.message,
                 "error": result.error,
                 "again": result.again,
+                **({"healing": True} if result.healing else {}),
                 "seconds": round(result.seconds, 4),
             },
         )
@@ -288,7 +291,8 @@ class RecoveryRun:
             what = self.journal.result.type
             return StrategyResult(success=False, message=f"no strategy handles {what}", again=False)
         try:
-            return self._strategy.recover(self.context.failure, self.context)
+            with span("strategy", strategy=self._strategy.name, failure_id=self.failure_id):
+                return self._strategy.recover(self.context.failure, self.context)
         except (HandedOver, Superseded, Unrecorded):
             raise
         except NotAnAgent:
@@ -320,7 +324,11 @@ class RecoveryRun:
 
     def _finish(self, status: RecoveryStatus, message: str, error: str = "") -> None:
         if status is not RecoveryStatus.ESCALATED:
-            self._escalator.close(self.journal, message)
+            notice = self.journal.step(TO_ACKNOWLEDGE)
+            if notice is not None and notice.detail.get("message") != "":
+                self._escalator.open(self.journal, notice.detail.get("message", message), anew=True)
+            else:
+                self._escalator.close(self.journal, message)
         started = self.journal.result.started_at
         detected = failure_of(self.journal.result).detected_at
         self.journal.update(

@@ -25,7 +25,7 @@ class ResourceExhaustionStrategy:
     """
 
     name = "resource-exhaustion"
-    priority = 100
+    priority = 2
 
     def __init__(self, shed: ShedPolicy | None = None, *, check_s: float = _CHECK_S) -> None:
         self._shed = shed or ShedPolicy()

@@ -6,19 +6,19 @@ import logging
 import queue
 import sys
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from headwater.access import STRATEGIES
 from headwater.client import Client
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
-from headwater.fleet.feed import Sender, decoded, partitions_of
+from headwater.fleet.alerts import RULES, firing
+from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.records import (
     Command,
     CommandKind,
@@ -30,14 +30,18 @@ from headwater.fleet.records import (
     Severity,
 )
 from headwater.kafka import clients
+from headwater.kafka.access import STRATEGIES
 from headwater.kafka.errors import is_retryable, to_headwater
-from headwater.kafka.reader import Reader, read_batch
-from headwater.topics import connect_fleet
+from headwater.kafka.membership import GroupMember
+from headwater.kafka.reader import ReaderPool
+from headwater.kafka.topics import connect_fleet
+from headwater.process.endpoint import MetricFamily, gauge, loop_problem
 
 from ..detectors.detector import Finding
 from ..detectors.failure_log import FailureLog
 from ..detectors.node_failure import process_failure
 from .admission import RecoveryAdmission, RecoveryLimits
+from .alerting import AlertWatch
 from .context import STALL_S, ServiceContext
 from .escalation import Escalator
 from .fleet_view import FleetView
@@ -125,6 +129,28 @@ class RecoveryService:
         """Partitions of which it is not known yet how far their outcomes must be read."""
         self._commit_at = 0.0
         self.ready = threading.Event()
+        self._ran_s: float | None = None
+        self._ended = threading.Event()
+
+    def problem(self) -> str:
+        """Why it handles no failures; empty if it does."""
+        ran_s = self._ran_s
+        return loop_problem(ran_s, joined=ran_s is not None and self._member.joined)
+
+    def metrics(self) -> Iterable[MetricFamily]:
+        """The fleet's alerts, and this instance's recoveries and notifications."""
+        if self._ran_s is None:
+            return
+        names = Counter(each.name for each in firing(self._fleet.escalations()))
+        yield gauge("alerts", "Alerts that fire.", {name: names[name] for name in RULES}, "alert")
+        running = sum(len(each.runs) for each in tuple(self._live.values()))
+        yield gauge("recoveries_running", "Recoveries of failures in progress.", running)
+        waiting = self._escalator.undelivered
+        yield gauge("notifications_waiting", "Notifications not yet delivered.", waiting)
+
+    def _is_mine(self, component: str) -> bool:
+        # After a stall, another instance may have the partition.
+        return partition_for("recovery", component) in self._live and not self.problem()
 
     def run(self, stop: threading.Event) -> None:
         """Handle failures until ``stop`` is set; other instances continue the recoveries in
@@ -138,7 +164,7 @@ class RecoveryService:
         self._shared = ServiceContext(
             self._config, self._sender, self._fleet, lambda: Client(self._config)
         )
-        self._reader = Reader(self._config, clients.POINT_READS)
+        self._readers = ReaderPool(self._config, clients.POINT_READS)
         escalator = Escalator(
             self._sender, self._fleet, self._settings.notifiers, self._config.node_id
         )
@@ -152,17 +178,14 @@ class RecoveryService:
         self._admission = RecoveryAdmission(self._settings.limits, suspended_clock())
         self._fleet.on_outcome = lambda partition, result: self._news.put((partition, result))
         self._fleet.on_escalation = self._news.put
+        self._fleet.on_receipt = escalator.receipts.take
         self._detectors = DetectorWatch(self._config, self._fleet)
-        self._consumer = self._make_consumer()
+        self._member = self._join()
         try:
             self._warm_up()
             self._fleet.start()
-            self._consumer.subscribe(
-                [self._topic],
-                on_assign=self._on_assign,
-                on_revoke=self._on_revoke,
-                on_lost=self._on_lost,
-            )
+            alerts = AlertWatch(self._config, self._fleet, escalator, self._is_mine)
+            threading.Thread(target=alerts.run, args=(self._ended,), daemon=True).start()
             log.info(
                 "strategies %s started: %s",
                 self._config.node_id, ", ".join(each.name for each in self._strategies),
@@ -170,6 +193,7 @@ class RecoveryService:
             while not stop.is_set():
                 try:
                     self._run_once()
+                    self._ran_s = suspended_clock()
                 except RetryableError as error:
                     log.warning("handling failures was interrupted, retrying: %s", error)
                     stop.wait(_AGAIN_S)
@@ -195,15 +219,21 @@ class RecoveryService:
         first_result(for_nothing, now).encode()
         Command(command_id="", node_id="", kind=CommandKind.START, issued_at=now).encode()
 
-    def _make_consumer(self) -> Consumer:
-        return clients.consumer(
+    def _join(self) -> GroupMember:
+        return GroupMember(
             self._config,
-            _TUNING,
-            group_id=STRATEGIES.group_id(self._config),
-            group_protocol="consumer",
+            STRATEGIES.group_id(self._config),
+            self._topic,
             # Without a committed offset, read from the beginning.
-            auto_offset_reset="earliest",
+            _TUNING | {"auto.offset.reset": "earliest"},
+            on_assign=self._on_assign,
+            on_revoke=self._on_revoke,
+            on_lost=self._on_lost,
         )
+
+    @property
+    def _consumer(self) -> Consumer:
+        return self._member.consumer
 
     def _run_once(self) -> None:
         if suspended_clock() - self._shared.polled_s > STALL_S and not self._still_ours():
@@ -237,10 +267,11 @@ class RecoveryService:
         return self._commit(asynchronous=False)
 
     def _outcomes_end(self, number: int) -> int:
-        return self._reader.range(self._config.topic("outcomes"), number)[1]
+        with self._readers.lend() as reader:
+            return reader.range(self._config.topic("outcomes"), number)[1]
 
     def _poll(self) -> list[Message]:
-        return read_batch(self._consumer, _POLL_S, "reading failures", _BATCH)
+        return self._member.read(_POLL_S, _BATCH)
 
     def _read(self) -> None:
         """Take new failures. One that cannot be handled now stays the first of the next call."""
@@ -343,11 +374,14 @@ class RecoveryService:
                 partition.close(timeout_s)
 
     def _shut_down(self) -> None:
+        self._ran_s = None
+        self._ended.set()
         self._commit(asynchronous=False)
         self._drop(list(self._live), _END_S)
-        self._consumer.close()
+        self._member.close()
+        self._escalator.stop()
         self._fleet.close()
-        self._reader.close()
+        self._readers.close()
         self._shared.close()
         self._sender.close()
         log.info("strategies %s stopped", self._config.node_id)

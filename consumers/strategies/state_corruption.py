@@ -1,41 +1,48 @@
 """STATE_CORRUPTION: stops the agent, restores the best state that can be proved, and starts it.
 
 The sources, in this order: the log with its snapshots and checkpoints, the warm replica on another
-node, the backup, and a new instance, with a warning that the state is lost.
+node, the backup, and the owner's memory. State is discarded only after all of them have answered
+that they cannot prove it, and a person has to acknowledge that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+from headwater.client.repair import Repaired
 from headwater.errors import (
     AgentNotFound,
-    InvalidState,
-    PointNotFound,
     Unprovable,
 )
 from headwater.fleet.components import agent_of
-from headwater.fleet.records import FailureEvent, FailureType
-from headwater.recovery import Recovered
-from headwater.recovery.layers import BACKUP, LOG, LOG_LAYERS, OTHER_LAYERS, REPLICA
+from headwater.fleet.records import CommandKind, FailureEvent, FailureType
+from headwater.recovery.layers import (
+    BACKUP,
+    LOG,
+    LOG_LAYERS,
+    OTHER_LAYERS,
+    REPLICA,
+    SourceUnanswered,
+)
 
-from .agent_steps import repair_from_replica, start, stop
+from .agent_steps import replica_nodes, running, send_command, start, stop
 from .context import RecoveryContext
 from .strategy import StrategyResult
 
 LOST = "lost"
 """In the context of a drill's failure: the layers that it treats as lost."""
 _CLAIM = timedelta(seconds=20)
-_NOT_RESTORABLE = (Unprovable, PointNotFound, InvalidState)
 
 
 class StateCorruptionStrategy:
     """Stops the agent, restores its state, and starts it."""
 
     name = "state-corruption"
-    priority = 100
+    priority = 1
 
     def can_handle(self, failure_type: FailureType) -> bool:
         """Handles STATE_CORRUPTION."""
@@ -44,6 +51,16 @@ class StateCorruptionStrategy:
     def recover(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
         """Stop, restore, start."""
         agent = agent_of(failure.component)
+        if failure.context.get("check") == "transitions":
+            # The state is proved, and others may have acted on it.
+            said = (
+                f"{failure.description}; only reported: the change stays and the agent is not "
+                f"stopped, see `headwater history {agent}`"
+            )
+            context.require_acknowledgement(said)
+            return StrategyResult(success=True, message=said)
+        if not context.begun("stop"):
+            self._save_last_copy(context, agent)
         place = stop(context, agent)
         restored = context.step("restore", lambda _: self._restore(context, agent, failure))
         if restored["lost"]:
@@ -57,61 +74,81 @@ class StateCorruptionStrategy:
             items=(item,),
         )
 
+    def _save_last_copy(self, context: RecoveryContext, agent: str) -> None:
+        """Have the owner write its state if no other copy is known: stopping it would end that."""
+        route = running(context, agent)
+        if route is None:
+            return
+        with suppress(Unprovable, SourceUnanswered):
+            with suppress(AgentNotFound):
+                context.client.recover(agent, upgrade=False)
+            return
+        for node_id in replica_nodes(context, agent)[:1]:
+            if send_command(context, "ask", CommandKind.VERIFY, agent, node_id).get("replica"):
+                return
+        _write_copy(context, "owner", agent, route.node_id)
+
     def _restore(
         self, context: RecoveryContext, agent: str, failure: FailureEvent
     ) -> dict[str, Any]:
-        return (
-            self._from(LOG, LOG_LAYERS, context, agent, failure)
-            or self._from_replica(context, agent, failure)
-            or self._from(BACKUP, OTHER_LAYERS, context, agent, failure)
-            or self._repair(context, agent)
-        )
+        sources = [
+            (LOG, partial(self._from, LOG, LOG_LAYERS)),
+            *((REPLICA, partial(self._from_replica, n)) for n in replica_nodes(context, agent)),
+            (BACKUP, partial(self._from, BACKUP, OTHER_LAYERS)),
+        ]
+        unanswered = []
+        for layer, restore in sources:
+            try:
+                if layer not in failure.context.get(LOST, ()) and (done := restore(context, agent)):
+                    return done
+            except SourceUnanswered as error:
+                unanswered.append(str(error))
+        if unanswered:
+            raise SourceUnanswered("; ".join(unanswered))
+        return self._repair(context, agent)
 
     def _from(
-        self,
-        name: str,
-        searched: Collection[str],
-        context: RecoveryContext,
-        agent: str,
-        failure: FailureEvent,
+        self, name: str, searched: Collection[str], context: RecoveryContext, agent: str
     ) -> dict[str, Any] | None:
         """Restore the agent from these layers; None if they do not prove its state."""
-        if name in failure.context.get(LOST, ()):
-            return None
-        client, bad = context.client, failure.context.get("version")
         try:
-            found = client.recover(agent, upgrade=False, layers=searched)
+            found = context.client.recover(agent, upgrade=False, layers=searched)
         except AgentNotFound:
             return _outcome("gone", 0, 0, f"{agent} was deleted in the meantime")
         except Unprovable as error:
             context.note("layer.failed", str(error), layer=name)
             return None
-        if failure.context.get("check") == "transitions" and bad is not None:
-            return self._back_to(context, found, int(bad) - 1)
         # In full, it does not depend on anything before it.
-        version = client.rewrite(found, timeout=_CLAIM)
+        version = context.client._rewrite(found, timeout=_CLAIM)
         said = f"{agent}: recovered version {found.version} from the {name}, and wrote it in full"
         return _outcome(name, version, 0, said)
 
     def _from_replica(
-        self, context: RecoveryContext, agent: str, failure: FailureEvent
+        self, node_id: str, context: RecoveryContext, agent: str
     ) -> dict[str, Any] | None:
-        """Have the node with the agent's warm replica write it to the log; None if none can."""
-        if REPLICA in failure.context.get(LOST, ()):
-            return None
-        if failure.context.get("check") == "transitions":  # the replica has the same state
-            return None
-        result = repair_from_replica(context, agent)
+        """Have a node write its warm replica to the log; None if it has none that is right."""
+        result = _write_copy(context, f"replica.{node_id}", agent, node_id)
         if not result["ok"]:
             context.note("layer.failed", result["error"], layer=REPLICA)
             return None
-        said = f"{agent}: node {result['node_id']} wrote its warm replica of the state in full"
+        said = f"{agent}: node {node_id} wrote its warm replica of the state in full"
         return _outcome(REPLICA, result["version"], 0, said)
 
     def _repair(self, context: RecoveryContext, agent: str) -> dict[str, Any]:
+        # Before: an instance that continues after a crash finds an agent that looks intact.
+        context.require_acknowledgement(
+            f"a repair of {agent} was interrupted, and may have discarded state; see "
+            f"`headwater history {agent}` and `headwater dead-letters`"
+        )
         repaired = context.client.repair(
             agent, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM
         )
+        outcome = self._describe(context, repaired)
+        context.require_acknowledgement(outcome["message"] if outcome["lost"] else "")
+        return outcome
+
+    def _describe(self, context: RecoveryContext, repaired: Repaired) -> dict[str, Any]:
+        agent = repaired.agent_id
         if repaired.derived_from:
             said = f"{agent} was derived again from {', '.join(repaired.derived_from)}"
             context.note("state.repaired", said, sources=list(repaired.derived_from))
@@ -123,39 +160,27 @@ class StateCorruptionStrategy:
             f"{agent} continues from version {repaired.version} ({layer})",
             tried=[f"{a.layer} {a.version}: {a.refused}" for a in repaired.tried],
         )
+        undo = f"; if a backup appears, see `headwater restore {agent} {repaired.head} --dry-run`"
         if repaired.version == 0 and repaired.head:
             said = (
                 f"{agent} has no recoverable state: it starts empty, and {lost} versions are "
                 "lost; its events are in dead-letters"
             )
-            return _outcome("new", 0, lost, said)
+            return _outcome("new", 0, lost, said + undo)
         said = f"{agent} continues from version {repaired.version}"
         if lost:
-            said += f", and the {lost} after it are lost; their events are in dead-letters"
+            said += f", and the {lost} after it are lost; their events are in dead-letters{undo}"
         return _outcome(layer, repaired.version, lost, said)
 
-    def _back_to(self, context: RecoveryContext, found: Recovered, good: int) -> dict[str, Any]:
-        """Restore the state before an invalid transition."""
-        client, agent = context.client, found.agent_id
-        moments: list[tuple[str, int | str]] = [("version", good)]
-        points = [c for c in client.checkpoints(agent) if c.version <= good]
-        moments += [("checkpoint", c.checkpoint_id) for c in points]
-        moments.append(("new", 0))
-        refused = []
-        for layer, moment in moments:
-            try:
-                restored = client.restore(
-                    agent, moment, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM
-                )
-            except _NOT_RESTORABLE as error:
-                refused.append(f"{layer} {moment}: {error}")
-                continue
-            target = restored.target.version
-            said = f"{agent} was restored to version {target}; a checkpoint keeps the later state"
-            if not target and good:
-                said = f"{agent} starts empty: no state before version {good + 1} can be recovered"
-            return {**_outcome(layer, target, found.version - target, said), "refused": refused}
-        raise Unprovable(f"no state of agent {agent!r} can be restored", refused)
+
+def _write_copy(context: RecoveryContext, step: str, agent: str, node_id: str) -> dict[str, Any]:
+    """A step: have a node write its copy of a state in full. Raises :class:`SourceUnanswered`
+    unless it does, or replies that it has no copy that is right.
+    """
+    result = send_command(context, step, CommandKind.REPAIR, agent, node_id)
+    if not (result["ok"] or result.get("absent")):
+        raise SourceUnanswered(f"node {node_id} may have the state of {agent}: {result['error']}")
+    return result
 
 
 def _outcome(layer: str, version: int, lost: int, message: str) -> dict[str, Any]:

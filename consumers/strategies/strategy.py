@@ -9,13 +9,14 @@ from typing import Protocol, runtime_checkable
 
 from headwater.errors import ConfigError
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryItem
-from headwater.plugins import installed_plugins
+from headwater.loader import installed_plugins
 
 from .context import RecoveryContext
 
 log = logging.getLogger("headwater.strategies")
 
 ENTRY_POINTS = "headwater.strategies"
+_REPLACED_BELOW = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +36,8 @@ class StrategyResult:
     seconds: float = 0.0
     again: bool = True
     after_s: float | None = None
+    healing: bool = False
+    """Whether to try again even if the failure has cleared."""
 
 
 @runtime_checkable
@@ -52,7 +55,7 @@ class Strategy(Protocol):
 
     @property
     def priority(self) -> int:
-        """Of several strategies for a failure, the one with the lowest value is used."""
+        """Smaller first: in :func:`choose`, and among waiting recoveries of equal severity."""
         ...
 
     def can_handle(self, failure_type: FailureType) -> bool:
@@ -65,9 +68,16 @@ class Strategy(Protocol):
 
 
 def choose(strategies: Iterable[Strategy], failure_type: FailureType) -> Strategy | None:
-    """The strategy for a type of failure: the lowest priority, then the first name."""
+    """The strategy for a type of failure: the lowest priority, then the first name. Any other
+    strategy with a priority below 100 replaces the built-in one.
+    """
     able = [each for each in strategies if each.can_handle(failure_type)]
-    return min(able, key=lambda each: (each.priority, each.name), default=None)
+    return min(able, key=_precedence, default=None)
+
+
+def _precedence(strategy: Strategy) -> tuple[int, str]:
+    built_in = type(strategy).__module__.rpartition(".")[0] == __name__.rpartition(".")[0]
+    return _REPLACED_BELOW if built_in else strategy.priority, strategy.name
 
 
 def user_strategies() -> list[Strategy]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from headwater.clock import back_off
 from headwater.fleet.components import agent_of
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
 
@@ -38,7 +39,7 @@ class TimeoutStrategy:
     """Restarts the agent on its node, then on another one, with a growing delay."""
 
     name = "timeout"
-    priority = 100
+    priority = 2
 
     def can_handle(self, failure_type: FailureType) -> bool:
         """Handles TIMEOUT."""
@@ -115,7 +116,7 @@ class TimeoutStrategy:
 
 def back_off_s(attempt: int) -> float:
     """How long to wait after an attempt."""
-    return float(min(_LONGEST_BACK_OFF_S, _FIRST_BACK_OFF_S * 2.0 ** min(attempt - 1, 32)))
+    return back_off(attempt, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
 
 
 def _known(failure: FailureEvent) -> dict[str, Any]:

@@ -1,39 +1,81 @@
 """Headwater: durable, self-recovering state for AI agents on Apache Kafka.
 
-These are the names that agents' code needs; all errors are in :mod:`headwater.errors`, and result
-types stand beside the functions that return them.
+These are the names that agents' code needs, and all errors. Result types stand beside the functions
+that return them.
 """
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from headwater import _compat
+from headwater.errors import (
+    AgentExists,
+    AgentFailed,
+    AgentNotFound,
+    AgentOwned,
+    AuthenticationFailed,
+    ChangeRejected,
+    ChangesDropped,
+    ConfigError,
+    Conflict,
+    CorruptData,
+    DecompressionBomb,
+    DrillNotHeld,
+    EffectUnknown,
+    Fenced,
+    ForkedProcess,
+    HeadwaterError,
+    InboxFull,
+    InDoubt,
+    InputRevoked,
+    InvalidHistory,
+    InvalidState,
+    KeyNotFound,
+    LocalKafkaError,
+    NotEmpty,
+    OutcomeUnknown,
+    OutdatedService,
+    PointNotFound,
+    ResultTimeout,
+    RetryableError,
+    SchemaTooNew,
+    SessionClosed,
+    StateTooNew,
+    TerminalError,
+    TooLarge,
+    TooStale,
+    TopicMismatch,
+    Unavailable,
+    UndecodableRecord,
+    Unprovable,
+    UnsupportedFormat,
+    UnsupportedValue,
+    UpgradeFailed,
+)
 
 if TYPE_CHECKING:
+    from headwater.agent.async_session import AsyncSession
+    from headwater.agent.current import current_agent
     from headwater.agent.session import Session
-    from headwater.aio import AsyncClient, AsyncSession
+    from headwater.agent.steps import Wait
     from headwater.client import Client
+    from headwater.client.aio import AsyncClient
+    from headwater.client.connection import connect
+    from headwater.client.migrations import Migrations
+    from headwater.client.signals import checkpoint_on_signals
+    from headwater.client.watching import Update
     from headwater.config import Config
-    from headwater.connection import connect
-    from headwater.errors import (
-        AgentNotFound,
-        AgentOwned,
-        ChangesDropped,
-        Conflict,
-        Fenced,
-        HeadwaterError,
-        InDoubt,
-        RetryableError,
-        TerminalError,
-        Unavailable,
-    )
-    from headwater.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
-    from headwater.migrations import Migrations
+    from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
     from headwater.node.hosted import DONE, HostedAgent
     from headwater.recovery import Recovered
-    from headwater.signals import checkpoint_on_signals
     from headwater.state.draft import plain
+    from headwater.state.inbox import Inbox, Message
+    from headwater.state.life import Done, Failed
     from headwater.state.model import AgentState
+    from headwater.state.objects import StoredObject
 
 __all__ = [
     "BOUNDED",
@@ -42,72 +84,116 @@ __all__ = [
     "EVENTUAL",
     "STRONG",
     "WEAK",
+    "AgentExists",
+    "AgentFailed",
     "AgentNotFound",
     "AgentOwned",
     "AgentState",
     "AsyncClient",
     "AsyncSession",
+    "AuthenticationFailed",
+    "ChangeRejected",
     "ChangesDropped",
     "Client",
     "Config",
+    "ConfigError",
     "Conflict",
+    "CorruptData",
+    "DecompressionBomb",
+    "Done",
+    "DrillNotHeld",
+    "EffectUnknown",
+    "Failed",
     "Fenced",
+    "ForkedProcess",
     "HeadwaterError",
     "HostedAgent",
     "InDoubt",
+    "Inbox",
+    "InboxFull",
+    "InputRevoked",
+    "InvalidHistory",
+    "InvalidState",
+    "KeyNotFound",
     "Level",
+    "LocalKafkaError",
+    "Message",
     "Migrations",
+    "NotEmpty",
+    "OutcomeUnknown",
+    "OutdatedService",
+    "PointNotFound",
     "Recovered",
+    "ResultTimeout",
     "RetryableError",
+    "SchemaTooNew",
     "Session",
+    "SessionClosed",
+    "StateTooNew",
+    "StoredObject",
     "TerminalError",
+    "TooLarge",
+    "TooStale",
+    "TopicMismatch",
     "Unavailable",
+    "UndecodableRecord",
+    "Unprovable",
+    "UnsupportedFormat",
+    "UnsupportedValue",
+    "Update",
+    "UpgradeFailed",
+    "Wait",
     "checkpoint_on_signals",
     "connect",
+    "current_agent",
     "plain",
 ]
 
 _HOMES = {
     "Session": "headwater.agent.session",
-    "AsyncClient": "headwater.aio",
-    "AsyncSession": "headwater.aio",
+    "AsyncClient": "headwater.client.aio",
+    "AsyncSession": "headwater.agent.async_session",
     "Client": "headwater.client",
     "Config": "headwater.config",
-    "connect": "headwater.connection",
-    "AgentNotFound": "headwater.errors",
-    "AgentOwned": "headwater.errors",
-    "ChangesDropped": "headwater.errors",
-    "Conflict": "headwater.errors",
-    "Fenced": "headwater.errors",
-    "HeadwaterError": "headwater.errors",
-    "InDoubt": "headwater.errors",
-    "RetryableError": "headwater.errors",
-    "TerminalError": "headwater.errors",
-    "Unavailable": "headwater.errors",
-    "BOUNDED": "headwater.levels",
-    "CAUSAL": "headwater.levels",
-    "EVENTUAL": "headwater.levels",
-    "Level": "headwater.levels",
-    "STRONG": "headwater.levels",
-    "WEAK": "headwater.levels",
-    "Migrations": "headwater.migrations",
+    "connect": "headwater.client.connection",
+    "current_agent": "headwater.agent.current",
+    "BOUNDED": "headwater.config.levels",
+    "CAUSAL": "headwater.config.levels",
+    "EVENTUAL": "headwater.config.levels",
+    "Inbox": "headwater.state.inbox",
+    "Message": "headwater.state.inbox",
+    "Level": "headwater.config.levels",
+    "STRONG": "headwater.config.levels",
+    "WEAK": "headwater.config.levels",
+    "Migrations": "headwater.client.migrations",
     "DONE": "headwater.node.hosted",
+    "Done": "headwater.state.life",
+    "Failed": "headwater.state.life",
+    "Wait": "headwater.agent.steps",
     "HostedAgent": "headwater.node.hosted",
     "Recovered": "headwater.recovery",
-    "checkpoint_on_signals": "headwater.signals",
+    "checkpoint_on_signals": "headwater.client.signals",
+    "Update": "headwater.client.watching",
     "plain": "headwater.state.draft",
     "AgentState": "headwater.state.model",
+    "StoredObject": "headwater.state.objects",
 }
 """Where each name is at home: imported when it is first used, so that a command line that only
 prints its help does not load Kafka's client."""
 
+sys.meta_path.append(_compat.FormerModules())
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(import_module(_HOMES[name]), name)
-    return value
+if not TYPE_CHECKING:  # a type checker would accept any name
+    globals()["__all__"] = [*__all__, *_compat.NAMES[__name__]]  # for import *
+
+    def __getattr__(name):
+        if name in _compat.MODULES:
+            return import_module(f"headwater.{name}")
+        if name not in _HOMES:
+            return _compat.former_name(__name__, name)
+        value = globals()[name] = getattr(import_module(_HOMES[name]), name)
+        return value
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *_HOMES})

@@ -1,9 +1,10 @@
-"""The clocks that leases and records use; tests put their own in place of these."""
+"""The clocks that leases and records use, which tests replace, and the back-off of retries."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import count, repeat
 
 Clock = Callable[[], float]
 
@@ -20,3 +21,14 @@ def suspended_clock() -> float:
 def wall_ms() -> int:
     """Milliseconds since 1970, as records tell time. No ownership is decided by it."""
     return time.time_ns() // 1_000_000
+
+
+def back_off(attempt: int, first_s: float, longest_s: float) -> float:
+    """The wait after an attempt, counted from 1: ``first_s``, doubled up to ``longest_s``."""
+    doublings = min(max(attempt - 1, 0), 64)  # 2.0**1024 overflows
+    return min(first_s * 2.0**doublings, longest_s)
+
+
+def back_offs(first_s: float, longest_s: float) -> Iterator[float]:
+    """The :func:`back_off` of each attempt in turn, without end."""
+    return map(back_off, count(1), repeat(first_s), repeat(longest_s))

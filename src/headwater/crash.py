@@ -1,8 +1,8 @@
-"""Named places at which a process can be told to kill itself, for tests of what that leaves behind.
+"""Named places at which a process can be told to kill itself, for drills and fault tests.
 
 ``HEADWATER_CRASH_AT=compactor.before_commit:3`` ends the process with SIGKILL, which nothing can
-catch, when it reaches that place for the third time. Unset, as it always is outside of such
-tests, a place costs one comparison.
+catch, when it reaches that place for the third time. ``headwater drill handler-crash`` sets it.
+Unset, a place costs one comparison.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@
     HeadwaterError
     ├── TerminalError           trying again cannot help
     │   ├── ConfigError             a setting is wrong, or cluster and settings disagree
+    │   │   ├── AuthenticationFailed    the brokers reject credentials, protocol or access rights
     │   │   └── TopicMismatch           a topic is missing or not as it must be
     │   ├── UnsupportedValue        a value that a state cannot contain (also a TypeError)
     │   ├── TooLarge                a state or a change over the size limit
@@ -18,6 +19,7 @@
     │   ├── PointNotFound           no such version, moment, checkpoint or open effect of an agent
     │   ├── KeyNotFound             a storage tier has no such key
     │   ├── AgentExists             an agent with the new agent's id exists already
+    │   ├── AgentFailed             an agent ended without a result
     │   ├── Unprovable              nothing in the log proves a state of this agent
     │   ├── UndecodableRecord       bytes that no known schema can read
     │   ├── UnsupportedFormat       data in a format that this release cannot read
@@ -31,8 +33,12 @@
     │   └── LocalKafkaError         the local Kafka could not be installed, started or stopped
     └── RetryableError          the same call may succeed later
         ├── Conflict                another writer came first; carries the newer state
+        │   ├── InputRevoked            a transaction's input is another consumer's, or was consumed
         │   └── OutcomeUnknown          and the log no longer tells whether this change counts
+        ├── OutdatedService         a running service cannot read the format that a value needs
         ├── AgentOwned              another process owns the agent
+        ├── InboxFull               an agent has too many unread messages
+        ├── ResultTimeout           an agent has not finished yet (also a TimeoutError)
         ├── InDoubt                 an earlier change is undecided until the log has been read
         ├── ChangesDropped          changes that were sent, but are not in the log
         └── Unavailable             the brokers did not answer in time
@@ -55,8 +61,27 @@ def format_path(path: Sequence[PathItem]) -> str:
     return text or "state"
 
 
+def describe(value: object) -> str:
+    """A wrong value for an error message. Only short texts and numbers are shown: containers,
+    addresses and longer texts may hold secrets.
+    """
+    if isinstance(value, str) and (len(value) > 40 or any(sign in value for sign in "\n=@")):
+        return f"a text of {len(value):,} characters"
+    if value is None or isinstance(value, str | int | float):
+        return repr(value)
+    return f"a value of type {type(value).__name__}"
+
+
 class HeadwaterError(Exception):
     """The base of every error that Headwater raises."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, pickle and copy call `__init__` with the message as its only argument.
+        return _rebuilt, (type(self), self.args), vars(self)
+
+
+def _rebuilt(kind: type[HeadwaterError], args: tuple[Any, ...]) -> HeadwaterError:
+    return kind.__new__(kind, *args)
 
 
 class TerminalError(HeadwaterError):
@@ -69,6 +94,10 @@ class RetryableError(HeadwaterError):
 
 class ConfigError(TerminalError):
     """A setting is wrong, or the cluster and the settings disagree."""
+
+
+class AuthenticationFailed(ConfigError):
+    """The brokers reject the credentials, the security protocol or the access rights."""
 
 
 class TopicMismatch(ConfigError):
@@ -149,6 +178,15 @@ class AgentExists(TerminalError):
     """A new agent was to be made, and there is one of that name."""
 
 
+class AgentFailed(TerminalError):
+    """An agent ended without a result, for ``reason``."""
+
+    def __init__(self, agent_id: str, reason: str) -> None:
+        super().__init__(f"agent {agent_id!r} failed: {reason}" if agent_id else reason)
+        self.agent_id = agent_id
+        self.reason = reason
+
+
 class Unprovable(TerminalError):
     """Nothing in the log proves a state of this agent; ``tried`` lists what was refused and why."""
 
@@ -165,6 +203,10 @@ class UnsupportedFormat(TerminalError):
     """Data in a format that this release cannot read: that of a newer release, or of a version that
     was never released.
     """
+
+
+SchemaTooNew = UnsupportedFormat
+"""Its former name."""
 
 
 class StateTooNew(TerminalError):
@@ -222,12 +264,34 @@ class OutcomeUnknown(Conflict):
     """Others have changed the agent since, and the log no longer tells whether a change counts."""
 
 
+class InputRevoked(Conflict):
+    """Messages of a transaction can never be committed by this consumer: their partition was
+    revoked, or they were consumed already. ``inputs`` has topic, partition and offset of each.
+    """
+
+    def __init__(self, message: str, inputs: Sequence[tuple[str, int, int]] = ()) -> None:
+        super().__init__(message)
+        self.inputs = tuple(inputs)
+
+
+class OutdatedService(RetryableError):
+    """A value needs a newer format than a running service or node reads; the message names it."""
+
+
 class AgentOwned(RetryableError):
     """Another process owns the agent; ``epoch`` is the owner's, 0 if it is not known."""
 
     def __init__(self, message: str, epoch: int = 0) -> None:
         super().__init__(message)
         self.epoch = epoch
+
+
+class InboxFull(RetryableError):
+    """An agent has too many unread messages; this one was not sent."""
+
+
+class ResultTimeout(RetryableError, TimeoutError):
+    """An agent has not finished in the time that the caller waited. It continues."""
 
 
 class InDoubt(RetryableError):

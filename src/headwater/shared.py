@@ -11,21 +11,28 @@ time, its counters, and by writer the values of concurrent writes but the last.
 
 from __future__ import annotations
 
+import inspect
 import secrets
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
-from headwater.agent.threads import check_cancelled, in_thread
+from headwater.agent.transaction import Transaction
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.clock import wall_ms
+from headwater.clock import back_offs, wall_ms
+from headwater.config import Config
+from headwater.config.convert import as_switch
+from headwater.config.levels import EVENTUAL
 from headwater.errors import (
     AgentNotFound,
+    ChangeRejected,
     ConfigError,
     Conflict,
     InDoubt,
@@ -35,15 +42,10 @@ from headwater.errors import (
     Unavailable,
     UnsupportedValue,
 )
-from headwater.levels import EVENTUAL
 from headwater.recovery import Recovered
 from headwater.state.draft import StateView, plain
 from headwater.state.views import MapView
-
-if TYPE_CHECKING:
-    from headwater.agent.transaction import Transaction
-    from headwater.aio import AsyncTransaction
-    from headwater.client import Client
+from headwater.threads import check_cancelled, in_thread
 
 VERSIONS = "headwater.versions"
 """The key in ``metadata`` that holds the version vectors of a shared state."""
@@ -51,8 +53,12 @@ VERSIONS = "headwater.versions"
 SESSION = "shared"
 """The session id of all writers, so that writes do not change it."""
 
+_RESOLVED = "+"
+"""Ends the writer's name for the result of a resolver, which even that writer has not read."""
+
 _PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.5
 _POLL_S = 0.05
+_RECENT = 16
 _IN_DOUBT = (
     "this write may be in the shared state, or not, because the brokers did not answer in time; "
     "read() it again once they do"
@@ -185,14 +191,28 @@ class FieldWrite:
         if not known.vector.counters and value is not _DELETED:
             concurrent = bool(self.seen.counters)  # it was deleted since this writer has read it
         others: dict[str, Any] = {}
+        writer = self.writer
         if concurrent and self.resolution is MULTI_VALUE:
             values = known.values(plain(data.get(name)))
             others = known.unseen(values, self.seen, self.writer)
         elif concurrent and callable(self.resolution) and value is not _DELETED and name in data:
-            value = self.resolution(name, plain(data[name]), value)
+            value = _called(self.resolution, name, plain(data[name]), plain(value))
+            writer += _RESOLVED
         _put(data, name, value)
-        _record(state, name, known, others, self.writer, mine.counters[self.writer])
+        _record(state, name, known, others, writer, mine.counters[self.writer])
         return concurrent
+
+
+def _called(function: Callable[..., T], *args: Any) -> T:
+    """The result of an application's function, which must not be an async one."""
+    result = function(*args)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise UnsupportedValue(
+            "a shared state cannot call an async function, and nothing was written; "
+            "await first, then pass a plain function"
+        )
+    return result
 
 
 def _record(
@@ -247,12 +267,16 @@ class _Write:
 
 
 class _Refused(Exception):
-    """A write's own function raised."""
+    """The function of the write at ``index`` of a batch raised."""
 
-    def __init__(self, write: _Write, error: Exception) -> None:
+    def __init__(self, index: int, error: BaseException) -> None:
         super().__init__(error)
-        self.write = write
+        self.index = index
         self.error = error
+
+
+_working = threading.local()
+"""``log`` is the :class:`SharedLog` whose writes this thread makes."""
 
 
 class SharedLog:
@@ -267,11 +291,16 @@ class SharedLog:
         self._lock = threading.Lock()
         self._waiting: list[_Write] = []
         self._worker: threading.Thread | None = None
+        self._awaited: SharedLog | None = None
+        """The log to which the function of one of these writes is writing."""
 
     def write(self, apply: Callable[[StateView, int], T]) -> T:
         """Make a write, and return what ``apply`` returned, once it is in the log."""
-        write = _Write(apply)
+        write, caller = _Write(apply), getattr(_working, "log", None)
         try:
+            if caller is not None:
+                caller._awaited = self
+                self._check_not_awaiting(caller)
             self._queue(write)
             while not write.ended.wait(_POLL_S):
                 check_cancelled()
@@ -279,10 +308,23 @@ class SharedLog:
             with self._lock, suppress(ValueError):  # it was sent
                 self._waiting.remove(write)
             raise
+        finally:
+            if caller is not None:
+                caller._awaited = None
         if write.error is not None:
             raise write.error
         result: T = write.result
         return result
+
+    def _check_not_awaiting(self, caller: SharedLog) -> None:
+        log: SharedLog | None = self
+        while log is not None:
+            if log is caller:
+                raise ChangeRejected(
+                    "the function of an update writes to a shared state that waits for this "
+                    "function; change the dict that it gets, or use a transaction"
+                )
+            log = log._awaited
 
     def _queue(self, write: _Write) -> None:
         with self._lock:
@@ -295,6 +337,7 @@ class SharedLog:
                 self._worker.start()
 
     def _work(self) -> None:
+        _working.log = self
         while True:
             with self._lock:
                 batch, self._waiting = self._waiting, []
@@ -305,32 +348,41 @@ class SharedLog:
 
     def _finish(self, batch: Sequence[_Write]) -> None:
         """Make these writes, and let each caller continue."""
+        parts = deque([batch])
+        while parts:
+            parts.extendleft(reversed(self._attempt(parts.popleft())))
+
+    def _attempt(self, batch: Sequence[_Write]) -> list[Sequence[_Write]]:
+        """Make these writes by one change, or return the parts that need a change each."""
+        failure = None
         try:
             self._publish(batch)
+        except _Refused as refused:
+            if refused.index:  # it saw the writes before it, which may never count like this
+                return [batch[: refused.index], batch[refused.index :]]
+            batch[0].end(refused.error)
+            return [batch[1:]] if batch[1:] else []
         except BaseException as error:  # noqa: BLE001 - the callers have to know
-            left = [write for write in batch if not write.ended.is_set()]
-            if len(left) > 1 and isinstance(error, TerminalError):
-                for write in left:  # one of them may have made the state too large
-                    self._finish([write])
-            else:
-                for write in left:
-                    write.end(error)
+            if len(batch) > 1 and isinstance(error, TerminalError):
+                return [[write] for write in batch]  # one may have made the state too large
+            failure = error
+        for write in batch:
+            write.end(failure)
+        return []
 
     def _publish(self, batch: Sequence[_Write]) -> None:
         """Make one change of all these writes, again and again until it is the first in the log."""
-        deadline, pause_s = time.monotonic() + self._timeout_s, _PAUSE_S
-        left, sent = list(batch), False
-        while left:
+        deadline = time.monotonic() + self._timeout_s
+        pauses = back_offs(_PAUSE_S, _LONGEST_PAUSE_S)
+        sent = False
+        while True:
             try:
                 # What is in doubt may be an earlier batch, whose callers have an error.
                 if self._settle() and sent:
-                    break
+                    return
                 sent = True
-                self._send(left)
-                break
-            except _Refused as refused:
-                left.remove(refused.write)
-                refused.write.end(refused.error)
+                self._send(batch)
+                return
             except Conflict as conflict:
                 if sent and isinstance(conflict, OutcomeUnknown):
                     raise InDoubt(_IN_DOUBT) from conflict
@@ -338,32 +390,30 @@ class SharedLog:
                 if time.monotonic() > deadline:
                     raise Unavailable(f"{conflict}, for {self._timeout_s:g} s now") from conflict
             except RetryableError as error:  # as while a restore owns the state
-                sent = sent and self._session is not None and self._session.in_doubt
+                sent = sent and self._session is not None and self._session._is_in_doubt
                 if time.monotonic() > deadline:
                     if sent:
                         raise InDoubt(_IN_DOUBT) from error
                     raise
-                time.sleep(pause_s)
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-        for write in left:
-            write.end()
+                time.sleep(next(pauses))
 
     def _settle(self) -> bool:
         """Whether a change was in doubt, and counts. :class:`Conflict` if it does not."""
-        if self._session is None or not self._session.in_doubt:
+        if self._session is None or not self._session._is_in_doubt:
             return False
         self._session.flush()
         return True
 
     def _send(self, batch: Iterable[_Write]) -> None:
         session = self._session = self._session or self._open()
+        session._shows_newer = False
         with session.change(level=EVENTUAL) as state:
             state.status = SESSION
-            for write in batch:
+            for index, write in enumerate(batch):
                 try:
                     write.result = write.apply(state, session.version + 1)
-                except Exception as error:  # whatever the caller's function raises
-                    raise _Refused(write, error) from error
+                except BaseException as error:  # whatever the caller's function raises
+                    raise _Refused(index, error) from error
 
 
 class SharedState:
@@ -379,9 +429,13 @@ class SharedState:
         log: SharedLog,
         recover: Callable[[], Recovered],
         writer: str,
-        resolution: Resolution | Custom,
+        resolution: Resolution | Custom | str,
         versions: bool,
     ) -> None:
+        if isinstance(resolution, str):
+            name = resolution.strip().upper().replace("-", "_")
+            resolution = Resolution.__members__.get(name, resolution)
+        versions = as_switch(versions, "versions")
         if not versions and resolution is not LAST_WRITER_WINS:
             raise ConfigError("versions=False requires LAST_WRITER_WINS: nothing detects conflicts")
         if not (callable(resolution) or isinstance(resolution, Resolution)):
@@ -407,6 +461,7 @@ class SharedState:
         try:
             state = self._recover().state
         except AgentNotFound:
+            self._seen = {}
             return {}
         entries = state.metadata.get(VERSIONS, {})
         known = {name: FieldVersion.of(entries.get(name)) for name in state.data}
@@ -425,13 +480,18 @@ class SharedState:
         return self._write(dict.fromkeys(names, _DELETED))
 
     def _write(self, fields: Mapping[str, Any]) -> tuple[str, ...]:
+        given = fields.get("transaction")
+        if isinstance(getattr(given, "transaction", given), Transaction):
+            raise UnsupportedValue(
+                "write() takes no transaction; use update(function, transaction=tx)"
+            )
         with self._lock:
-            seen = dict(self._seen)
+            seen = {name: self._seen.get(name, VersionVector()) for name in fields}
         writes = [
             FieldWrite(
                 name=name,
                 value=value if value is _DELETED else plain(value),
-                seen=seen.get(name, VersionVector()),
+                seen=seen[name],
                 writer=self._writer,
                 resolution=self._resolution,
             )
@@ -454,12 +514,12 @@ class SharedState:
         it returned. With a ``transaction``, it is called once, and the fields change when that one
         commits, which raises :class:`Conflict` if another write comes first.
         """
-        with self._lock:
-            seen = dict(self._seen)
+        # No copy: a later read replaces the dict, and own writes add nothing about other writers.
+        seen = self._seen
 
         def apply(state: StateView, version: int) -> tuple[int, dict[str, bool], T]:
             before = len(state._recorder.ops)
-            result = function(state.data)
+            result = _called(function, state.data)
             changed = {name: name in state.data for name in _changed_fields(state, before)}
             if self._resolution is not None:
                 for name in changed:
@@ -508,15 +568,37 @@ def _detached(result: T) -> T:
     return copied
 
 
+class _Connection(Protocol):
+    """What shared states need of a client."""
+
+    config: Config
+
+    @property
+    def node_id(self) -> str: ...
+
+    def open(self, agent_id: str, *, session: str, claim: None) -> object: ...
+
+
+class _WrapsTransaction(Protocol):
+    """A transaction for asyncio."""
+
+    transaction: Transaction
+
+
 class SharedStates:
     """The shared states of a connection: all objects for one write through the same log."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: _Connection, read: Callable[[str], Recovered]) -> None:
         self._client = client
-        self._logs: dict[str, SharedLog] = {}
+        self._read = read
+        self._logs: WeakValueDictionary[str, SharedLog] = WeakValueDictionary()
+        self._recent: deque[SharedLog] = deque(maxlen=_RECENT)
+        """Keeps the sessions of programs that call ``shared()`` for each write."""
         self._lock = threading.Lock()
 
-    def open(self, agent_id: str, conflicts: Resolution | Custom, versions: bool) -> SharedState:
+    def open(
+        self, agent_id: str, conflicts: Resolution | Custom | str, versions: bool
+    ) -> SharedState:
         """See ``Client.shared``."""
         client = self._client
         with self._lock:
@@ -525,8 +607,9 @@ class SharedStates:
                 timeout_s = client.config.send_timeout.total_seconds()
                 log = SharedLog(partial(self._session, agent_id), timeout_s)
                 self._logs[agent_id] = log
+                self._recent.append(log)
         writer = f"{client.node_id}/{secrets.token_hex(4)}"
-        recover = partial(client.recover, agent_id)
+        recover = partial(self._read, agent_id)
         return SharedState(agent_id, log, recover, writer, conflicts, versions)
 
     def _session(self, agent_id: str) -> UnclaimedSession:
@@ -558,7 +641,7 @@ class AsyncSharedState:
         return await in_thread(self._state.delete, *names)
 
     async def update(
-        self, function: Callable[[MapView], T], *, transaction: AsyncTransaction | None = None
+        self, function: Callable[[MapView], T], *, transaction: _WrapsTransaction | None = None
     ) -> T:
         """Change the newest fields, on a thread; see :meth:`SharedState.update`."""
         beneath = None if transaction is None else transaction.transaction

@@ -8,20 +8,21 @@ that have no Kafka.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from typing import Protocol, Self
+from collections.abc import Iterable, Iterator
+from typing import Any, Protocol, Self
 
 import msgspec
 
 from headwater.client import Client
-from headwater.compression import LIMIT_BYTES, check_codec, compressed, decompress
 from headwater.config import Config
 from headwater.errors import AgentNotFound, CorruptData, KeyNotFound, TooLarge
 from headwater.log.records import check_agent_id
-from headwater.state.model import AgentState, validate
+from headwater.state.model import AgentState, document_of, validate
+from headwater.state.types import Types
 from headwater.state.values import pack, unpack
 from headwater.tiers import Tier, open_tier
 from headwater.tiers.keys import agent_key
+from headwater.wire.compression import LIMIT_BYTES, check_codec, compressed, decompress
 
 _FOLDER = "states"
 
@@ -56,15 +57,17 @@ class StateStore(Protocol):
 class LogStates(StateStore):
     """States in Headwater's own log: distributed, with history, and recovered with proof."""
 
-    def __init__(self, config: Config) -> None:
-        self._client = Client(config)
+    def __init__(self, config: Config, *, types: Iterable[Any] = ()) -> None:
+        named = list(types)
+        self._types = Types(named, max_bytes=LIMIT_BYTES)
+        self._client = Client(config, types=named)
 
     def save(self, state: AgentState) -> None:
         """One event that holds the whole state. Waits until the agent has no owner."""
-        document = state.to_document()
+        document = document_of(state, self._types)
         validate(document, state.agent_id)
         with self._client.agent(state.agent_id) as agent:
-            agent.put(document)
+            agent._put(document)
 
     def load(self, agent_id: str) -> AgentState:
         """The state at the end of the log."""
@@ -96,17 +99,18 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True):
 class TierStates(StateStore):
     """The last state of each agent, as one value on a storage tier.
 
-    ``codec`` is one of :data:`~headwater.compression.CODECS`.
+    ``codec`` is one of :data:`~headwater.wire.compression.CODECS`.
     """
 
-    def __init__(self, tier: Tier, codec: str = "by-size") -> None:
+    def __init__(self, tier: Tier, codec: str = "by-size", *, types: Iterable[Any] = ()) -> None:
+        self._types = Types(types, max_bytes=LIMIT_BYTES)
         check_codec(codec)
         self._tier = tier
         self._codec = codec
 
     def save(self, state: AgentState) -> None:
         """One save of the tier, whole or not at all."""
-        document = state.to_document()
+        document = document_of(state, self._types)
         validate(document, state.agent_id)
         whole = pack(document)
         if len(whole) > LIMIT_BYTES:
@@ -123,7 +127,7 @@ class TierStates(StateStore):
             raise AgentNotFound(f"agent {agent_id!r} has no state on {self._tier}") from error
         document = unpack(decompress(stored.document, stored.codec, stored.size_bytes))
         validate(document, agent_id)
-        return AgentState.from_document(agent_id, document)
+        return AgentState.from_document(agent_id, document, self._types)
 
     def delete(self, agent_id: str) -> None:
         """One removal."""
@@ -152,10 +156,13 @@ def _key_of(agent_id: str) -> str:
     return agent_key(_FOLDER, check_agent_id(agent_id))
 
 
-def open_states(url: str | os.PathLike[str] = "log:", config: Config | None = None) -> StateStore:
+def open_states(
+    url: str | os.PathLike[str] = "log:", config: Config | None = None, *, types: Iterable[Any] = ()
+) -> StateStore:
     """The state store at an address: ``log:`` is Headwater's log on the Kafka of ``config`` (None:
     from the environment); any other address is a tier's, see :func:`~headwater.tiers.open_tier`.
+    ``types`` as for :func:`headwater.connect`.
     """
     if os.fspath(url) == "log:":
-        return LogStates(config or Config.load())
-    return TierStates(open_tier(url))
+        return LogStates(config or Config.load(), types=types)
+    return TierStates(open_tier(url), types=types)

@@ -1,12 +1,46 @@
-"""Foreign text, such as the message of a user's exception, made fit for records."""
+"""Text for records, terminals and logs: foreign text made safe, and messages at a limited rate."""
 
 from __future__ import annotations
 
+import logging
+import re
+import sys
+import time
+from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
+from urllib.parse import quote, unquote
 
 TEXT_LENGTH = 1000
 """Characters that a record keeps of such a text, unless a caller allows fewer."""
+
+_MEGABYTE = 1_000_000
+_USER_PASSWORD = re.compile(r"(://[^/:]*:)(.*)(?=@)")
+_QUERY_SECRET = re.compile(
+    r"([?&;][\w.-]*(?:pass|pwd|secret|token|key|sig|credential|odbc_connect)[\w.-]*=)([^&]*)",
+    re.IGNORECASE,
+)
+
+
+def without_password(url: str) -> str:
+    """An address as it may be shown: without the user's password, and secrets in its query."""
+    return _USER_PASSWORD.sub(r"\1***", _QUERY_SECRET.sub(r"\1***", url))
+
+
+def hide_passwords(text: str, url: str) -> str:
+    """``text`` without the secrets of ``url``, or the parts into which parsers split them."""
+    found = _QUERY_SECRET.findall(url) + _USER_PASSWORD.findall(_QUERY_SECRET.sub("", url))
+    parts = {part for _, secret in found for part in (secret, *re.split("[@/:?#]", secret)) if part}
+    forms = {form for part in parts for form in (part, quote(part), unquote(part))}
+    for form in sorted(forms, key=len, reverse=True):
+        text = re.sub(rf"(?:(?<!\w)|(?<=%\w\w)){re.escape(form)}(?!\w)", "***", text)
+    return text
+
+
+def install_hint(extras: str) -> str:
+    """How to install extras. Never by the package's name, which on PyPI is not this project."""
+    return f"run `pip install '.[{extras}]'` in a clone of Headwater"
 
 
 def clean_text(text: str, length: int = TEXT_LENGTH) -> str:
@@ -32,3 +66,99 @@ def encodable(value: Any) -> Any:
     if isinstance(value, dict):
         return {encodable(key): encodable(each) for key, each in value.items()}
     return [encodable(each) for each in value] if isinstance(value, list) else value
+
+
+_UNSAFE = re.compile(
+    "["
+    "\x00-\x1f\x7f-\x9f"  # control characters, escape sequences and line ends among them
+    "\u00ad\u061c\u180e\u200b\u200e\u200f\u2060-\u206f\ufeff"  # invisible, some change direction
+    "\u2028-\u202e"  # line and paragraph separators, bidirectional overrides
+    "\ud800-\udfff"  # halves of characters, which no encoding takes
+    "]"
+)
+
+
+def printable(value: object) -> str:
+    """A value as one line that cannot steer a terminal: whatever could is written out."""
+    return _UNSAFE.sub(_written_out, str(value))
+
+
+def _written_out(match: re.Match[str]) -> str:
+    return match[0].encode("unicode_escape", "surrogatepass").decode("ascii")
+
+
+def utc(milliseconds: int) -> str | None:
+    """Milliseconds since 1970 as ISO text in UTC; None if out of range."""
+    try:
+        moment = datetime.fromtimestamp(milliseconds / 1000, UTC)
+    except (OverflowError, ValueError, OSError):
+        return None
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def age(milliseconds: int) -> str:
+    """A duration in its largest unit: ``42s``, ``3m``, ``2h``, ``5d``."""
+    seconds = max(0, milliseconds) // 1000
+    for unit, length_s in (("d", 86_400), ("h", 3600), ("m", 60)):
+        if seconds >= length_s:
+            return f"{seconds // length_s}{unit}"
+    return f"{seconds}s"
+
+
+def size(size_bytes: int) -> str:
+    """A size in bytes, readable: ``1.5 kB``."""
+    if size_bytes < 1000:
+        return f"{size_bytes} B"
+    if size_bytes < _MEGABYTE:
+        return f"{size_bytes / 1000:.1f} kB"
+    return f"{size_bytes / _MEGABYTE:.1f} MB"
+
+
+def counted(number: int, what: str) -> str:
+    """``1 agent``, ``2 agents``."""
+    return f"{number} {what}" if number == 1 else f"{number} {what}s"
+
+
+class LogFormatter(logging.Formatter):
+    """Log lines whose messages cannot steer a terminal, or pass for lines of their own."""
+
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        """The line without its traceback."""
+        return printable(super().formatMessage(record))
+
+    def formatException(self, ei: object) -> str:  # noqa: N802
+        """The traceback, whose lines stay."""
+        lines = super().formatException(ei).split("\n")  # type: ignore[arg-type]
+        return "\n".join(map(printable, lines))
+
+
+def log_to_stderr() -> None:
+    """Log warnings to stderr, unless logging has been set up already."""
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(LogFormatter())
+    logging.basicConfig(level=logging.WARNING, handlers=[handler])
+
+
+class Throttle:
+    """Allows one message in ``interval_s`` seconds, and counts the others."""
+
+    __slots__ = ("_clock", "_interval_s", "_next", "_skipped")
+
+    def __init__(self, interval_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._interval_s = interval_s
+        self._clock = clock
+        self._next = float("-inf")
+        self._skipped = 0
+
+    def allow(self) -> int | None:
+        """The number of messages suppressed since the last one, or None to suppress this one."""
+        now = self._clock()
+        if now < self._next:
+            self._skipped += 1
+            return None
+        skipped, self._skipped = self._skipped, 0
+        self._next = now + self._interval_s
+        return skipped

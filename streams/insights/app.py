@@ -8,6 +8,7 @@ after a crash, boards ignore repeated samples, and repeated metrics have the sam
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import time
@@ -20,15 +21,16 @@ import msgspec
 from faust.transport.drivers.aiokafka import Consumer
 from yarl import URL
 
-from headwater.access import INSIGHTS
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.fleet.feed import partitions_of
-from headwater.fleet.records import Heartbeat, RecoveryResult
+from headwater.fleet.records import Heartbeat, Metric, RecoveryResult
+from headwater.kafka.access import INSIGHTS
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 
+from .batching import SampleBatch
 from .board import Board, Windows
 from .cells import metric_key
 from .credentials import credentials
@@ -48,6 +50,8 @@ TICK_S = 1.0
 _HANGS_S = 60.0
 _FAILED = 70
 _SESSION_S = 6.0
+_COMMIT_S = 15.0
+_LINGER_MS = 50
 _METRICS = partitions_of("metrics")
 
 
@@ -71,6 +75,12 @@ class PausedSeekConsumer(Consumer):
         self.stop_flow()
         await super().perform_seek()
 
+    async def _commit_offsets(self, *args: Any, **options: Any) -> Any:
+        # The offsets are chosen by now, and Faust flushes its producer next.
+        app: Any = self.app
+        await app.before_commit()
+        return await super()._commit_offsets(*args, **options)
+
 
 class Insights:
     """The app and the state of its agents. It calls ``alive`` while it makes progress."""
@@ -80,6 +90,9 @@ class Insights:
     ) -> None:
         self.app = _make_app(config, directory)
         self._windows = windows
+        self._batch = SampleBatch(windows)
+        self._writing = asyncio.Lock()
+        self.app.before_commit = self._write_batch
         self._alive = alive
         self._board: Board | None = None
         self._counted_s = time.monotonic()
@@ -121,9 +134,20 @@ class Insights:
                     continue
                 # Metrics of older windows are not published, and their panes are deleted.
                 if sample.at_ms >= wall_ms() - self._windows.keep_ms:
-                    await self._samples.send(value=encode_sample(sample), partition=0)
+                    self._batch.add(sample)
+                    if self._batch.is_due(wall_ms()):
+                        await self._write_batch()
 
         return self._guarded(forward)
+
+    async def _write_batch(self) -> None:
+        # Shielded: a rebalance may cancel the caller, and the batch has other agents' samples.
+        await asyncio.shield(self._guarded(self._write)(self._batch))
+
+    async def _write(self, batch: SampleBatch) -> None:
+        async with self._writing:  # keeps their order, and a commit behind them
+            for sample in batch.take():
+                await self._samples.send(value=encode_sample(sample), partition=0)
 
     def _guarded(self, agent: Any) -> Any:
         """End the process if an agent fails: Faust's worker may then ignore even SIGTERM."""
@@ -138,7 +162,12 @@ class Insights:
         return guarded
 
     async def _tick(self) -> None:
-        await self._samples.send(value=encode_sample(Tick(wall_ms())), partition=0)
+        now_ms = wall_ms()
+        if self._batch.is_due(now_ms):
+            await self._write_batch()
+        if (tick := self._batch.tick(now_ms)) is not None:
+            async with self._writing:
+                await self._samples.send(value=encode_sample(tick), partition=0)
         now_s = time.monotonic()
         if not self._counts_here():
             self._counted_s = now_s
@@ -173,7 +202,7 @@ class Insights:
             if isinstance(sample, Tick):
                 # An instance whose clock is ahead must not close windows that others still fill.
                 now_ms = min(sample.now_ms, wall_ms())
-                await self._publish(board, now_ms)
+                await self._publish(board.tick(now_ms))
                 writes = board.settle(now_ms)
                 self._counted_s = time.monotonic()
             else:
@@ -183,8 +212,9 @@ class Insights:
                     self._table.pop(key.encode(), None)
                 else:
                     self._table[key.encode()] = record
+            await self._publish(board.preview(wall_ms()))
 
-    async def _publish(self, board: Board, now_ms: int) -> None:
+    async def _publish(self, metrics: list[Metric]) -> None:
         # Directly by the producer: a third of the cost of the topic's own send.
         send = self.app.producer.send
         sent = [
@@ -196,7 +226,7 @@ class Insights:
                 None,
                 None,
             )
-            for metric in board.tick(now_ms)
+            for metric in metrics
         ]
         for each in sent:
             await each
@@ -211,9 +241,14 @@ def _make_app(config: Config, directory: Path) -> Any:
         broker_client_id=f"headwater-{config.node_id}",
         broker_session_timeout=_SESSION_S,
         broker_heartbeat_interval=_SESSION_S / 4,
-        broker_commit_interval=1.0,
+        broker_commit_interval=_COMMIT_S,
         consumer_auto_offset_reset="earliest",
         datadir=directory,
+        # The one codec for which aiokafka needs no further package.
+        producer_compression_type=None
+        if config.kafka.get("compression.type") == "none"
+        else "gzip",
+        producer_linger=_LINGER_MS / 1000,
         store=URL("rocksdb://"),
         stream_wait_empty=False,
         # The topics exist. With another number of partitions, the metrics would be wrong.

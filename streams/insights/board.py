@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 
 import msgspec
 
+from headwater.config.services import PUBLISHING_STRATEGIES
 from headwater.fleet.records import Metric
 
 from .cells import Total
@@ -26,9 +28,12 @@ from .sources import (
     take_outcome,
     withdraw,
 )
+from .strategies import PERIODIC, PublishingStrategy
 
 _encode = msgspec.msgpack.Encoder().encode
 _FORGOTTEN_MS = 3_600_000
+_LEAST_ELAPSED_MS = 1000
+"""A heartbeat has the counts of the second before it."""
 _SETTLED = "settled"
 Write = tuple[str, bytes | None]
 
@@ -43,21 +48,41 @@ class Windows:
     start with each pane.
 
     A window closes ``grace_ms`` after its end. Panes are kept for ``keep_ms``, for late samples
-    and for catching up after an outage.
+    and for catching up after an outage. ``strategy`` says when open windows are published.
     """
 
     pane_ms: int = 5_000
     sliding_ms: int = 60_000
     grace_ms: int = 2_000
     keep_ms: int = 300_000
+    strategy: str = PERIODIC
 
     def __post_init__(self) -> None:
+        if self.strategy not in PUBLISHING_STRATEGIES:
+            raise ValueError(f"the strategy must be one of {', '.join(PUBLISHING_STRATEGIES)}")
         if self.pane_ms <= 0 or self.sliding_ms % self.pane_ms or self.sliding_ms <= 0:
             raise ValueError("the sliding window must be a multiple of the tumbling one")
         if self.pane_ms > _LONGEST_PANE_MS:
             raise ValueError("the tumbling window may be 10 minutes long at most")
         if self.keep_ms < 2 * self.sliding_ms:
             raise ValueError("panes must be kept for two sliding windows at least")
+
+    @classmethod
+    def from_options(
+        cls,
+        window: timedelta,
+        sliding: timedelta,
+        window_ms: int | None,
+        sliding_ms: int | None,
+        strategy: str = PERIODIC,
+    ) -> Windows:
+        """The windows of a command line; lengths in milliseconds take precedence."""
+        if window_ms is None:
+            window_ms = round(window.total_seconds() * 1000)
+        if sliding_ms is None:
+            sliding_ms = round(sliding.total_seconds() * 1000)
+        keep_ms = max(cls().keep_ms, 3 * sliding_ms)
+        return cls(pane_ms=window_ms, sliding_ms=sliding_ms, keep_ms=keep_ms, strategy=strategy)
 
     def pane_of(self, at_ms: int) -> int:
         """Start of the pane that contains a time."""
@@ -85,6 +110,9 @@ class Board:
         self._sources: defaultdict[str, _Source] = defaultdict(_Source)
         self._pending: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
         self._settled_ms = 0
+        self._strategy = PublishingStrategy(windows.strategy, windows.pane_ms)
+        self._unpublished: dict[int, set[str]] = {}
+        """By pane, the components with samples since the last preview."""
         for key, value in records:
             self._load(key, value)
         for name, source in self._sources.items():
@@ -105,6 +133,7 @@ class Board:
         """Schedule the windows that contain a pane: ``everything``, or only those still open."""
         parts = {part for cells in pane.entries.values() for part in cells}
         wanted = {each for part in parts for each in components(name, part)}
+        self._unpublished.setdefault(start, set()).update(wanted)
         for length, first in self._windows.of(start):
             if everything or not self._is_over(length, first):
                 self._pending[length, first] |= wanted
@@ -129,6 +158,7 @@ class Board:
         else:
             take_outcome(sample, pane)
         source.memory.last_ms = sample.at_ms
+        self._strategy.take(sample, sample.at_ms)
         writes: list[Write] = []
         if replaced is not None and (other := source.panes.get(replaced)) is not None:
             withdraw(other, str(source.memory.start))
@@ -159,18 +189,38 @@ class Board:
                 found += self._metrics(*window, wanted)
         return found
 
-    def _metrics(self, length: int, start: int, wanted: set[str]) -> Iterator[Metric]:
+    def preview(self, now_ms: int) -> list[Metric]:
+        """If the strategy says so: the metrics so far of the windows that end with an open pane.
+        They change no stored state, and the complete ones replace them.
+        """
+        if not self._strategy.is_due(now_ms):
+            return []
+        windows, unpublished, self._unpublished = self._windows, self._unpublished, {}
+        found: list[Metric] = []
+        for pane, wanted in sorted(unpublished.items()):
+            end = pane + windows.pane_ms
+            if end + windows.grace_ms > max(now_ms, self._settled_ms):
+                for length in sorted({windows.pane_ms, windows.sliding_ms}):
+                    elapsed_ms = min(length, max(now_ms - end + length, _LEAST_ELAPSED_MS))
+                    found += self._metrics(length, end - length, wanted, elapsed_ms)
+        return found
+
+    def _metrics(
+        self, length: int, start: int, wanted: set[str], elapsed_ms: int | None = None
+    ) -> Iterator[Metric]:
         totals: defaultdict[str, Total] = defaultdict(Total)
         for name, source in self._sources.items():
             panes = range(start, start + length, self._windows.pane_ms)
             held = [source.panes[each] for each in panes if each in source.panes]
             for number, pane in enumerate(held, start=1):
+                last = number == len(held)
+                expired = 0 < pane.expires_ms < start + (elapsed_ms or length)
                 for cells in pane.entries.values():
                     for part, cell in cells.items():
                         for component in wanted.intersection(components(name, part)):
-                            totals[component].add(name, cell, last=number == len(held))
+                            totals[component].add(name, cell, last=last, expired=expired)
         for component in sorted(totals):
-            yield from totals[component].metrics(component, start, length)
+            yield from totals[component].metrics(component, start, length, elapsed_ms)
 
     def settle(self, now_ms: int) -> list[Write]:
         """Mark the metrics of ``tick(now_ms)`` as published. Returns the records to store."""
@@ -178,6 +228,7 @@ class Board:
             return []
         self._settled_ms = now_ms
         oldest = now_ms - self._windows.keep_ms
+        self._unpublished = {at: each for at, each in self._unpublished.items() if at >= oldest}
         writes: list[Write] = []
         for name, source in list(self._sources.items()):
             for start in [each for each in source.panes if each < oldest]:

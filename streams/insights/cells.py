@@ -41,8 +41,10 @@ class Total:
         self._values: dict[str, list[float]] = {}
         self._levels: dict[str, dict[str, float]] = {}
 
-    def add(self, source: str, cell: Cell, *, last: bool) -> None:
-        """Add a cell; ``last`` if it is from the last pane in which the source has samples."""
+    def add(self, source: str, cell: Cell, *, last: bool, expired: bool = False) -> None:
+        """Add a cell; ``last`` if it is from the last pane in which the source has samples. Its
+        levels count as 0 if they have ``expired`` by the end of the window.
+        """
         for name, count in cell.counts.items():
             self._counts.setdefault(name, []).append(count)
         for bucket, count in cell.latency.items():
@@ -52,22 +54,24 @@ class Total:
         if last:
             for name, level in cell.levels.items():
                 of = self._levels.setdefault(name, {})
-                of[source] = of.get(source, 0.0) + level
+                of[source] = of.get(source, 0.0) + (0.0 if expired else level)
 
-    def metrics(self, component: str, start_ms: int, window_ms: int) -> Iterator[Metric]:
-        """The metrics of the window."""
+    def metrics(
+        self, component: str, start_ms: int, window_ms: int, elapsed_ms: int | None = None
+    ) -> Iterator[Metric]:
+        """The metrics of the window; ``elapsed_ms`` is its length so far, if it is still open."""
 
         def metric(name: str, **figures: float) -> Metric:
             count = int(figures.pop("count"))
             of = {"name": name, "component": component}
-            when = {"window_start": start_ms, "window_ms": window_ms}
+            when = {"window_start": start_ms, "window_ms": window_ms, "complete": not elapsed_ms}
             return Metric(**of, **when, count=count, **figures)  # type: ignore[arg-type]
 
         for name, counts in sorted(self._counts.items()):
             total = sum(counts)
             yield metric(name, count=total, sum=total, min=min(counts), max=max(counts))
             if name in _RATES:
-                rate = total * 1000 / window_ms
+                rate = total * 1000 / (elapsed_ms or window_ms)
                 same = dict.fromkeys(("sum", "min", "max", "p50", "p95", "p99"), rate)
                 yield metric(_RATES[name], count=1, **same)
         if self._latency:

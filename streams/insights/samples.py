@@ -39,6 +39,7 @@ class NodeSample(msgspec.Struct, frozen=True, array_like=True, tag="node"):
     at_ms: int
     kinds: dict[str, KindCounts]
     values: dict[str, float]
+    lease_ms: int = 0
 
 
 class CommitSample(msgspec.Struct, frozen=True, array_like=True, tag="commit"):
@@ -107,6 +108,7 @@ def sample_beat(beat: Heartbeat, at_ms: int) -> NodeSample | None:
             for kind in beat.kinds
         },
         {} if beat.resources is None else _values(beat.resources),
+        beat.lease_ms,
     )
 
 

@@ -16,6 +16,8 @@ FLEET = "fleet"
 _FROM_ITS_BEGINNING = 5
 _LIVES = 4
 _GAP_MS = 60_000
+_SAMPLED_MS = 3_000
+"""A node under load sends complete heartbeats this rarely, however short its lease is."""
 
 
 class Pane(msgspec.Struct, array_like=True):
@@ -23,12 +25,14 @@ class Pane(msgspec.Struct, array_like=True):
 
     ``entries``: cells by component, for each commit or recovery. A node has a single entry, to
     which the increases of its counters are added, and ``seen`` has the last sequence number of each
-    incarnation. ``late``: a sample arrived after the pane's own window had closed.
+    incarnation. ``late``: a sample arrived after the pane's own window had closed. ``expires_ms``:
+    when a node's agents stop counting, since others may have claimed them; 0 if unknown.
     """
 
     entries: dict[str, dict[str, Cell]] = {}
     seen: dict[str, int] = {}
     late: bool = False
+    expires_ms: int = 0
 
 
 class SeenIncarnation(msgspec.Struct, array_like=True):
@@ -77,6 +81,7 @@ def take_beat(sample: NodeSample, memory: SourceState, pane: Pane) -> bool:
         cells = pane.entries.setdefault("", {})
         _count_beat(sample, before, cells)
         pane.seen[sample.incarnation] = sample.sequence
+        pane.expires_ms = sample.at_ms + max(sample.lease_ms, _SAMPLED_MS)
     # Moved to the end, so that the first one has been silent for longest.
     memory.lives.pop(sample.incarnation, None)
     memory.lives[sample.incarnation] = SeenIncarnation(sample.sequence, sample.at_ms, sample.kinds)

@@ -8,16 +8,20 @@ import logging
 import os
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
 from headwater.config import Config
 from headwater.errors import ConfigError
 from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of, stop_on_signal
-from headwater.supervise import Patience, Supervisor
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
+from headwater.process.endpoint import Monitor
+from headwater.process.program import heartbeats_of, outlast, stop_on_signal
+from headwater.process.supervise import Patience, Supervisor
+from headwater.text import install_hint
 
 from .board import Windows
 
@@ -35,25 +39,38 @@ def run(
     is not installed.
     """
     if find_spec("faust") is None:
-        raise ConfigError("insights needs Faust: pip install 'headwater[streams]'")
-    windows = windows or Windows()
+        raise ConfigError(f"insights needs Faust: {install_hint('streams')}")
+    environment = _environment(config, environ or os.environ)
+    monitor = Monitor(config, ProcessRole.INSIGHTS)
+    with stop_on_signal() as stop, monitor.serving():
+        outlast(partial(_supervise, config, monitor, environment, windows or Windows()), stop)
+
+
+def _supervise(
+    config: Config,
+    monitor: Monitor,
+    environment: Mapping[str, str],
+    windows: Windows,
+    stop: threading.Event,
+) -> None:
     connect_fleet(config)
-    scratch = Path(tempfile.mkdtemp(prefix="headwater-insights-"))
-    command = [
+    with heartbeats_of(config, ProcessRole.INSIGHTS, monitor) as heartbeats:
+        scratch = Path(tempfile.mkdtemp(prefix="headwater-insights-"))
+        with Supervisor(log.warning, scratch) as supervisor:
+            command = _command(scratch, windows)
+            worker = supervisor.add("the worker of insights", command, environment, _PATIENCE)
+            # A worker that keeps crashing is a failure, too.
+            heartbeats.may_beat = lambda: worker.is_working
+            monitor.problem = lambda: "" if worker.is_responding else "its worker does not run"
+            supervisor.run(stop)
+
+
+def _command(scratch: Path, windows: Windows) -> list[str]:
+    return [
         *(sys.executable, "-P", "-m", f"{__package__}.worker", "--scratch", str(scratch)),
         *("--window-ms", str(windows.pane_ms), "--sliding-ms", str(windows.sliding_ms)),
-        *("--keep-ms", str(windows.keep_ms)),
+        *("--keep-ms", str(windows.keep_ms), "--strategy", windows.strategy),
     ]
-    environment = _environment(config, environ or os.environ)
-    with (
-        stop_on_signal() as stop,
-        heartbeats_of(config, ProcessRole.INSIGHTS) as heartbeats,
-        Supervisor(log.warning, scratch) as supervisor,
-    ):
-        worker = supervisor.add("the worker of insights", command, environment, _PATIENCE)
-        # A worker that keeps crashing is started again ever later: that is a failure, too.
-        heartbeats.may_beat = lambda: worker.process is not None
-        supervisor.run(stop)
 
 
 def _environment(config: Config, environ: Mapping[str, str]) -> dict[str, str]:

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from headwater.config import Config
-from headwater.printing import log_to_stderr
-from headwater.supervise import connect_to_supervisor
+from headwater.process.supervise import connect_to_supervisor
+from headwater.text import log_to_stderr
 
 from .board import Windows
 
@@ -23,6 +23,7 @@ def main() -> None:
     parser.add_argument("--window-ms", type=int, default=Windows().pane_ms)
     parser.add_argument("--sliding-ms", type=int, default=Windows().sliding_ms)
     parser.add_argument("--keep-ms", type=int, default=Windows().keep_ms)
+    parser.add_argument("--strategy", default=Windows().strategy)
     options = parser.parse_args()
     log_to_stderr()
     # It logs ten lines a second while a partition has no leader. Permanent errors are raised.
@@ -34,7 +35,12 @@ def main() -> None:
         uvloop.install()
     run(
         Config.load(),
-        Windows(pane_ms=options.window_ms, sliding_ms=options.sliding_ms, keep_ms=options.keep_ms),
+        Windows(
+            pane_ms=options.window_ms,
+            sliding_ms=options.sliding_ms,
+            keep_ms=options.keep_ms,
+            strategy=options.strategy,
+        ),
         Path(tempfile.mkdtemp(dir=options.scratch)),
         connect_to_supervisor() or (lambda: None),
     )
@@ -48,9 +54,11 @@ def run(config: Config, windows: Windows, directory: Path, alive: Callable[[], N
 
     insights = Insights(config, windows, directory, alive)
     insights.app.sensors.add(ExitOnSendError())
-    faust.Worker(
+    worker = faust.Worker(
         insights.app, loglevel="WARN", quiet=True, override_logging=False, redirect_stdouts=False
-    ).execute_from_commandline()
+    )
+    worker.spinner = None  # it writes terminal escapes, even if quiet and into a file
+    worker.execute_from_commandline()
 
 
 if __name__ == "__main__":

@@ -11,13 +11,15 @@ from types import MappingProxyType
 from headwater.config import Config
 from headwater.errors import RetryableError
 from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of, stop_on_signal
+from headwater.kafka.topics import connect_topics
+from headwater.process.endpoint import Monitor
+from headwater.process.program import serve
 from headwater.recovery import Recovery
 from headwater.recovery.calibrate import Predictor
 from headwater.recovery.predict import TYPICAL, Rates
-from headwater.topics import connect_topics
 
 from .compactor import Compactor, to_json
+from .monitoring import CompactorMetrics
 from .partition import Timing
 from .strategy import make_strategy
 
@@ -45,11 +47,19 @@ def run(
     timing = Timing(commit_s=commit_interval_ms / 1000)
     compactor = Compactor(config, strategy=chosen, timing=timing)
     try:
-        with stop_on_signal() as stop, heartbeats_of(config, ProcessRole.COMPACTOR):
-            compactor.run(stop)
+        serve(config, ProcessRole.COMPACTOR, compactor.run, monitor_of(compactor, config))
     finally:
         if json_stats:
             sys.stdout.write(json.dumps(to_json(compactor.stats())) + "\n")
+
+
+def monitor_of(compactor: Compactor, config: Config) -> Monitor:
+    """What the process reports about a compactor."""
+    monitor = Monitor(config, ProcessRole.COMPACTOR)
+    metrics = CompactorMetrics(compactor, config.max_compactor_lag)
+    monitor.watch(metrics)
+    monitor.conditions = metrics.conditions
+    return monitor
 
 
 def measured_rates(config: Config) -> Rates:

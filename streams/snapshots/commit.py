@@ -9,11 +9,11 @@ from functools import partial
 
 import msgspec
 
-from headwater.checkpoint_policy import CheckpointPolicies
 from headwater.clock import wall_ms
+from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.crash import crash_point
 from headwater.errors import Unprovable
-from headwater.log.checkpoints import checkpoint_key, encode_checkpoint
+from headwater.log.checkpoints import POLICY_KEY, checkpoint_key, encode_checkpoint
 from headwater.log.deadletters import encode_letter
 from headwater.log.sealing import Sealed, seal
 from headwater.log.snapshots import (
@@ -232,6 +232,8 @@ class Commit:
             counts.index_bytes += len(dirty.key) + len(value)
             counts.longest_chain = max(counts.longest_chain, len(entry.snapshots))
         counts.index_entries += len(plans)
+        for key, own in self._batch.policies.items():
+            store.put_index(POLICY_KEY + key, own or None)
 
     def _write_checkpoints(self, plans: list[SnapshotPlan]) -> None:
         for plan in plans:

@@ -23,16 +23,18 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-from headwater.access import COMPACTOR
+from headwater.clock import suspended_clock
 from headwater.config import MOST_STATE_BYTES, Config
 from headwater.kafka import clients
+from headwater.kafka.access import COMPACTOR
 from headwater.kafka.errors import to_headwater
+from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import EARLIEST, told_offsets
-from headwater.kafka.reader import MISSING, read_batch
+from headwater.kafka.reader import MISSING
+from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
 from headwater.recovery.chains import SnapshotCache
-from headwater.throttle import Throttle
-from headwater.topics import connect_topics
+from headwater.text import Throttle
 
 from .commit import CommitSettings, Counts
 from .isolation import IsolatedNodes
@@ -128,9 +130,18 @@ class Compactor:
         self._lag = Lag()
         self._report = Throttle(_REPORT_S)
         self._lag_due = Throttle(_LAG_S)
+        self._shown_offsets: dict[int, int | None] = {}
+        self._show_again = Throttle(_REPORT_S)
         self._read_errors = Throttle(_REPORT_S)
         self._partitions = 0
         self._reported = 0
+        self.ran_s: float | None = None
+        """When its loop last ran, by ``suspended_clock``."""
+
+    @property
+    def joined(self) -> bool:
+        """Whether it is a member of its consumer group."""
+        return self.ran_s is not None and self._member.joined
 
     def run(self, stop: threading.Event) -> None:
         """Work until ``stop`` is set; then commit pending changes and leave the group.
@@ -143,7 +154,7 @@ class Compactor:
         # The first request connects the client, so that later ones are fast.
         self._admin = clients.admin(self._config)
         self._start_places(range(self._partitions))
-        self._consumer = self._make_consumer()
+        self._member = self._join()
         self._lag.ask = self._end_of
         log.info(
             "compactor %s started: %d partitions, commits every %g ms",
@@ -151,15 +162,10 @@ class Compactor:
         )  # fmt: skip
         self._isolated.start()
         try:
-            self._consumer.subscribe(
-                [self._topic],
-                on_assign=self._on_assign,
-                on_revoke=self._on_revoke,
-                on_lost=self._on_lost,
-            )
             while not stop.is_set():
                 self._dispatch(self._poll())
                 self._tend(time.monotonic())
+                self.ran_s = suspended_clock()
         finally:
             self._shut_down()
 
@@ -180,13 +186,20 @@ class Compactor:
             )
         return CompactorStats(counts=counts, partitions=shown)
 
-    def _make_consumer(self) -> Consumer:
-        return clients.consumer(
+    def _join(self) -> GroupMember:
+        return GroupMember(
             self._config,
+            COMPACTOR.group_id(self._config),
+            self._topic,
             _TUNING,
-            group_id=COMPACTOR.group_id(self._config),
-            group_protocol="consumer",
+            on_assign=self._on_assign,
+            on_revoke=self._on_revoke,
+            on_lost=self._on_lost,
         )
+
+    @property
+    def _consumer(self) -> Consumer:
+        return self._member.consumer
 
     def _open_store(self, partition: int) -> SnapshotStore:
         return KafkaStore(self._config, partition, self._readers)
@@ -206,7 +219,7 @@ class Compactor:
             time.sleep(_FULL_LOOK_S)
             return []
         idle = min((p.idle_s(now) for p in self._live.values()), default=0.1)
-        return read_batch(self._consumer, min(idle, 0.1), "reading events", _AT_ONCE)
+        return self._member.read(min(idle, 0.1), _AT_ONCE)
 
     def _dispatch(self, messages: Iterable[Message]) -> None:
         by_partition: defaultdict[int | None, list[Message]] = defaultdict(list)
@@ -244,8 +257,6 @@ class Compactor:
         if error.code() in MISSING:
             if partition is not None:
                 self._handle_missing(partition, error)
-        elif error.fatal():
-            raise to_headwater(error, "reading events")
         elif self._read_errors.allow() is not None:
             log.warning("reading events: %s", error)
 
@@ -393,8 +404,11 @@ class Compactor:
         offsets = {n: p.committed_offset for n, p in self._live.items()}
         # Only for tools that show the lag. The compactor's own position is in the index.
         places = [self._place(n, offset) for n, offset in offsets.items() if offset is not None]
+        # Each commit is a record on the brokers' disks. One may fail, so it is repeated, rarely.
+        due = offsets != self._shown_offsets or self._show_again.allow() is not None
+        self._shown_offsets = offsets
         try:
-            if places:
+            if places and due:
                 self._consumer.commit(offsets=places, asynchronous=True)
         except KafkaException as error:
             log.debug("group offsets not committed: %s", error)
@@ -421,7 +435,7 @@ class Compactor:
         gone = self._remove([self._place(number) for number in self._live])
         self._await([partition.close() for partition in gone])
         self._retire(gone)
-        self._consumer.close()
+        self._member.close()
         self._isolated.close()
         self._pool.shutdown(wait=True)
         self._readers.close()

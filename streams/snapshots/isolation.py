@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 import threading
 
+from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.components import isolated_nodes
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import RecoveryResult
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped
 
 log = logging.getLogger("headwater.compactor")
 
@@ -36,9 +39,7 @@ class IsolatedNodes:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop the thread, without waiting for it: it may be asking brokers that do not answer, or
-        for a topic that does not exist.
-        """
+        """Stop the thread, without waiting: it may be asking brokers that do not answer."""
         self._stop.set()
 
     def take(self, result: RecoveryResult) -> None:
@@ -51,10 +52,22 @@ class IsolatedNodes:
     def _run(self) -> None:
         while not self._stop.is_set():
             try:
-                self._follow()
+                if self._await_topic():
+                    self._follow()
             except HeadwaterError as error:
                 log.debug("recoveries are not followed: %s", error)
                 self._stop.wait(_AGAIN_S)
+
+    def _await_topic(self) -> bool:
+        """False once stopped. A feed would keep asking for a missing topic after that."""
+        admin, topic, attempt = clients.admin(self._config), self._config.topic("outcomes"), 0
+        timeout_s = self._config.read_timeout.total_seconds()
+        with mapped(f"looking for {topic}"):
+            while topic not in admin.list_topics(timeout=timeout_s).topics:
+                attempt += 1
+                if self._stop.wait(back_off(attempt, _READ_S, _AGAIN_S)):
+                    return False
+        return True
 
     def _follow(self) -> None:
         feed = Feed(self._config, "outcomes")

@@ -13,11 +13,13 @@ from dataclasses import dataclass, field
 from confluent_kafka import Message
 from msgspec.structs import replace
 
-from headwater.checkpoint_policy import CheckpointPolicies
+from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.outcomes import raw_headers
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import mark, noted
 from headwater.log.deadletters import DeadLetter, Header, dead_letter
+from headwater.log.deletions import deletion_mark
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
@@ -27,11 +29,11 @@ from headwater.log.fold import (
     is_in_parts,
 )
 from headwater.log.large import decode_large
-from headwater.log.notes import CheckpointType, Forget, read_note
+from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, SKIPPED, StateChange, parse
 from headwater.log.skips import Skip
 from headwater.log.snapshots import IndexEntry, decode_entry
-from headwater.throttle import Throttle
+from headwater.text import Throttle
 
 from .policy import OFF, Schedule, triggered
 from .tracked import Batch, Chain, Position, Tracked
@@ -56,6 +58,7 @@ class _Pending:
     start: int
     agents: list[Tracked] = field(default_factory=list)
     dead_letters: list[DeadLetter] = field(default_factory=list)
+    policies: dict[bytes, bytes] = field(default_factory=dict)
     events: int = 0
     refused: int = 0
     size_bytes: int = 0
@@ -81,6 +84,7 @@ class Ledger:
         segment_bytes: int,
         policies: CheckpointPolicies = OFF,
         skips: Mapping[int, Skip] | None = None,
+        own_policies: dict[bytes, bytes] | None = None,
     ) -> None:
         self.partition = partition
         self.parked: Parked | None = None
@@ -95,10 +99,10 @@ class Ledger:
         self._skips = skips or {}
         self._skipped = frozenset(skip.digest for skip in self._skips.values())
         self._throttle = Throttle(1.0)
-        self._policies = policies
-        self._watching = any(policy.looks_at_changes for _, policy in policies.all)
-        self._schedule = Schedule(policies)
-        by_time = any(policy.interval_ms is not None for _, policy in policies.all)
+        self._schedule = Schedule(policies, own_policies)
+        possible = self._schedule.possible()
+        self._watching = any(policy.looks_at_changes for policy in possible)
+        by_time = any(policy.interval_ms is not None for policy in possible)
         self._unswept = iter(tuple(entries) if by_time else ())
         self._swept_ms = 0
 
@@ -152,6 +156,7 @@ class Ledger:
             else:
                 if not self._take_slowly(message, offset, key, value):
                     return
+                watching = self._watching
             pending.events += 1
             position.next_offset = offset + 1
 
@@ -213,7 +218,7 @@ class Ledger:
                 self._schedule.changed(key, min(last_ms, now_ms))
 
     def _look_at(self, agent: Tracked, patch: bytes) -> None:
-        found = triggered(self._policies.of(agent.key.decode()), patch)
+        found = triggered(self._schedule.policy(agent.key), patch)
         if found is not None:
             self._mark_by_policy(agent, found, agent.head.updated_at)
 
@@ -247,6 +252,7 @@ class Ledger:
             refused=pending.refused,
             size_bytes=pending.size_bytes,
             skips=self._skipped,
+            policies=pending.policies,
         )
 
     def _take_slowly(
@@ -263,6 +269,8 @@ class Ledger:
             elif change.kind == "PART":
                 # Counts towards the next commit, which reads it again.
                 self._pending.size_bytes += len(change.patch)
+            elif (own := read_policy(change)) is not None:
+                self._set_policy(self._agent(change), own)
             elif change.patch:
                 self._note(self._agent(change), change)
         except UndecodableRecord as error:
@@ -334,6 +342,8 @@ class Ledger:
             patch = NO_PATCH
         if change.kind in RESETTING:
             agent.begin_anew(offset, patch)
+            if (deletion := deletion_mark(agent.head, change)) is not None:
+                agent.mark(deletion)
         elif patch:
             agent.patches.append(patch)
             # Patches after a large one go into the next increment.
@@ -345,6 +355,16 @@ class Ledger:
         self._set_dirty(agent)
         if change.kind == "CHECKPOINT" and change.patch:
             self._note(agent, change)
+        elif change.kind == "DELETE":
+            self._set_policy(agent, b"")
+
+    def _set_policy(self, agent: Tracked, own: bytes) -> None:
+        if own == self._schedule.own.get(agent.key, b""):
+            return
+        self._watching |= self._schedule.override(agent.key, own).looks_at_changes
+        self._pending.policies[agent.key] = own
+        if agent.head.exists:
+            self._set_dirty(agent)  # the next harvest schedules it again
 
     def _note(self, agent: Tracked, change: StateChange) -> None:
         note, head = read_note(change), agent.head
@@ -403,7 +423,7 @@ class Ledger:
 def _headers(message: Message) -> tuple[Header, ...]:
     """The headers of a record. Call it once for each record."""
     try:
-        headers = message.headers() or []
+        headers = raw_headers(message) or []
     except SystemError:
         # The client raises this for a name that is not UTF-8; a second call returns a null pointer.
         return (("(headers whose names are not UTF-8)", None),)

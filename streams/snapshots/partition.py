@@ -11,11 +11,11 @@ from enum import Enum
 
 from confluent_kafka import Message
 
-from headwater.clock import wall_ms
+from headwater.clock import back_off, wall_ms
 from headwater.crash import crash_point
 from headwater.errors import Fenced, HeadwaterError
 from headwater.log.large import PART_BYTES
-from headwater.throttle import Throttle
+from headwater.text import Throttle
 
 from .commit import Commit, CommitSettings, Counts
 from .ledger import Ledger
@@ -245,6 +245,7 @@ class Partition:
             self._bounds.segment_bytes,
             self._writing.policies,
             committed.skips,
+            committed.policies,
         )
         self.phase = Phase.RUNNING
         self.committed_offset = committed.position.next_offset
@@ -294,8 +295,8 @@ class Partition:
         """Discard the state in memory, and take the partition over again after a while."""
         timing = self._timing
         first = timing.fenced_s if isinstance(error, Fenced) else timing.retry_s
-        delay = min(first * 2**self.failures, timing.longest_retry_s)
         self.failures += 1
+        delay = back_off(self.failures, first, timing.longest_retry_s)
         self.phase = Phase.WAITING
         self._is_behind = False
         self._ledger = None

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from headwater.clock import back_off
 from headwater.errors import (
     HeadwaterError,
     InvalidState,
@@ -288,7 +289,7 @@ class Planner:
     def _cannot(self, dirty: ChangedAgent, reason: str) -> None:
         chain = dirty.chain
         chain.full_failures += 1
-        chain.skip_fulls = min(2**chain.full_failures, _MOST_SKIPS)
+        chain.skip_fulls = int(back_off(chain.full_failures, 2, _MOST_SKIPS))
         log.error(
             "no full snapshot of agent %r at version %d: %s; writing increments only",
             dirty.head.agent_id, dirty.head.version, reason,

@@ -9,7 +9,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator
 
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.tables import with_own_policy
 from headwater.errors import ChangeRejected, UndecodableRecord
 from headwater.log.notes import CheckpointType
 from headwater.state.patch import SET, decode_patch
@@ -57,25 +58,53 @@ OFF = CheckpointPolicies(default=CheckpointPolicy(enabled=False))
 
 
 class Schedule:
-    """The agents with a checkpoint due. All times are in milliseconds since 1970."""
+    """Each agent's policy, and when its checkpoint is due. Times are in milliseconds since 1970.
 
-    def __init__(self, policies: CheckpointPolicies) -> None:
+    ``own`` has the settings of agents that override the configured ``policies``.
+    """
+
+    def __init__(self, policies: CheckpointPolicies, own: dict[bytes, bytes] | None = None) -> None:
+        self.own = own or {}
         self._policies = policies
         self._heap: list[tuple[int, bytes]] = []
-        self._waiting: set[bytes] = set()
+        self._waiting: dict[bytes, int] = {}
+
+    def policy(self, key: bytes) -> CheckpointPolicy:
+        """The policy of an agent."""
+        configured, own = self._policies.of(key.decode()), self.own.get(key)
+        return configured if own is None else with_own_policy(configured, own)
+
+    def possible(self) -> list[CheckpointPolicy]:
+        """Every policy that an agent may have."""
+        overrides = {b"", *self.own.values()}
+        return [with_own_policy(each, own) for _, each in self._policies.all for own in overrides]
+
+    def override(self, key: bytes, own: bytes) -> CheckpointPolicy:
+        """Replace an agent's own settings, and remove it from the schedule. Returns its policy.
+
+        Raises :class:`UndecodableRecord`, and changes nothing, if they are invalid.
+        """
+        policy = with_own_policy(self._policies.of(key.decode()), own)
+        if own:
+            self.own[key] = own
+        else:
+            self.own.pop(key, None)
+        self._waiting.pop(key, None)
+        return policy
 
     def changed(self, key: bytes, last_ms: int) -> None:
         """Note that an agent has changed since its last checkpoint at ``last_ms``."""
         if key in self._waiting:
             return
-        interval_ms = self._policies.of(key.decode()).interval_ms
+        interval_ms = self.policy(key).interval_ms
         if interval_ms is not None:
-            self._waiting.add(key)
+            self._waiting[key] = last_ms + interval_ms
             heapq.heappush(self._heap, (last_ms + interval_ms, key))
 
     def due(self, now_ms: int) -> Iterator[bytes]:
         """The agents with a checkpoint due at ``now_ms``. Removes them from the schedule."""
         while self._heap and self._heap[0][0] <= now_ms:
-            _, key = heapq.heappop(self._heap)
-            self._waiting.discard(key)
-            yield key
+            due_ms, key = heapq.heappop(self._heap)
+            if self._waiting.get(key) == due_ms:
+                del self._waiting[key]
+                yield key

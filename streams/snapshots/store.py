@@ -6,24 +6,23 @@ The compactor's logic depends on :class:`SnapshotStore` only, and is tested with
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from confluent_kafka import Message, Producer
 
-from headwater.access import COMPACTOR
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import Fenced
 from headwater.kafka import clients
+from headwater.kafka.access import COMPACTOR
 from headwater.kafka.reader import ReaderPool, runs
 from headwater.kafka.writer import TransactionalWriter
+from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
-from headwater.sabotage import NO_INIT_TRANSACTIONS, active
 from headwater.wire import codec
 
 from .tracked import Position
@@ -45,13 +44,14 @@ _RUNS = clients.SCANS | {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
-    """The content of an index partition: position, entries by agent id, and the decisions to skip
-    records by offset.
+    """The content of an index partition: position, entries by agent id, the decisions to skip
+    records by offset, and agents' own settings for checkpoints.
     """
 
     position: Position
     entries: dict[bytes, bytes]
     skips: dict[int, Skip] = field(default_factory=dict)
+    policies: dict[bytes, bytes] = field(default_factory=dict)
 
 
 def committed_in(index: dict[bytes, bytes]) -> Committed:
@@ -63,6 +63,11 @@ def committed_in(index: dict[bytes, bytes]) -> Committed:
         position=decode_position(position) if position else Position(),
         entries=index,
         skips={skip.offset: skip for skip in skips},
+        policies={
+            key.removeprefix(POLICY_KEY): value
+            for key, value in own.items()
+            if value and key.startswith(POLICY_KEY)
+        },
     )
 
 
@@ -85,7 +90,7 @@ class SnapshotStore(Protocol):
     def settle(self) -> None:
         """Wait until everything so far is written."""
 
-    def put_index(self, key: bytes, value: bytes) -> None:
+    def put_index(self, key: bytes, value: bytes | None) -> None:
         """Write to the index."""
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
@@ -171,9 +176,7 @@ class KafkaStore:
         self._dead_letters = config.topic("dead-letters")
         self._commits = config.topic("commits")
         self._timeout_s = config.send_timeout.total_seconds()
-        # The sabotaged compactor has a unique id, so it does not abort a predecessor's transaction.
-        suffix = f"-{uuid.uuid4()}" if NO_INIT_TRANSACTIONS in active() else ""
-        self._transactional_id = COMPACTOR.transactional_id(config, partition) + suffix
+        self._transactional_id = COMPACTOR.transactional_id(config, partition)
         doing = f"writing partition {partition}"
         self._writer = TransactionalWriter(self._make_producer, self._timeout_s, doing)
 
@@ -228,7 +231,7 @@ class KafkaStore:
         """Wait until everything so far is written."""
         self._writer.settle()
 
-    def put_index(self, key: bytes, value: bytes) -> None:
+    def put_index(self, key: bytes, value: bytes | None) -> None:
         """Write to the index."""
         self._put(self._index, key, value)
 

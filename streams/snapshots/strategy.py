@@ -12,8 +12,8 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from headwater.errors import ConfigError
+from headwater.loader import installed_plugins
 from headwater.log.snapshots import Pointer
-from headwater.plugins import installed_plugins
 from headwater.recovery.predict import RECORD_BYTES, TYPICAL, Rates, Reading, records_of
 from headwater.state.model import FIELDS
 

@@ -180,7 +180,8 @@ class Batch:
     """The input of one commit: the changes by the records from ``start`` up to the position.
 
     ``events`` were processed, and ``refused`` of them not admitted; ``size_bytes`` is that of the
-    others. ``skips`` are the digests of records that operators decided to skip.
+    others. ``skips`` are the digests of records that operators decided to skip. ``policies`` are
+    the agents' own settings for checkpoints that changed; empty ones were removed.
     """
 
     start: int
@@ -191,3 +192,4 @@ class Batch:
     refused: int
     size_bytes: int
     skips: frozenset[bytes] = frozenset()
+    policies: dict[bytes, bytes] = field(default_factory=dict)

@@ -114,6 +114,7 @@ def test_a_cut_link_takes_no_new_connection(net: Network, ends: list[End]) -> No
     assert asker(net, ends, "a", listener(net, ends, "c")).exchange()
 
 
+@pytest.mark.long
 @pytest.mark.kafka
 def test_brokers_are_cut_off_one_by_one_and_all(net: Network, ends: list[End]) -> None:
     """A place can lose one broker, or all of them, and another place notices nothing."""

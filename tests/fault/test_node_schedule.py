@@ -35,7 +35,8 @@ SLOW_S = 400.0
 # How often the next fault does not wait for the one before it to be over.
 TOGETHER = 0.3
 # A hundred agents that work without pause would keep two processors busy by themselves.
-SLOW = {PAUSE_MS: "1500", DEADLINE_MS: "5000"}
+# A longer pause would be stored, and the checks allow only for the agents' own changes.
+SLOW = {PAUSE_MS: "1000", DEADLINE_MS: "5000"}
 
 
 @pytest.fixture

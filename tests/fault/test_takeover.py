@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.clusters import Kafka, fresh_config, ours
 from tests.support.fleet import Fleet, fleet_on
+from tests.support.mutated import mutated
 from tests.support.takeover import GIVE_UP_S, takeover_s
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(240)]
@@ -19,6 +20,8 @@ BAR_S = 1.5
 BUSY_S = 5.0
 # By then an instance has committed several times in each of its two partitions.
 INSIDE = "compactor.before_commit:12"
+# With the classic group protocol, on Kafka 3, the client chooses the session, not the brokers.
+SESSION = {"HEADWATER_KAFKA_SESSION_TIMEOUT_MS": "1500"}
 
 
 @pytest.fixture
@@ -33,7 +36,7 @@ def flow_again_s(fleet: Fleet) -> float:
     """Seconds from one instance's death until the other's snapshots are read in its place."""
     seconds = takeover_s(
         fleet,
-        lambda: fleet.compactor("victim", HEADWATER_CRASH_AT=INSIDE),
+        lambda: fleet.compactor("victim", HEADWATER_CRASH_AT=INSIDE, **SESSION),
         lambda: fleet.compactor("heir"),
     )
     print(f"takeover: {seconds:.2f} s")
@@ -60,10 +63,10 @@ def test_without_init_transactions_they_do_not(fast: Fleet) -> None:
     """The test above can fail: with the takeover's init_transactions switched off, the dead
     one's transaction stays open and its partitions stand still.
     """
-    sabotage = {"HEADWATER_TEST_SABOTAGE": "no-init-transactions"}
+    sabotage = mutated("predecessor-unfenced")
     seconds = takeover_s(
         fast,
-        lambda: fast.compactor("victim", HEADWATER_CRASH_AT=INSIDE, **sabotage),
+        lambda: fast.compactor("victim", HEADWATER_CRASH_AT=INSIDE, **SESSION, **sabotage),
         lambda: fast.compactor("heir", **sabotage),
     )
     assert seconds >= GIVE_UP_S

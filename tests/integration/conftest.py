@@ -10,6 +10,7 @@ import headwater
 from headwater import Client, Config
 from headwater.kafka import clients
 from tests.support.clusters import Kafka, fresh_config
+from tests.support.healing import Detector
 from tests.support.one_thread import OneThreadConsumer, overlaps
 
 
@@ -47,3 +48,11 @@ def other(hw: Client, config: Config) -> Iterator[Client]:
     """A connection of another node."""
     with headwater.connect(config.with_(node_id="there")) as client:
         yield client
+
+
+@pytest.fixture
+def detector(config: Config) -> Iterator[Detector]:
+    """Reports failures."""
+    made = Detector(config)
+    yield made
+    made.close()

@@ -26,12 +26,12 @@ import headwater
 from consumers.retention import Retention
 from consumers.retention.app import record_pass
 from headwater import Config
-from headwater.access import COMPACTOR, DETECTOR, ROLES, missing_rights
 from headwater.cli import cli
 from headwater.clock import wall_ms
 from headwater.errors import ConfigError
 from headwater.fleet.feed import Feed
 from headwater.kafka import clients
+from headwater.kafka.access import COMPACTOR, DETECTOR, ROLES, missing_rights
 from headwater.local import LocalKafka
 from headwater.local.ports import choose_nodes
 from tests.support.nodes import nodes_on
@@ -232,6 +232,7 @@ def prunes(company: Company) -> bool:
     return any(part.low_water > part.events_start for part in done.plan.partitions)
 
 
+@pytest.mark.long
 def test_doctor_names_missing_rights_and_hanging_transactions(company: Company) -> None:
     """With the commands that grant and abort them."""
     found = json.loads(company.run("doctor", "--json").stdout)["findings"]

@@ -34,7 +34,7 @@ def test_a_change_is_read_back(hw: Client, other: Client) -> None:
         state.data["plan"] = ["search", "read"]
         state.status, state.step = "searching", 1
     with other.agent("continued", session="s-2") as agent:
-        assert (agent.epoch, agent.version) == (2, 1)
+        assert agent.epoch >= 2 and agent.version == 1
         assert agent.state.data["plan"] == ["search", "read"]
         with agent.change(level=headwater.STRONG) as state:
             state.step += 1

@@ -101,8 +101,8 @@ def test_async_compare_and_set(config: Config) -> None:
 def test_a_cancelled_change_leaves_the_session_in_doubt(
     headwater_kafka: Kafka, config: Config
 ) -> None:
-    """Cancelling a change while it waits makes later ones raise InDoubt until flush has told
-    whether it counts; nothing is lost or done twice.
+    """Cancelling a change while it waits makes later ones of its task raise InDoubt until flush
+    has told whether it counts; nothing is lost or done twice.
     """
     kafka = ours(headwater_kafka)
 
@@ -116,11 +116,9 @@ def test_a_cancelled_change_leaves_the_session_in_doubt(
                 state.messages.append("before")
             kafka.pause(1)
             try:
-                task = asyncio.create_task(slow(agent))
-                await asyncio.sleep(0.2)
-                task.cancel()
-                with pytest.raises(asyncio.CancelledError):
-                    await task
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.2):
+                        await slow(agent)
                 with pytest.raises(InDoubt):
                     async with agent.change() as state:
                         state.messages.append("too early")

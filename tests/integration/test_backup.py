@@ -27,12 +27,12 @@ from headwater.backup.restore import Target
 from headwater.cli import cli
 from headwater.clock import wall_ms
 from headwater.fleet.records import RecoveryStatus
+from headwater.kafka.topics import connect_fleet
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import POSITION_KEY
 from headwater.recovery.layers import BACKUP, REPLICA
 from headwater.tiers import open_tier
-from headwater.topics import connect_fleet
 from streams.snapshots.store import encode_position
 from streams.snapshots.tracked import Position
 from tests.support.clusters import Kafka, fresh_config
@@ -50,6 +50,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 POINTS = ("backup.before_save", "backup.after_save", "backup.after_pin")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "points"),
     [("file", POINTS), pytest.param("sqlite", POINTS[1:2], marks=pytest.mark.long)],
@@ -74,7 +75,7 @@ def test_killed_again_and_again_it_copies_everything_once(
             last = started.start("b-last", "consumers.backup", [*task, "--json-stats"])
             eventually(lambda: counter[0] > 150, 30, "enough was written")
         await_compacted(config, stage.partitions)
-        eventually(lambda: _behind(config, url) == 0, 20, "all is copied", step_s=0.2)
+        eventually(lambda: _behind(config, url) == 0, 60, "all is copied", step_s=0.2)
         last.end()
     _check_exactly_once(stage, url)
     with open_tier(url) as tier:
@@ -128,6 +129,7 @@ def test_a_compactor_takes_over_a_log_that_begins_late(headwater_kafka: Kafka) -
     stage.close()
 
 
+@pytest.mark.long
 def test_the_whole_cluster_is_lost(tmp_path: Path) -> None:
     """A backup runs beside agents; the brokers are killed and their data deleted. The command line
     fills new ones, and replaying what comes after proves every agent.
@@ -236,6 +238,7 @@ def test_recovery_finds_what_the_cluster_lost(headwater_kafka: Kafka, tmp_path: 
             assert hashes(there) == before
 
 
+@pytest.mark.long
 def test_retention_does_not_wait_for_ever(
     headwater_kafka: Kafka, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

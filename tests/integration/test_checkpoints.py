@@ -13,8 +13,10 @@ from typing import Any
 import pytest
 
 import headwater
+from consumers.retention.job import Retention
 from headwater import Client, Config
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.clock import wall_ms
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import (
     AgentNotFound,
     AgentOwned,
@@ -32,7 +34,9 @@ from headwater.log.notes import CheckpointType
 from headwater.state.model import state_hash
 from streams.snapshots.policy import OFF
 from tests.support.clusters import Kafka, fresh_config
+from tests.support.fleet import await_compacted
 from tests.support.processes import environment, eventually, programs
+from tests.support.restoring import command, once, restored
 from tests.support.sessions import append
 from tests.support.stage import Stage, compacting
 
@@ -292,6 +296,7 @@ def test_a_hung_agent_gets_its_automatic_checkpoint_once(
         frozen.release()
 
 
+@pytest.mark.long
 @pytest.mark.fault
 @pytest.mark.parametrize("point", ["before_commit", "after_commit"])
 def test_a_compactor_that_is_killed_keeps_each_checkpoint_once(
@@ -345,3 +350,48 @@ def test_an_open_transaction_hides_no_checkpoint(headwater_kafka: Kafka) -> None
         decided.start()
         assert ids(hw.checkpoints("agent")) == [made.checkpoint_id]
         decided.join()
+
+
+def test_an_own_policy_reaches_compactor_retention_and_backup(headwater_kafka, tmp_path):
+    config = fresh_config(headwater_kafka)
+    with headwater.connect(config) as hw:
+        with pytest.raises(AgentNotFound):
+            hw.set_checkpoint_policy("a", enabled=False)
+        with hw.agent("a", claim=None) as agent:
+            with pytest.raises(ConfigError, match="unknown settings every"):
+                agent.set_checkpoint_policy(every=2)
+            agent.set_checkpoint_policy(trigger="step", every_steps=2, max_kept=2, keep="90d")
+            for _ in range(7):
+                with agent.change() as state:
+                    state.step += 1
+        own = CheckpointPolicy(trigger="step", every_steps=2, max_kept=2, keep=timedelta(90))
+        assert hw.checkpoint_policy("a") == own
+        with compacting(config):
+            await_compacted(config, hw.partitions)
+        assert [each.version for each in hw.checkpoints("a")] == [6, 4, 2]
+        with closing(Retention(config, hw.partitions)) as retention:
+            assert retention.plan(wall_ms()).total.checkpoints == ["milestone-2"]
+    once(config, str(tmp_path / "backup"))
+    new = fresh_config(headwater_kafka, partitions=None)
+    assert restored(new, str(tmp_path / "backup")).agents == 1
+    assert command(new, "checkpoint", "policy", "a", "--own")[0]["max_kept"] == 2
+    with headwater.connect(new) as hw:
+        assert hw.checkpoint_policy("a") == own
+        hw.set_checkpoint_policy("a")
+        assert hw.checkpoint_policy("a") == CheckpointPolicy()
+
+
+def test_snapshots_are_listed_by_session_across_agents(headwater_kafka):
+    config = fresh_config(headwater_kafka)
+    with headwater.connect(config) as hw, compacting(config):
+        for name, session in [("a", "trip"), ("b", "trip"), ("c", "trip-2"), ("a", "later")]:
+            with hw.agent(name, session=session) as agent:
+                append(agent, "a trip")
+            await_compacted(config, hw.partitions)
+        listed = [(each.agent_id, each.version) for each in hw.snapshots(session="trip")]
+        assert [each for each in listed if each[1]] == [("b", 1), ("a", 1)]
+        (newest,) = command(config, "snapshots", "--session", "trip", "--limit", "1")
+        assert newest["agent_id"] == "b"
+        assert hw.snapshots(session="none") == []
+        with pytest.raises(ConfigError, match="session"):
+            hw.snapshots()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 from collections.abc import Iterator
@@ -19,7 +18,6 @@ import headwater
 from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.cli.tagged import from_tagged
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.log.sealing import decode_snapshot, seal
@@ -27,30 +25,14 @@ from headwater.log.snapshots import IndexEntry, Snapshot, encode_entry, full_sna
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.state.patch import encode_patch
+from headwater.state.tagged import from_tagged
 from streams.snapshots import Compactor
-from tests.support.clusters import Kafka, fresh_config
 from tests.support.rivals import encoder, inject
 
 pytestmark = pytest.mark.kafka
 
 WHEN = datetime(2026, 1, 2, 3, 4, tzinfo=UTC)
 VALUES = {"when": WHEN, "price": Decimal("1.10"), "raw": b"\x00", "pair": (1, 2.0), "$x": {1}}
-
-
-@pytest.fixture(scope="module")
-def config(headwater_kafka: Kafka) -> Config:
-    """Settings with topics for this module."""
-    return fresh_config(headwater_kafka)
-
-
-@pytest.fixture(autouse=True)
-def loggers() -> Iterator[None]:
-    """Restore the log levels that commands change."""
-    names = ("headwater", "headwater.kafka", "headwater.recovery")
-    before = {name: logging.getLogger(name).level for name in names}
-    yield
-    for name, level in before.items():
-        logging.getLogger(name).setLevel(level)
 
 
 @pytest.fixture(scope="module")
@@ -299,6 +281,7 @@ def test_doctor_reports_a_missing_compactor(filled: Config) -> None:
     assert "headwater compact" in run(filled, "doctor").stdout
 
 
+@pytest.mark.long
 def test_on_a_new_cluster_lists_are_empty(config: Config) -> None:
     """`doctor --fix` creates the topics."""
     new = config.with_(prefix=f"{config.prefix}new.")

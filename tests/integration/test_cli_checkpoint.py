@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +19,6 @@ from tests.support.clusters import Kafka, fresh_config
 from tests.support.sessions import append
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
-
-
-@pytest.fixture(autouse=True)
-def loggers() -> Iterator[None]:
-    """Restore the log levels that commands change."""
-    names = ("headwater", "headwater.kafka", "headwater.recovery")
-    before = {name: logging.getLogger(name).level for name in names}
-    yield
-    for name, level in before.items():
-        logging.getLogger(name).setLevel(level)
 
 
 def run(config: Config, *arguments: str, code: int = 0, stdin: str | None = None) -> Result:

@@ -46,6 +46,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long
 def test_kafka_keeps_running_and_keeps_its_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,3 +102,21 @@ def test_status_shows_which_broker_is_missing(tmp_path: Path) -> None:
 def test_two_brokers_are_a_usage_error() -> None:
     """A local Kafka has one broker or three."""
     assert CliRunner().invoke(command, ["start", "--brokers", "2"]).exit_code == 2
+
+
+@pytest.mark.long
+def test_an_older_release_is_found_and_upgraded_but_not_downgraded(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    directory = data_dir(1, "3.9")
+    try:
+        started = run("start", "--version", "3.9")
+        assert started.stdout.strip() == running_bootstrap_servers(), started.stderr
+        kafka = LocalKafka.find(directory)
+        assert kafka.status.kafka == "3.9.2"
+        create(kafka, "t", 1)
+        write(kafka, "t", [b"kept"])
+    finally:
+        run("stop")
+    with LocalKafka(data_dir=directory, version="4.3") as kafka:
+        assert read(kafka, "t", 1) == [b"kept"]
+    assert "newer than this one" in run("start", "--version", "3.9").stderr

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from headwater.cli.errors import Exit
 from headwater.local import prepare
 from headwater.log.chain import partition_of
 from headwater.recovery.layers import BACKUP
+from tests.support.console import fetch
 from tests.support.damage import erase_partition
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
@@ -107,6 +109,8 @@ def test_up_restarts_services_and_ctrl_c_stops_them(up: Up) -> None:
     """The compactor writes snapshots, and is restarted when it is killed."""
     publish(up.config)
     eventually(lambda: snapshots(up.config) > 0, "no snapshot was taken")
+    console = re.search(r"The console is at (\S+)/", up.log.read_text())[1]
+    eventually(lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text, "not in the console")
     first = up.compactor()
     assert first is not None
     first.kill()
@@ -139,6 +143,7 @@ def test_a_lost_state_is_recovered_from_the_backup_of_up(up: Up) -> None:
     assert found["tried"][-1]["layer"] == BACKUP
 
 
+@pytest.mark.long
 def test_no_process_outlives_a_sigkill(up: Up) -> None:
     """Neither broker nor services nor watchdogs."""
     children = up.children
@@ -147,6 +152,7 @@ def test_no_process_outlives_a_sigkill(up: Up) -> None:
     eventually(gone(children), "something outlived `up`")
 
 
+@pytest.mark.long
 def test_sigterm_stops_everything_and_exits_with_0(up: Up) -> None:
     """As a supervisor expects."""
     children = up.children

@@ -15,8 +15,10 @@ from headwater.kafka import clients
 from headwater.log.chain import partition_of
 from headwater.wire import MARKER, codec
 from streams.snapshots import Bounds, ChainLength, Compactor, Outweigh
+from streams.snapshots.isolation import IsolatedNodes
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.compaction import Author
+from tests.support.mutated import mutated
 from tests.support.processes import eventually, programs
 from tests.support.stage import PATIENCE_S, Stage, compacting, writing
 
@@ -125,17 +127,19 @@ def test_a_transaction_left_open_is_aborted_by_whoever_takes_over(
     stage.check()
 
 
+@pytest.mark.long
 @pytest.mark.fault
 def test_without_the_takeovers_init_transactions_readers_would_see_nothing(
     stage: Stage, tmp_path: Path
 ) -> None:
-    """The test above can fail: with the switch set, the dead one's transaction hides the new."""
+    """The test above can fail: with the mutation, the dead one's transaction hides the new."""
     stage.say("a", "1")
     with programs(stage.config, tmp_path) as started:
         started.compactor("first", HEADWATER_CRASH_AT="compactor.before_commit:1").await_crash()
-        started.compactor("second", HEADWATER_TEST_SABOTAGE="no-init-transactions")
+        second = started.compactor("second", **mutated("predecessor-unfenced"))
         with pytest.raises(AssertionError, match="an entry"):
             eventually(lambda: stage.entry("a") is not None, 5, "an entry", step_s=0.1)
+        assert second.running, second.tail()
 
 
 def _assigned(*compactors: Compactor) -> list[set[int]]:
@@ -173,6 +177,7 @@ def test_instances_share_the_partitions_and_take_over_from_each_other(stage: Sta
     stage.check()
 
 
+@pytest.mark.long
 @pytest.mark.fault
 @pytest.mark.parametrize(
     "point",
@@ -192,6 +197,7 @@ def test_a_kill_in_the_middle_of_giving_up_loses_nothing(
     stage.check()
 
 
+@pytest.mark.long
 @pytest.mark.fault
 def test_a_frozen_instance_that_wakes_up_writes_nothing_more(stage: Stage, tmp_path: Path) -> None:
     """Fenced by its successor, it drops its partitions; it joins again and works on."""
@@ -295,3 +301,12 @@ def test_an_idle_instance_ends_in_order(stage: Stage, tmp_path: Path) -> None:
         program.end()
         assert "stopped" in program.tail(1)
     stage.check()
+
+
+def test_a_stopped_instance_does_not_keep_asking_for_the_topic_of_recoveries(headwater_kafka):
+    isolated = IsolatedNodes(fresh_config(headwater_kafka, read_timeout="10m"))
+    isolated.start()
+    time.sleep(0.5)
+    isolated.close()
+    isolated._thread.join(60)
+    assert not isolated._thread.is_alive()

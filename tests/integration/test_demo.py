@@ -19,6 +19,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from headwater.local import ExistingKafka, LocalKafka
+from tests.support.mutated import mutated
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(300)]
 
@@ -86,8 +87,7 @@ def test_nothing_is_lost_and_nothing_done_twice(headwater_kafka: Kafka, tmp_path
 @pytest.mark.long
 def test_sabotage_is_detected(headwater_kafka: Kafka, tmp_path: Path) -> None:
     """One step of each agent is dropped, done twice, or altered: the demo reports it and fails."""
-    sabotage = "drop,double,alter"
-    status, result, _ = finish(headwater_kafka, tmp_path, HEADWATER_TEST_DEMO_SABOTAGE=sabotage)
+    status, result, _ = finish(headwater_kafka, tmp_path, **mutated("demo-steps-spoiled"))
     assert status == 1
     found = [(agent["lost"], agent["repeated"]) for agent in result["agents"]]
     assert found == [(1, 0), (0, 1), (0, 0), (1, 0)]
@@ -112,6 +112,7 @@ def gone(pid: int) -> bool:
         return True
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="looks for processes in /proc")
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
 def test_no_process_outlives_the_demo(

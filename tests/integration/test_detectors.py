@@ -15,10 +15,13 @@ import pytest
 import headwater
 from consumers.detectors import service
 from headwater import Config
+from headwater.agent.lease import Heartbeats
 from headwater.clock import wall_ms
+from headwater.fleet.audit import read_audit
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import Route, RouteStatus, Severity
-from headwater.topics import connect_fleet
+from headwater.fleet.processes import read_processes
+from headwater.fleet.records import ProcessRole, Route, RouteStatus, Severity
+from headwater.kafka.topics import connect_fleet
 from tests.support.audited import answering, spoil
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleetlings import agent, has, kind, sees
@@ -102,6 +105,7 @@ def test_a_silent_node_is_reported_once_and_resolved(
     program.end()
 
 
+@pytest.mark.long
 def test_one_of_two_detectors_reports_each_failure(
     started: Programs, reports: Reports, heart: Heart
 ) -> None:
@@ -127,6 +131,7 @@ def test_one_of_two_detectors_reports_each_failure(
     second.end()
 
 
+@pytest.mark.long
 def test_a_detector_killed_while_it_reports_loses_and_repeats_nothing(
     started: Programs, reports: Reports, heart: Heart
 ) -> None:
@@ -142,6 +147,7 @@ def test_a_detector_killed_while_it_reports_loses_and_repeats_nothing(
     assert {a.failure_id for a in reports.audit} == {f.failure_id for f in reports.failures}
 
 
+@pytest.mark.long
 def test_a_suspended_detector_reports_no_failure_and_continues(
     started: Programs, reports: Reports, heart: Heart
 ) -> None:
@@ -224,6 +230,8 @@ def test_states_are_audited(
     ways = {"new": ["thinking"], "thinking": ["acting", "done"], "acting": ["thinking"]}
     kinds = [kind(transitions=ways)]
     heart.says["ada"] = {"agents_complete": True, "kinds": kinds}
+    before = heart.sequence("ada")
+    eventually(lambda: heart.sequence("ada") > before + 1, 30, "the transitions are declared")
     sender = Sender(fleet)
     with headwater.connect(fleet) as client, compacting(fleet):
         for name, statuses in {
@@ -275,7 +283,7 @@ def test_a_client_that_dies_is_reported_until_others_have_its_agents(
     assert reports.of("client:in-order") == []
 
 
-def test_a_client_that_died_before_the_detector_started_is_reported(
+def test_a_client_or_detector_that_died_unobserved_is_reported(
     reports: Reports, fleet: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a machine that ran everything has restarted."""
@@ -287,7 +295,12 @@ def test_a_client_that_died_before_the_detector_started_is_reported(
         headwater.connect(fleet.with_(node_id="alive")) as alive,
     ):
         left, _kept = [c.open(f"of-{c.node_id}", kind="K") for c in (gone, alive)]
+        former = Heartbeats(fleet.with_(node_id="former"))
+        former.report = lambda _: {"role": ProcessRole.DETECTOR.value}
+        former.begin()
+        eventually(lambda: "former" in {p.node_id for p in read_processes(fleet)}, 60, "it beats")
         time.sleep(3 * interval_s)  # until a heartbeat lists it
+        former.stop(in_order=False)
         gone.lease.stop(in_order=False)
         time.sleep(0.5)
         stop = threading.Event()
@@ -296,6 +309,11 @@ def test_a_client_that_died_before_the_detector_started_is_reported(
         try:
             assert reports.wait("client:gone").context["owned"] == {left.agent_id: "K"}
             assert reports.of("client:alive") == []
+            eventually(
+                lambda: "detector:former" in {each.component for each in read_audit(fleet)},
+                60,
+                "the audit has the detector's death",
+            )
         finally:
             stop.set()
             running.join()

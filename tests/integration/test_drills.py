@@ -16,7 +16,7 @@ from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.drill.shadow_agent import FIELD, is_shadow
 from headwater.fleet.routes import Routes
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.nodes import nodes_on
 from tests.support.processes import Programs, programs
@@ -157,6 +157,7 @@ def test_a_partition_on_shadows(hw: Client, config: Config) -> None:
     check_untouched(hw)
 
 
+@pytest.mark.long
 def test_a_real_node(hw: Client, config: Config, tmp_path: Path) -> None:
     """A node of this machine is killed after confirmation, and its agents resume on another one."""
     with nodes_on(config, tmp_path) as fleet:
@@ -189,6 +190,7 @@ def test_what_makes_no_sense_is_said(config: Config, words: list[str], said: str
     assert said in result.stderr
 
 
+@pytest.mark.long
 def test_a_node_that_is_not_there(hw: Client, config: Config) -> None:
     """A drill that cannot be held says so, and is no missed drill."""
     before = shown(drill(config, "history", "--json"))
@@ -205,3 +207,15 @@ def test_no_agent_to_copy(headwater_kafka: Kafka) -> None:
     result = drill(empty, "node-failure", "--shadow")
     assert result.exit_code == Exit.FAILED
     assert "there is no agent to make a shadow of" in result.stderr
+
+
+@pytest.mark.long
+def test_an_agent_without_a_change_gets_a_shadow(hw, config):
+    with hw.agent("unchanged"):
+        pass
+    agents = list(hw.agents())  # other tests add some
+    try:
+        report = shown(drill(config, "node-failure", "--shadow", "--json"))
+    finally:
+        hw.delete("unchanged")
+    assert (report["agents"], report["lost"]) == (len(agents), 0) and "unchanged" in agents

@@ -142,6 +142,18 @@ def test_a_person_decides_an_unknown_effect(hw: Client, config: Config) -> None:
     ]
 
 
+def test_a_large_result_is_stored_and_a_person_supplies_a_lost_one(hw, other, config):
+    page = "x" * (9 << 20)
+    with hw.agent("fetches") as agent:
+        with agent.effect("fetch", key="large") as effect:
+            effect.run(str, page)
+        with pytest.raises(TypeError), agent.effect("fetch", key="lost") as effect:
+            effect.run(object)
+    run(config, "effects", "confirm", "fetches", "lost", "--result", "7")
+    with other.agent("fetches") as agent:
+        assert [agent.effect.find(key).result for key in ("large", "lost")] == [page, 7]
+
+
 def test_a_restore_keeps_the_ledger_and_a_fork_copies_it(hw: Client) -> None:
     """Of the version that is copied. To the restore, a state with another ledger is the same."""
     with hw.agent("parent") as agent:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import threading
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 
 from headwater import AgentNotFound, Client, Config
+from headwater.errors import ConfigError
 from headwater.fleet.audit import audit, read_audit
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import Command, CommandKind, CommandReply, Route
-from headwater.topics import connect_fleet
+from headwater.kafka import clients
+from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.kafka.topics import connect_fleet
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.kafka
 
@@ -45,6 +50,39 @@ def test_a_feed_starts_where_it_is_told(fleet: Config) -> None:
     for feed in (end, everything):
         feed.close()
     sender.close()
+
+
+def test_a_feed_that_is_not_read_delays_no_other_and_loses_nothing(fleet):
+    def keys(feed, count):
+        found = []
+        eventually(lambda: found.extend(feed.read(0.1)) or len(found) >= count, 60, "records")
+        return [message.key().decode() for message in found]
+
+    with (
+        closing(SharedConsumer(fleet, clients.FOLLOWING, queued_bytes=1)) as via,
+        closing(Sender(fleet)) as sender,
+    ):
+        slow = Feed(fleet, "escalations", "end", via)
+        via.start()
+        sender.put("escalations", "first", None)
+        eventually(lambda: via._paused, 60, "the full queue pauses its topic")
+        quick = Feed(fleet, "metrics", "end", via)
+        for key in "abc":
+            sender.put("escalations", key, None)
+        sender.put("metrics", "quick", None)
+        assert keys(quick, 1) == ["quick"]
+        assert keys(slow, 1) == ["first"]
+        assert keys(slow, 3) == ["a", "b", "c"]
+
+
+def test_every_feed_raises_the_error_of_its_shared_consumer(fleet):
+    with closing(SharedConsumer(fleet, {"no.such.property": 1})) as via:
+        early = Feed(fleet, "metrics", "end", via)
+        via.start()
+        with pytest.raises(ConfigError):
+            early.read(60)
+        with pytest.raises(ConfigError):
+            Feed(fleet, "routes", "end", via).read(0)
 
 
 def test_commands_are_answered(fleet: Config) -> None:

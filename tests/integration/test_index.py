@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
 
 import pytest
 
@@ -10,14 +11,16 @@ import headwater
 from headwater import Config
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.topics import connect_topics
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots import POSITION_KEY
 from headwater.recovery import Failed, Recovered, index
+from headwater.recovery.index import IndexFollower
 from headwater.recovery.verify import Verified, verify
-from headwater.topics import connect_topics
 from streams.snapshots.store import encode_position
 from streams.snapshots.tracked import Position
 from tests.support.clusters import Kafka, fresh_config
+from tests.support.processes import eventually
 from tests.support.stage import Stage, compacting
 
 pytestmark = pytest.mark.kafka
@@ -89,3 +92,17 @@ def test_an_unreadable_entry_affects_no_other_agent(headwater_kafka: Kafka) -> N
     assert isinstance(whole, Verified) and whole.ok
     assert isinstance(broken, Verified) and "recovery failed" in broken.problems[0]
     stage.close()
+
+
+def test_a_follower_becomes_ready_while_the_index_keeps_growing(headwater_kafka):
+    config = fresh_config(headwater_kafka, partitions=1)
+    connect_topics(config)
+    producer = clients.producer(config)
+
+    def grow():
+        producer.produce(config.topic("index"), None, b"a", 0)
+        return producer.flush(30) == 0
+
+    grow()
+    with closing(IndexFollower(config, 1, set())) as follower:
+        eventually(lambda: grow() and follower._ready.is_set(), 30, "it has caught up")

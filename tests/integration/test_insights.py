@@ -26,8 +26,8 @@ from headwater.fleet.records import (
     Resources,
     Severity,
 )
+from headwater.kafka.topics import connect_fleet
 from headwater.log.chain import partition_of
-from headwater.topics import connect_fleet
 from headwater.wire import codec
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import Program, Programs, eventually, programs
@@ -216,3 +216,4 @@ def test_a_killed_worker_changes_no_metric(
     assert found[f"fleet|states|4000|{first_ms + 9000}"].sum == 9
     running[0].end()
     running[1].end()
+    assert "\x1b" not in running[0].log.read_text()

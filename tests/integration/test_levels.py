@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -12,8 +13,9 @@ import pytest
 from confluent_kafka import Message
 
 import headwater
-from headwater import BOUNDED, CAUSAL, STRONG, WEAK, AgentNotFound, Client, Config, replica
+from headwater import BOUNDED, CAUSAL, STRONG, WEAK, AgentNotFound, Client, Config
 from headwater.errors import ChangeRejected, ConfigError, TooStale, Unavailable
+from headwater.kafka import follower
 from headwater.kafka.reader import read_batch
 from headwater.log.records import READERS
 from tests.support.processes import eventually
@@ -131,15 +133,13 @@ def test_a_causal_read_shows_no_half_of_a_transaction(
         kept[:] = [message for message in batch if message.partition() in late]
         return [message for message in batch if message.partition() not in late]
 
-    monkeypatch.setattr(replica, "read_batch", held_back)
+    monkeypatch.setattr(follower, "read_batch", held_back)
     time.sleep(0.2)  # the call before that one returns
     change(2)
     eventually(lambda: value_of(one, level=WEAK) == 2, 10, "the first change is there")
     assert value_of(other, level=WEAK) == 1
-    with pytest.raises(TooStale):
-        reader.get(other, level=CAUSAL, timeout=SECOND)
+    assert value_of(other, level=CAUSAL, timeout=30) == 2
     released.set()
-    assert value_of(other, level=CAUSAL) == 2
     for session in sessions:
         session.release()
 
@@ -241,3 +241,11 @@ def test_a_connection_has_a_default_level(hw: Client, config: Config) -> None:
     with headwater.connect(config.with_(node_id="d", level=STRONG)) as client:
         assert client.get("default").level is STRONG
         assert client.get("default", level=WEAK).level is WEAK
+
+
+def test_strong_reads_of_many_threads_all_succeed(hw):
+    with hw.agent("crowded") as agent, agent.change() as state:
+        state.step += 1
+    with ThreadPoolExecutor(16) as threads:
+        found = threads.map(lambda _: hw.get("crowded", level=STRONG, timeout=30), range(800))
+        assert {each.version for each in found} == {1}

@@ -66,6 +66,7 @@ def test_a_temporary_kafka_works_and_leaves_nothing() -> None:
 
 
 @pytest.mark.alone
+@pytest.mark.long
 def test_a_warm_start_takes_less_than_two_and_a_half_seconds() -> None:
     """From the call to the first metadata answer; the best of three, for others work here too."""
     taken = []
@@ -91,6 +92,7 @@ def test_data_survives_a_restart_on_the_same_port(tmp_path: Path) -> None:
         assert read(kafka, "t", 1) == [b"kept"]
 
 
+@pytest.mark.long
 def test_data_survives_the_brokers_death(tmp_path: Path) -> None:
     """SIGKILL loses nothing that was acknowledged, and the broker comes back by itself."""
     with LocalKafka(data_dir=tmp_path / "k") as kafka:
@@ -112,6 +114,7 @@ def test_start_and_stop_can_be_repeated() -> None:
     kafka.stop()
 
 
+@pytest.mark.long
 def test_properties_reach_the_broker() -> None:
     """A setting of the caller is in force."""
     with LocalKafka(properties={"auto.create.topics.enable": "true"}) as kafka:
@@ -177,6 +180,7 @@ def test_brokers_die_with_their_owner(how: signal.Signals) -> None:
 # -- three brokers
 
 
+@pytest.mark.long
 def test_three_brokers_see_each_other(trio: LocalKafka) -> None:
     """Every broker answers, and names all three."""
     ports = [int(part.rpartition(":")[2]) for part in trio.bootstrap_servers.split(",")]
@@ -199,6 +203,7 @@ def test_an_idle_cluster_keeps_its_controller(trio: LocalKafka) -> None:
     assert elections() == before
 
 
+@pytest.mark.long
 def test_the_death_of_one_of_three_loses_nothing(trio: LocalKafka) -> None:
     """With a broker dead, writes go on with two copies; it comes back and catches up."""
     create(trio, "replicated", 3)
@@ -218,6 +223,7 @@ def test_the_death_of_one_of_three_loses_nothing(trio: LocalKafka) -> None:
     assert soon(lambda: in_sync() == 3, timeout_s=20)
 
 
+@pytest.mark.long
 def test_a_new_leader_tells_offsets(trio: LocalKafka) -> None:
     """Offsets are asked of who leads, not of who led, or was not known to lead yet; and so it is
     with deleting records.

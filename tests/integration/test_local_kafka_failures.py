@@ -38,6 +38,7 @@ def test_a_taken_port_is_named() -> None:
             LocalKafka(port=port).start()
 
 
+@pytest.mark.long
 def test_losing_the_race_for_a_port_means_another_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """A port that is taken between the look and the bind is replaced, and the start goes on."""
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -56,6 +57,7 @@ def test_losing_the_race_for_a_port_means_another_port(monkeypatch: pytest.Monke
             assert str(taken) not in kafka.bootstrap_servers
 
 
+@pytest.mark.long
 def test_a_second_start_on_the_same_data_is_refused(tmp_path: Path) -> None:
     """The message says who is there and how to stop it."""
     with LocalKafka(data_dir=tmp_path / "k") as kafka:
@@ -119,6 +121,7 @@ def test_a_start_that_takes_too_long_is_ended() -> None:
     assert not kafka.status.data_dir.exists()
 
 
+@pytest.mark.long
 def test_a_reused_process_id_is_not_taken_for_a_broker(tmp_path: Path) -> None:
     """A note that survived a crash neither blocks a start nor gets a stranger killed."""
     directory = tmp_path / "k"

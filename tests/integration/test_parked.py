@@ -69,6 +69,7 @@ def test_an_unreadable_index_entry_is_replaced(
     stage.check()
 
 
+@pytest.mark.long
 def test_agents_continue_in_new_topics_where_events_were_deleted(
     stage: Stage, tmp_path: Path
 ) -> None:

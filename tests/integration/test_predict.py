@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Iterator
 from typing import Any
 
@@ -25,14 +24,6 @@ from tests.support.stage import Stage, compacting
 pytestmark = pytest.mark.kafka
 
 SIZES = {"small": 100, "middle": 20_000, "large": 300_000}
-
-
-@pytest.fixture(autouse=True)
-def loggers() -> Iterator[None]:
-    """Commands set the levels of loggers; other tests get them back as they were."""
-    before = logging.getLogger("headwater.kafka").level
-    yield
-    logging.getLogger("headwater.kafka").setLevel(before)
 
 
 @pytest.fixture(scope="module")

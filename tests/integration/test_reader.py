@@ -140,6 +140,7 @@ def test_a_partition_that_grows_all_the_time_has_an_end(
     reader.close()
 
 
+@pytest.mark.long
 def test_many_partitions_are_read_over_a_slow_line() -> None:
     """A fetch has a time limit, so none may bring as much as all partitions hold."""
     count, value = 12, os.urandom(250_000)

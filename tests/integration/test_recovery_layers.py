@@ -11,6 +11,7 @@ import headwater
 from headwater import AgentState, Client, Config
 from headwater.cli import cli
 from headwater.errors import ConfigError, InvalidState, Unprovable
+from headwater.log.deadletters import decode_letter
 from headwater.log.snapshots import IndexEntry
 from headwater.recovery.derive import Dependencies
 from headwater.recovery.layers import EVENTS, OLDER
@@ -133,7 +134,7 @@ def test_repair_keeps_the_last_proved_state(
         pass
     with pytest.raises(Unprovable):
         hw.recover("copied")
-    assert hw.rewrite(copy) == CHANGES + 1
+    assert hw._rewrite(copy) == CHANGES + 1
     assert hw.recover("copied").state_hash == hashes["copied"]
     planned = hw.repair("half", dry_run=True)
     assert planned.head == entry.head.version == CHANGES
@@ -150,7 +151,9 @@ def test_repair_keeps_the_last_proved_state(
     found = hw.recover("half")
     assert found.state.step == planned.version
     assert found.state.messages == [f"message {n}" for n in range(planned.version)]
-    letters = [m.value() or b"" for m in stage.read("dead-letters")]
+    letters = [
+        m for m in stage.read("dead-letters") if decode_letter(m.value()).topic.endswith("events")
+    ]
     assert len(letters) == len(planned.dropped) > 0
     stage.close()
     with hw.agent("half") as agent:

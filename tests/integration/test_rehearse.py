@@ -173,6 +173,7 @@ def test_the_command_is_fit_for_ci(filled: Client, code: str) -> None:
     (row,) = [row for row in rows if row["agent_id"] == "plain"]
     assert (row["outcome"], row["different_at"]) == ("different", 3)
     assert json.dumps(row["difference"])
+    assert all(each["place"] and each["recorded"] == each["old"] for each in row["difference"])
     broken = run(config, "replay", "plain", "--through", f"{code}:breaks", code=Exit.FAILED)
     assert "plain FAILED at version 3" in broken.stderr
     assert "ValueError" in broken.stderr

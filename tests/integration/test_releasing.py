@@ -11,8 +11,7 @@ from datetime import timedelta
 import pytest
 
 import headwater
-from headwater import EVENTUAL, STRONG, WEAK, Client, Config, HeadwaterError
-from headwater.agent import threads
+from headwater import EVENTUAL, STRONG, WEAK, Client, Config, HeadwaterError, threads
 from headwater.agent.session import Session
 from headwater.errors import ChangesDropped
 from tests.support.clusters import Kafka, ours

@@ -197,7 +197,7 @@ def test_a_takeover_goes_on_from_replicas(
         append(session, "behind")
         session.release()
     with headwater.connect(config.with_(node_id="heir")) as heir:
-        for each in heir.open_many(NAMES, replicas=kept.take(NAMES)):
+        for each in heir._open_many(NAMES, replicas=kept.take(NAMES)):
             assert each.session is not None, each.error
             assert list(each.session.state.messages)[-1] == "behind"
             append(each.session, "on")
@@ -218,10 +218,10 @@ def test_only_the_state_of_the_log_is_written_again(
     assert copy is not None
     head = msgspec.structs.replace(copy.head, hash=bytes(32))
     with pytest.raises(Unprovable, match="chain hash"):
-        hw.rewrite(replace(copy, agent=replace(copy.agent, head=head)))
+        hw._rewrite(replace(copy, agent=replace(copy.agent, head=head)))
     before, again = hw.recover(name), kept.get(name)
     assert again is not None
-    assert hw.rewrite(again) == before.version + 1
+    assert hw._rewrite(again) == before.version + 1
     assert hw.recover(name).state_hash == before.state_hash
 
 

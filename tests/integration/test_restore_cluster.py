@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,17 +15,22 @@ import headwater
 from consumers.backup import run_once
 from headwater import Client, Config
 from headwater.backup import Archive
+from headwater.backup.discover import restore_advice
 from headwater.backup.pin import BACKUP_KEY
 from headwater.backup.prove import Proved, prove
 from headwater.backup.restore import plan_restore, restore
 from headwater.cli import cli
-from headwater.errors import ConfigError, CorruptData, NotEmpty
+from headwater.errors import ConfigError, Conflict, CorruptData, Fenced, NotEmpty
+from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.log.chain import partition_of
+from headwater.process.program import heartbeats_of
 from headwater.recovery import Failed
+from headwater.recovery.replay import history
 from headwater.recovery.verify import Verified, verify
 from headwater.tiers import open_tier
+from streams.snapshots.store import KafkaStore, Readers
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.processes import environment, programs
@@ -191,3 +197,78 @@ def test_a_corrupt_backup_gives_no_wrong_state(
     lost = grown["hashes"].keys() - found.keys()
     assert set(done.lost) <= lost
     assert all(name not in proved or proved[name].problem for name in lost)
+
+
+def test_a_restore_excludes_services(config, hw, grown, headwater_kafka, tmp_path):
+    """It is refused beside one that runs, and fences a compactor that is suspended."""
+    url = str(tmp_path / "b")
+    once(config, url)
+    new = fresh_config(headwater_kafka, partitions=hw.partitions, profile="default", backup=url)
+    with heartbeats_of(new, ProcessRole.COMPACTOR), pytest.raises(Conflict, match="compactor"):
+        restored(new, url)
+    assert f"restore-cluster --from {url}" in restore_advice(new, hw.partitions)
+    with closing(Readers(new)) as readers, closing(KafkaStore(new, 0, readers)) as suspended:
+        assert not suspended.take_over().entries
+        restored(new, url)
+        suspended.begin()
+        suspended.put_index(b"a-0", b"from the empty index")
+        with pytest.raises(Fenced):
+            suspended.commit()
+    assert restore_advice(new, hw.partitions) is None
+
+
+def _invoke(config, *arguments, **variables):
+    return CliRunner().invoke(cli, arguments, env=environment(config) | variables)
+
+
+def test_a_dry_run_is_refused_like_the_restore(config, hw, grown, headwater_kafka, tmp_path):
+    once(config, str(tmp_path))
+    new = fresh_config(headwater_kafka, partitions=hw.partitions, profile="default")
+    dry_run = ("restore-cluster", "--from", str(tmp_path), "--dry-run")
+    assert _invoke(new, *dry_run).exit_code == 0
+    assert new.topic("events") not in clients.metadata(clients.admin(new), new).topics
+    with heartbeats_of(new, ProcessRole.COMPACTOR):
+        beside = _invoke(new, *dry_run)
+    assert beside.exit_code and "stop `headwater up`" in beside.output
+    assert "holds events" in _invoke(config, *dry_run).output
+
+
+def test_an_empty_backup_is_not_ok(headwater_kafka, tmp_path):
+    new = fresh_config(headwater_kafka, partitions=1, profile="default")
+    with headwater.connect(new) as there, there.agent("a", session="s") as agent:
+        append(agent, "not compacted")
+    once(new, str(tmp_path))
+    result = _invoke(new, "backup", "verify", "--to", str(tmp_path))
+    assert result.exit_code == 1
+    assert "EMPTY" in result.output and "all ok" not in result.output
+
+
+@pytest.mark.long
+def test_up_and_doctor_name_a_backup_of_other_topics(
+    config, grown, headwater_kafka, tmp_path, monkeypatch
+):
+    once(config, str(tmp_path))
+    new, started = fresh_config(headwater_kafka, partitions=1), []
+    monkeypatch.setattr("headwater.cli.local._add_service", lambda *given: started.append(given[2]))
+    monkeypatch.setattr("headwater.cli.local._supervise", lambda *_: None)
+    monkeypatch.setattr("headwater.cli.local._ignore_signals", lambda: None)
+    for command in ("up", "doctor"):
+        said = _invoke(new, command, HEADWATER_BACKUP=str(tmp_path)).output
+        assert "choose another location" in " ".join(said.split())
+    assert "retention" in started and "backup" not in started
+    _invoke(config, "up", HEADWATER_BACKUP=str(tmp_path))
+    assert "backup" in started
+
+
+@pytest.mark.long
+def test_verify_explains_the_first_claim_after_a_restore(config, grown, headwater_kafka, tmp_path):
+    once(config, str(tmp_path))
+    new = fresh_config(headwater_kafka, partitions=None, profile="default")
+    restored(new, str(tmp_path))
+    with headwater.connect(new) as there, compacting(new):
+        with there.agent("a-5", session="s") as agent:
+            append(agent, "after the restore")
+        await_compacted(new, there.partitions)
+        skipped = [e.change.kind for e in history(there._recovery, "a-5") if e.outcome == "unknown"]
+    assert skipped == ["CLAIM"]
+    assert "1 skipped\nnothing is lost" in _invoke(new, "verify", "a-5").output

@@ -128,6 +128,7 @@ POINTS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.fault
 @pytest.mark.parametrize("point", POINTS)
 def test_one_that_dies_midway_is_completed_by_the_next(
@@ -204,6 +205,7 @@ def test_a_large_state_is_held_in_chunks(stage: Stage, fleet: Fleet) -> None:
         assert found.snapshots <= 4
 
 
+@pytest.mark.long
 def test_copies_outlive_the_snapshots_that_they_were_made_of(stage: Stage) -> None:
     """A fork, a restore and an import of a version whose snapshots retention has given up, and the
     broker compacts away afterwards.

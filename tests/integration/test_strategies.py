@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -14,9 +13,7 @@ import pytest
 from consumers.strategies import NodeFailureStrategy, RecoveryContext, StrategyResult
 from consumers.strategies.admission import RecoveryLimits, RecoveryRate
 from consumers.strategies.journal import first_result
-from consumers.strategies.recovery_run import RetryPolicy
-from headwater import Config
-from headwater.access import CLIENT
+from headwater import Config, connect
 from headwater.agent.lease import Heartbeats
 from headwater.clock import wall_ms
 from headwater.errors import Unavailable
@@ -27,40 +24,29 @@ from headwater.fleet.records import (
     CommandKind,
     FailureEvent,
     FailureType,
+    NodeMode,
     ProcessRole,
     RecoveryResult,
     RecoveryStatus,
     RouteStatus,
 )
 from headwater.fleet.routes import Routes
-from headwater.program import heartbeats_of
+from headwater.kafka.access import CLIENT
+from headwater.process.program import heartbeats_of
 from headwater.recovery import Recovery
-from headwater.topics import connect_fleet
-from tests.support.clusters import Kafka, fresh_config
-from tests.support.healing import Detector, death, failure, healing
+from tests.support.clusters import Kafka
+from tests.support.healing import QUICK, Detector, death, failure, fleet_topics, healing
 from tests.support.processes import eventually, programs
 from tests.support.scripted import ScriptedNode, obedient, scripted
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
-
-QUICK = RetryPolicy(attempts=2, first_s=0.05)
 
 
 @pytest.fixture(scope="module")
 def config(headwater_kafka: Kafka) -> Config:
     """Topics for all tests of the module; each test has its own nodes and kinds."""
     # A lease of 3 s: a busy machine must not make nodes look dead that are not.
-    made = fresh_config(headwater_kafka, partitions=2, profile="default")
-    connect_fleet(made)
-    return made
-
-
-@pytest.fixture
-def detector(config: Config) -> Iterator[Detector]:
-    """Reports failures."""
-    made = Detector(config)
-    yield made
-    made.close()
+    return fleet_topics(headwater_kafka, partitions=2, profile="default")
 
 
 def actions(config: Config, reported: FailureEvent) -> list[str]:
@@ -211,6 +197,7 @@ def test_another_instance_continues_a_recovery(
             assert "recovery.resumed" in told
 
 
+@pytest.mark.long
 @pytest.mark.fault
 def test_a_suspended_instance_does_not_act_on_old_data(
     config: Config, detector: Detector, tmp_path: Path
@@ -297,15 +284,20 @@ def test_agents_wait_for_a_node_that_can_run_them(config: Config, detector: Dete
         )
 
 
-def test_an_agent_that_crashes_its_nodes_is_quarantined(config: Config, detector: Detector) -> None:
-    """After three nodes in a row; agents that moved along with it are not."""
+def test_an_agent_that_crashes_its_nodes_is_quarantined(config, detector, monkeypatch):
+    """After three nodes in a row; agents that moved along with it are not. Its parent is told."""
+    # Scripted nodes announce no format.
+    monkeypatch.setattr("headwater.fleet.formats.FormatGate._look", lambda _: [])
     killer, others = "q-killer", [f"q-{n}" for n in range(5)]
     names = ["q-a", "q-b", "q-c", "q-d", "q-e"]
     with (
         scripted(config, *names, kinds=("Wild",)) as nodes,
         healing(config, NodeFailureStrategy()),
         contextlib.closing(Routes(config)) as routes,
+        connect(config) as hw,
     ):
+        with hw.agent("q-parent") as parent, parent.change() as state:
+            state.spawn(killer, kind="Wild")
         nodes[0].has_many([killer, *others], kind="Wild", step=0)
         for node in nodes:
             node.steps = dict.fromkeys(others, 1)
@@ -324,6 +316,8 @@ def test_an_agent_that_crashes_its_nodes_is_quarantined(config: Config, detector
         assert [item.agent_id for item in result.items if not item.ok] == [killer]
         quarantined = [r.agent_id for r in routes.all() if r.status is RouteStatus.QUARANTINED]
         assert quarantined == [killer]
+        (told,) = hw.inbox("q-parent")
+        assert told.payload["agent_id"] == killer and "quarantined" in told.payload["error"]
         assert all(any(agent in n.agents for n in nodes if n.running) for agent in others)
 
 
@@ -350,6 +344,19 @@ def test_crashes_in_native_code_quarantine_after_six_nodes(
         for node in successors:
             node.die()
         assert len(successors) == 6
+
+
+def test_a_shutdown_gives_no_strike(config, detector):
+    with (
+        scripted(config, "q-1", "q-2", kinds=("Quiet",)) as nodes,
+        healing(config, NodeFailureStrategy(limit=1)),
+        contextlib.closing(Routes(config)) as routes,
+    ):
+        nodes[0].mode = NodeMode.DRAINING
+        nodes[0].has_many(["q-agent"], kind="Quiet", step=0)
+        nodes[0].die()
+        detector.report(death(nodes[0]))
+        assert landing(nodes, "q-agent", routes) is nodes[1]
 
 
 @pytest.mark.long

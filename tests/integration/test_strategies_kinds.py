@@ -14,12 +14,12 @@ import headwater
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from consumers.strategies.network_partition import NetworkPartitionStrategy
 from consumers.strategies.performance_degradation import PerformanceDegradationStrategy
-from consumers.strategies.recovery_run import RetryPolicy
 from consumers.strategies.resource_exhaustion import ResourceExhaustionStrategy
 from consumers.strategies.state_corruption import StateCorruptionStrategy
 from consumers.strategies.timeout import TimeoutStrategy
 from headwater import Client, Config
 from headwater.fleet.audit import read_audit
+from headwater.fleet.incidents import find, read_incidents
 from headwater.fleet.records import (
     Command,
     CommandKind,
@@ -28,26 +28,22 @@ from headwater.fleet.records import (
     NodeMode,
     RecoveryStatus,
 )
-from headwater.topics import connect_fleet
-from tests.support.clusters import Kafka, fresh_config
+from tests.support.clusters import Kafka
 from tests.support.damage import delete_events, flipped, spoil_snapshots
-from tests.support.healing import Detector, failure, healing
+from tests.support.healing import QUICK, Detector, failure, fleet_topics, healing
 from tests.support.processes import eventually, programs
+from tests.support.restoring import command as run_command
 from tests.support.scripted import RESOURCES, ScriptedNode, scripted
 from tests.support.stage import Stage, compacting
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
-
-QUICK = RetryPolicy(attempts=2, first_s=0.05)
 
 
 @pytest.fixture(scope="module")
 def config(headwater_kafka: Kafka) -> Config:
     """Topics for all tests of the module; each test has its own nodes and kinds."""
     # A lease of 3 s: a busy machine must not make nodes look dead that are not.
-    made = fresh_config(headwater_kafka, partitions=1, profile="default")
-    connect_fleet(made)
-    return made
+    return fleet_topics(headwater_kafka, partitions=1, profile="default")
 
 
 @pytest.fixture(scope="module")
@@ -55,14 +51,6 @@ def hw(config: Config) -> Iterator[Client]:
     """A client that creates the agents."""
     with headwater.connect(config.with_(node_id="maker")) as client:
         yield client
-
-
-@pytest.fixture
-def detector(config: Config) -> Iterator[Detector]:
-    """Reports failures."""
-    made = Detector(config)
-    yield made
-    made.close()
 
 
 def make(hw: Client, name: str, *statuses: str) -> None:
@@ -84,8 +72,11 @@ def commands_to(node: ScriptedNode) -> list[str]:
     return [command.kind.value for command in node.obeyed]
 
 
-def test_an_undeclared_transition_is_undone(config: Config, hw: Client, detector: Detector) -> None:
-    """The agent is stopped, restored and started; a checkpoint keeps the later state."""
+def incident_of(config, reported):
+    return find(read_incidents(config), reported.failure_id)
+
+
+def test_an_undeclared_transition_is_reported_and_not_undone(config, hw, detector):
     make(hw, "strayed", "planned", "working", "planned", "working")
     with (
         scripted(config, "s-a", kinds=("Strayed",)) as (a,),
@@ -96,11 +87,18 @@ def test_an_undeclared_transition_is_undone(config: Config, hw: Client, detector
         detector.report(bad)
         result = detector.ended(bad)
         assert result.status is RecoveryStatus.SUCCEEDED, result
-        assert commands_to(a) == ["STOP", "START"]
-        state = hw.recover("strayed").state
-        assert (state.status, state.messages) == ("working", ["planned", "working"])
-        kept = hw.at("strayed", hw.before_restore("strayed").checkpoint_id).state
-        assert kept.messages == ["planned", "working", "planned", "working"]
+        assert commands_to(a) == []
+        assert hw.recover("strayed").version == 4
+        assert incident_of(config, bad).needs_person
+
+
+def test_an_inconsistency_that_is_not_confirmed_writes_nothing(config, hw, detector):
+    make(hw, "suspected", "planned")
+    with healing(config, DataInconsistencyStrategy(), patience=QUICK):
+        bad = failure(FailureType.DATA_INCONSISTENCY, "agent:suspected", subject="snapshots")
+        detector.report(bad)
+        assert detector.ended(bad).status is RecoveryStatus.SUCCEEDED
+    assert hw.recover("suspected").version == 1
 
 
 def make_unprovable(config: Config, hw: Client, name: str) -> None:
@@ -115,20 +113,44 @@ def make_unprovable(config: Config, hw: Client, name: str) -> None:
     stage.close()
 
 
-def test_an_agent_without_a_provable_state_starts_empty(
-    config: Config, hw: Client, detector: Detector
-) -> None:
-    """With a warning."""
+def test_an_agent_starts_empty_only_after_every_source_has_answered(config, hw, detector, tmp_path):
+    """The loss stays open until a person acknowledges it."""
     make_unprovable(config, hw, "ruined")
-    with healing(config, StateCorruptionStrategy(), patience=QUICK):
-        bad = failure(FailureType.STATE_CORRUPTION, "agent:ruined", check="snapshots")
+    bad = failure(FailureType.STATE_CORRUPTION, "agent:ruined", check="snapshots")
+    unmounted = config.with_(backup=str(tmp_path / "unmounted"))
+    with healing(unmounted, StateCorruptionStrategy(), patience=QUICK):
         detector.report(bad)
         result = detector.ended(bad, 60)
-        assert result.status is RecoveryStatus.SUCCEEDED, result
-        assert result.metrics["versions_lost"] == 2
-        assert "starts empty" in result.message
-        assert "state.lost" in actions(config, bad)
+    assert (result.status, result.attempt) == (RecoveryStatus.ESCALATED, 2)
+    assert "unmounted" in result.error and hw.repair("ruined", dry_run=True).broken
+    run_command(config, "resolve", bad.failure_id, "--yes")
+    with healing(config, StateCorruptionStrategy(), patience=QUICK):
+        eventually(
+            lambda: detector.status(bad.failure_id) is RecoveryStatus.SUCCEEDED, 60, "its end"
+        )
+    assert detector.outcomes[bad.failure_id].metrics["versions_lost"] == 2
+    assert "state.lost" in actions(config, bad)
     assert hw.recover("ruined").state.messages == []
+    left = incident_of(config, bad)
+    assert left.needs_person and "starts empty" in left.escalation.message
+    run_command(config, "acknowledge", bad.failure_id, "--yes")
+    assert not incident_of(config, bad).open
+
+
+@pytest.mark.long
+def test_a_node_that_may_have_a_replica_must_answer(config, hw, detector):
+    make_unprovable(config, hw, "warm")
+    with (
+        scripted(config, "w-a", "w-b", kinds=("Warm",)) as (a, b),
+        healing(config, StateCorruptionStrategy(), patience=QUICK),
+    ):
+        a.has_many(["warm"], kind="Warm")
+        b.script = lambda *_: "the brokers did not answer"
+        bad = failure(FailureType.STATE_CORRUPTION, "agent:warm", check="snapshots")
+        detector.report(bad)
+        result = detector.ended(bad, 90)
+    assert result.status is RecoveryStatus.ESCALATED and "may have the state" in result.error
+    assert hw.repair("warm", dry_run=True).broken
 
 
 DERIVATIONS = """
@@ -242,6 +264,7 @@ def test_a_minority_is_frozen_reconciled_and_thawed(
         assert "escalated" not in audited
 
 
+@pytest.mark.long
 def test_a_state_that_stays_different_alerts_a_person(
     config: Config, hw: Client, detector: Detector
 ) -> None:
@@ -263,6 +286,7 @@ def test_a_state_that_stays_different_alerts_a_person(
         assert "escalated" in actions(config, cut) and a.mode is NodeMode.RUNNING
 
 
+@pytest.mark.long
 def test_the_agents_of_a_minority_move_if_the_partition_lasts(
     config: Config, hw: Client, detector: Detector
 ) -> None:
@@ -443,7 +467,7 @@ def test_an_agent_that_hangs_again_moves_to_another_node(
         ),
     ],
 )
-def test_a_state_is_restored_once_wherever_the_instance_is_killed(
+def test_a_state_is_restored_wherever_the_instance_is_killed(
     config: Config, hw: Client, detector: Detector, tmp_path: Path, crash: str
 ) -> None:
     """Another instance continues."""
@@ -457,7 +481,7 @@ def test_a_state_is_restored_once_wherever_the_instance_is_killed(
         first = started.start("first", "consumers.strategies", [], **env)
         eventually(lambda: "assigned" in first.tail(), 60, "the first handler has partitions")
         a.has_many([name], kind=name)
-        bad = failure(FailureType.STATE_CORRUPTION, f"agent:{name}", check="transitions", version=3)
+        bad = failure(FailureType.STATE_CORRUPTION, f"agent:{name}", check="snapshots")
         detector.report(bad)
         first.await_crash()
         with healing(config.with_(node_id="second"), StateCorruptionStrategy()):
@@ -465,5 +489,6 @@ def test_a_state_is_restored_once_wherever_the_instance_is_killed(
     assert result.status is RecoveryStatus.SUCCEEDED, result
     assert commands_to(a) == ["STOP", "START"]
     found = hw.recover(name)
-    assert found.state.messages == ["planned", "working"]
-    assert found.version == 4  # three changes, and one restore
+    assert found.state.messages == ["planned", "working", "planned"]
+    # A step that was taken and not recorded writes the same state again.
+    assert found.version == (5 if crash == "step_taken:2" else 4)

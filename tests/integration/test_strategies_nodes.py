@@ -133,19 +133,17 @@ def test_one_that_hangs_again_and_again_goes_to_the_other_node(
     eventually(lambda: owner(fleet, agent)[0] == "n-2", PATIENCE_S, "the other node says so")
 
 
-def test_a_running_agent_is_put_back_and_goes_on(
+def test_a_running_agent_is_written_again_and_goes_on(
     fleet: NodeFleet, detector: Detector, hw: Client
 ) -> None:
-    """Stopped, restored to before the bad version, started."""
+    """Stopped, written in full, started."""
     agent = AGENTS[2]
     version = hw.recover(agent).version
-    bad = failure(
-        FailureType.STATE_CORRUPTION, f"agent:{agent}", check="transitions", version=version
-    )
+    bad = failure(FailureType.STATE_CORRUPTION, f"agent:{agent}", check="snapshots")
     detector.report(bad)
     result = detector.ended(bad, PATIENCE_S)
     assert result.status is RecoveryStatus.SUCCEEDED, result
-    assert result.metrics["version"] == version - 1
+    assert result.metrics["version"] > version
     fleet.await_acks([agent])
 
 

@@ -21,9 +21,8 @@ from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryStatus
-from headwater.topics import connect_fleet
-from tests.support.clusters import Kafka, fresh_config
-from tests.support.healing import Detector, failure, healing
+from tests.support.clusters import Kafka
+from tests.support.healing import Detector, failure, fleet_topics, healing
 from tests.support.processes import eventually, programs
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
@@ -32,17 +31,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
 @pytest.fixture(scope="module")
 def config(headwater_kafka: Kafka) -> Config:
     """Topics for all tests of the module."""
-    made = fresh_config(headwater_kafka, partitions=2)
-    connect_fleet(made)
-    return made
-
-
-@pytest.fixture
-def detector(config: Config) -> Iterator[Detector]:
-    """Reports failures."""
-    made = Detector(config)
-    yield made
-    made.close()
+    return fleet_topics(headwater_kafka, partitions=2)
 
 
 class Alertmanager:

@@ -12,11 +12,12 @@ import headwater
 from headwater import AgentOwned, Client, Config
 from headwater.agent.lease import heartbeat_partition
 from headwater.agent.session import Session
+from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.errors import SessionClosed, Unavailable
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import Command, CommandKind
 from headwater.kafka.reader import Reader
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
 from tests.support.sessions import append
 
 pytestmark = pytest.mark.kafka
@@ -54,7 +55,7 @@ def test_many_are_taken_over_after_the_lease(config: Config, hw: Client) -> None
     assert max(when[name] for name in free) < first_held_s
     assert first_held_s >= LEASE_S
     for name in names:
-        assert taken[name].epoch == 2
+        assert taken[name].epoch == sessions[name].epoch + 1
         assert list(taken[name].state.messages) == ["by many-gone"]
         assert taken[name].session_id == sessions[name].session_id
     assert taken["many-new"].epoch == 1
@@ -137,7 +138,7 @@ def test_replicas_are_read_on(config: Config, hw: Client) -> None:
     replica = hw.recover("replica")
     append(session, "after the replica")
     gone.close()
-    (each,) = hw.open_many(["replica"], replicas={"replica": replica})
+    (each,) = hw._open_many(["replica"], replicas={"replica": replica})
     assert each.session is not None
     assert list(each.session.state.messages) == ["by replica-gone", "after the replica"]
     append(each.session, "on")
@@ -162,8 +163,8 @@ def test_a_disowned_session_counts_no_more(hw: Client) -> None:
     thread = threading.Thread(target=hang)
     thread.start()
     inside.wait()
-    old.invalidate(SessionClosed("its step took too long"))
-    (each,) = hw.open_many(["disowned"], ours=True)
+    old._invalidate(SessionClosed("its step took too long"))
+    (each,) = hw._open_many(["disowned"], ours=True)
     assert each.session is not None and each.session.epoch == 2
     go_on.set()
     thread.join()
@@ -177,10 +178,10 @@ def test_a_change_in_flight_is_not_acknowledged_to_the_disowned(hw: Client) -> N
     old = opened(hw, ["flying"])["flying"]
     with old.change(level=headwater.WEAK) as state:
         state.messages.append("in flight")
-    old.invalidate(SessionClosed("its step took too long"))
+    old._invalidate(SessionClosed("its step took too long"))
     with pytest.raises(SessionClosed):
         old.flush()
-    (each,) = hw.open_many(["flying"], ours=True)
+    (each,) = hw._open_many(["flying"], ours=True)
     assert each.session is not None
     assert list(each.session.state.messages) in (["by here"], ["by here", "in flight"])
 
@@ -198,7 +199,7 @@ def test_the_disowned_leaves_no_claim_that_it_was_making(
         raise KeyboardInterrupt
 
     def start() -> int:
-        old.invalidate(SessionClosed("the lease expired"))
+        old._invalidate(SessionClosed("the lease expired"))
         return begin()
 
     def look(*_: object, **__: object) -> None:
@@ -212,7 +213,7 @@ def test_the_disowned_leaves_no_claim_that_it_was_making(
         patched.setattr(context.recovery, "look", look)
         with pytest.raises(Unavailable):
             old.flush()
-    (each,) = hw.open_many(["torn"], ours=True)
+    (each,) = hw._open_many(["torn"], ours=True)
     assert each.session is not None, each.error
     assert each.session.epoch == 3
 
@@ -221,9 +222,9 @@ def test_only_ones_own(hw: Client, other: Client) -> None:
     """With `ours` nobody is waited for: another process's agent stays where it is."""
     kept = opened(other, ["theirs"])
     started = time.monotonic()
-    (each,) = hw.open_many(["theirs"], ours=True)
+    (each,) = hw._open_many(["theirs"], ours=True)
     assert isinstance(each.error, AgentOwned)
-    assert time.monotonic() - started < LEASE_S
+    assert time.monotonic() - started < CLAIM_TIMEOUT.total_seconds() / 2
     kept["theirs"].release()
 
 
@@ -245,7 +246,7 @@ def test_steal_asks_the_owner(config: Config, hw: Client, other: Client) -> None
     node = threading.Thread(target=obey)
     node.start()
     with hw.agent("stolen", claim="steal", timeout=timedelta(seconds=10)) as agent:
-        assert agent.epoch == 2
+        assert agent.epoch > owner.epoch
     node.join()
     feed.close()
 
@@ -258,7 +259,7 @@ def test_only_agents_of_the_named_owner_are_taken_over(config: Config, hw: Clien
     gone.close()
     with headwater.connect(config.with_(node_id="quicker")) as quicker:
         quicker.open("taken").release()
-        found = {e.agent_id: e for e in hw.open_many(["left", "taken"], owner=incarnation)}
+        found = {e.agent_id: e for e in hw._open_many(["left", "taken"], owner=incarnation)}
     assert found["left"].session is not None
     assert isinstance(found["taken"].error, AgentOwned)
     found["left"].session.release()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import multiprocessing
 import random
 import secrets
+import socket
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
+import psycopg
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -25,6 +27,7 @@ from headwater.errors import (
     UnsupportedValue,
 )
 from headwater.tiers import MAX_VALUE_BYTES, Tier, open_tier
+from tests.support.postgres import postgres
 from tests.support.tiers import HOSTILE_KEYS, KEYS, Place, large_value, save_for_ever
 
 # Memory ends with its process: nothing of it can be reopened, or left behind by a kill.
@@ -66,7 +69,9 @@ def keys(tier: Tier, prefix: str) -> list[str]:
     return [entry.key.removeprefix(prefix) for entry in tier.list(prefix)]
 
 
-@pytest.mark.parametrize("size_bytes", [0, 1, 900_000, 5_000_000, MAX_VALUE_BYTES])
+@pytest.mark.parametrize(
+    "size_bytes", [0, 1, 900_000, 5_000_000, pytest.param(MAX_VALUE_BYTES, marks=pytest.mark.long)]
+)
 def test_round_trip(tier: Tier, top: str, size_bytes: int) -> None:
     """What was saved is loaded, from nothing at all to the largest value, whatever its bytes."""
     value = random.Random(size_bytes).randbytes(size_bytes)
@@ -267,6 +272,7 @@ def test_a_value_under_another_key(place: Place, tier: Tier, top: str) -> None:
         tier.load(f"{top}a")
 
 
+@pytest.mark.long
 @durable
 def test_killed_in_the_middle_of_a_save(place: Place, top: str) -> None:
     """After each of several kills the last acknowledged value is there, or the one that was being
@@ -309,5 +315,33 @@ def test_postgres_refuses(postgres_url: str) -> None:
         with pytest.raises(ConfigError, match="check the address, the credentials") as raised:
             open_tier(wrong)
         assert "hidden" not in str(raised.value)
-    with pytest.raises(Unavailable, match="refused"):
-        open_tier("postgresql://user:hidden@127.0.0.1:1/postgres")
+    with socket.socket() as closed, pytest.raises(Unavailable, match="refused"):
+        closed.bind(("127.0.0.1", 0))
+        open_tier(f"postgresql://user:hidden@127.0.0.1:{closed.getsockname()[1]}/postgres")
+
+
+def test_reading_creates_no_table(postgres_url):
+    url = f"{postgres_url}?table=typo"
+    with open_tier(url) as tier, pytest.raises(KeyNotFound):
+        tier.load("a")
+    with pytest.raises(Unavailable, match="the table is missing"):
+        open_tier(url, must_exist=True)
+
+
+def test_a_locked_table_times_out_and_a_dropped_one_is_not_empty(postgres_url):
+    url = f"{postgres_url}?table=locked&call_timeout=3s"
+    with open_tier(url) as tier, psycopg.connect(postgres_url) as other:
+        tier.save("a", b"1")
+        other.execute("drop table locked")
+        with pytest.raises(Unavailable):
+            tier.load("a")
+        other.commit()
+        with pytest.raises(ConfigError, match="does not exist"):
+            tier.load("a")
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("postgres_url")
+def test_a_postgres_that_does_not_start_is_no_reason_to_skip():
+    with pytest.raises(RuntimeError, match="does not start"), postgres(shared_buffers="typo"):
+        pass

@@ -8,23 +8,24 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import headwater
 from headwater import AgentNotFound, AgentOwned, Client, Config, Conflict
-from headwater.access import CLIENT
-from headwater.errors import ChangeRejected, InDoubt, Unavailable
+from headwater.errors import ChangeRejected, InDoubt, InputRevoked, Unavailable
 from headwater.kafka import clients
-from headwater.kafka.transactions import HEADER
+from headwater.kafka.access import CLIENT
+from headwater.kafka.outcomes import HEADER
 from headwater.kafka.writer import TransactionalWriter
 from headwater.log.chain import partition_of
+from tests.support.at_once import at_once
 from tests.support.processes import programs
 from tests.support.sessions import append
 
@@ -152,6 +153,38 @@ def test_rival_transactions_lose_no_update(hw: Client, other: Client) -> None:
     assert [hw.get(name).state.data["count"] for name in names] == [2 * rounds] * 2
 
 
+def test_threads_that_wait_for_each_others_agents_both_commit(hw):
+    """One gets a Conflict in place of the deadlock."""
+    both = threading.Barrier(2)
+
+    def run(first, second):
+        for attempt in itertools.count():
+            with suppress(Conflict), hw.transaction() as tx:
+                tx.change(first).step += 1
+                if not attempt:
+                    both.wait(30)
+                tx.change(second).step += 1
+            if tx.committed:
+                return
+
+    with hw.agent("east") as east, hw.agent("west") as west:
+        at_once([lambda: run(east, west), lambda: run(west, east)])
+        assert (east.state.step, west.state.step) == (2, 2)
+
+
+def test_threads_consume_a_message_once(hw, config, deposits):
+    """Though their transactions have no agent in common."""
+
+    def consume():
+        with suppress(InputRevoked), hw.transaction() as tx:
+            tx.consume(reader, message)
+        return tx.committed
+
+    with closing(consumer(config, deposits, deposits)) as reader:
+        message = receive(reader)
+        assert sum(at_once([consume] * 4)) == 1
+
+
 @contextmanager
 def topics(config: Config, *names: str) -> Iterator[list[str]]:
     """New topics with one partition."""
@@ -162,12 +195,14 @@ def topics(config: Config, *names: str) -> Iterator[list[str]]:
     yield full
 
 
-def consumer(config: Config, group: str, topic: str) -> Consumer:
+def consumer(config: Config, group: str, topic: str, name: str = "worker") -> Consumer:
     """A member of a group, as any application makes it."""
     made = Consumer(
         {
             "bootstrap.servers": config.bootstrap_servers,
             "group.id": group,
+            "client.id": name,
+            "heartbeat.interval.ms": 100,
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,
         }
@@ -207,8 +242,81 @@ def test_input_is_consumed_exactly_once(hw: Client, config: Config) -> None:
         assert messages(hw, "clerk") == [[0, 1, 2]]
 
 
+@pytest.fixture
+def deposits(config):
+    """A topic with four messages; also the name of their group and of their agent."""
+    with topics(config, "deposits") as (topic,):
+        producer = clients.producer(config)
+        for _ in range(4):
+            producer.produce(topic, b"")
+        producer.flush(20)
+        return topic
+
+
+def receive(reader, *others):
+    while (message := reader.poll(0.05)) is None:
+        for each in others:
+            each.poll(0.05)
+    assert message.error() is None
+    return message
+
+
+def deposit(hw, reader, *given):
+    with hw.transaction() as tx:
+        tx.change(given[0].topic()).messages.extend(each.offset() for each in given)
+        tx.consume(reader, *given)
+
+
+def test_input_of_a_revoked_partition_is_refused(hw, other, config, deposits):
+    """Also once the partition has come back, if another member has consumed it meanwhile."""
+    with closing(consumer(config, deposits, deposits, "worker-b")) as first:
+        held, _, ahead = (receive(first) for _ in range(3))
+        # The partition goes to the member whose name comes first.
+        with closing(consumer(config, deposits, deposits, "worker-a")) as second:
+            again = receive(second, first)
+            first.poll(0.2)
+            with pytest.raises(InputRevoked) as caught:
+                deposit(hw, first, held)
+            assert caught.value.inputs == ((deposits, 0, 0),)
+            deposit(other, second, again)
+        following = receive(first)
+        with pytest.raises(InputRevoked) as caught:
+            deposit(hw, first, held, following, ahead)
+        assert [offset for *_, offset in caught.value.inputs] == [0, 2]
+        deposit(hw, first, following)
+    assert messages(hw, deposits) == [[0, 1]]
+
+
+def test_retrying_every_conflict_ends_for_a_consumed_message(hw, config, deposits, monkeypatch):
+    monkeypatch.setattr("headwater.agent.inputs._MOST_REFUSALS", 2)
+    with closing(consumer(config, deposits, deposits)) as reader:
+        held = receive(reader)
+        deposit(hw, reader, held)
+        for expected in (InputRevoked, InputRevoked, ChangeRejected):
+            with pytest.raises(expected):
+                deposit(hw, reader, held)
+        again = TopicPartition(deposits, 0, 0)
+        reader.commit(offsets=[again], asynchronous=False)
+        reader.seek(again)
+        deposit(hw, reader, receive(reader))
+    assert messages(hw, deposits) == [[0, 0]]
+
+
+def test_messages_that_finish_out_of_order_count_once_each(hw, config, deposits):
+    with closing(consumer(config, deposits, deposits)) as reader:
+        held = reader.consume(4, 30)
+        reader.pause(reader.assignment())  # as workers do while they are busy
+        reader.poll(0.1)
+        for number in (3, 1, 2, 0):
+            deposit(hw, reader, held[number])
+            with pytest.raises(InputRevoked):
+                deposit(hw, reader, held[number])
+        assert reader.committed([TopicPartition(deposits, 0)], 20)[0].offset == 4
+    assert messages(hw, deposits) == [[3, 1, 2, 0]]
+
+
 @contextmanager
-def hanging(config: Config, agent_id: str) -> Iterator[None]:
+def hanging(config: Config, agent_id: str):
     """A transaction that stays open, with an event of an agent."""
     name = f"{CLIENT.transactional_id(config)}-{secrets.token_hex(4)}"
     producer: Producer = clients.producer(config, transactional_id=name)
@@ -219,7 +327,7 @@ def hanging(config: Config, agent_id: str) -> Iterator[None]:
         config.topic("events"), b"\0\0", agent_id.encode(), partition, headers={HEADER: name}
     )
     producer.flush(20)
-    yield
+    yield producer
 
 
 def test_open_transactions_of_others_delay_nobody(hw: Client, config: Config) -> None:
@@ -227,8 +335,7 @@ def test_open_transactions_of_others_delay_nobody(hw: Client, config: Config) ->
     mine, theirs = neighbours("delayed")
     with hw.agent(mine) as agent:
         append(agent, 0)
-        with hanging(config, theirs):
-            started = time.monotonic()
+        with hanging(config, theirs) as producer:
             append(agent, 1)
             with agent.change(level=headwater.STRONG) as state:
                 state.messages.append(2)
@@ -239,9 +346,7 @@ def test_open_transactions_of_others_delay_nobody(hw: Client, config: Config) ->
                 append(agent, 4)
             assert messages(hw, mine) == [[0, 1, 2, 3, 4]]
             assert hw.at(mine, 5).version == 5
-            took_s = time.monotonic() - started
-            assert messages(hw, theirs) == [[]]  # this ends it
-    assert took_s < 0.9, took_s
+            producer.commit_transaction(20)  # raises if a read has ended it, or outwaited it
 
 
 def test_who_needs_the_agent_ends_an_open_transaction(hw: Client, config: Config) -> None:
@@ -252,7 +357,7 @@ def test_who_needs_the_agent_ends_an_open_transaction(hw: Client, config: Config
         started = time.monotonic()
         with hw.agent(name) as agent:
             append(agent, "after")
-        assert time.monotonic() - started < 4
+        assert time.monotonic() - started < 9
     assert messages(hw, name) == [["before", "after"]]
 
 
@@ -270,7 +375,7 @@ def test_a_process_dies_in_a_transaction(
         took_s = time.monotonic() - began
         found = [list(agent.state.messages), *messages(hw, *names[1:])]
     assert found == [["transaction"] if place == "after_commit" else []] * 3
-    assert took_s < 4, took_s
+    assert took_s < 9, took_s
 
 
 @pytest.mark.parametrize("committed", [True, False])

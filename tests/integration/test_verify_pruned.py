@@ -11,13 +11,19 @@ import msgspec
 import pytest
 from confluent_kafka import Message
 
+from consumers.detectors import auditor
 from consumers.detectors.replay import replay
+from headwater.errors import Unavailable
+from headwater.fleet.records import FailureType
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
+from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.snapshots import IndexEntry, decode_entry, encode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.rehearse import Rehearsed, rehearse
 from headwater.recovery.verify import Verified, verify
+from streams.snapshots.partition import Timing
+from streams.snapshots.strategy import ChainLength
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.stage import Stage, compacting
 
@@ -145,3 +151,47 @@ def test_damage_is_found_though_the_events_are_deleted(stage: Stage, recovery: R
         stage.await_end()
     index(good)
     assert "the index entry lacks the CLAIM" in problems(recovery, "idle")
+
+
+def test_all_kept_events_are_replayed(stage, recovery):
+    """Of a new agent, and of one whose log begins within any of its snapshots."""
+    with compacting(stage.config, strategy=ChainLength(longest=2), timing=Timing(commit_s=0.05)):
+        for size in (1, 3, 2, 2, 2):
+            stage.write("new", *(stage.author("new").say("x") for _ in range(size)))
+            stage.await_end()
+    assert stage.entry("new").snapshots[0].to_version > 1
+    own = [m.offset() for m in stage.read("events") if m.key() == b"new"]
+    for gone, first in enumerate(own):
+        delete_events(stage, first)
+        (found,) = verify(recovery, ["new"])
+        assert (found.problems, found.replayed, found.unreplayed) == ((), len(own) - gone, 0)
+        audited = replay(recovery, 0, {"new": set(range(1, 11))})["new"]
+        assert audited.hashes.keys() == set(range(max(gone, 1), 11))
+
+
+def test_snapshots_that_cannot_be_read_now_are_no_damage(stage):
+    class CutOff(Recovery):
+        def fetch(self, partition, offsets):
+            raise Unavailable("no leader")
+
+    delete_events(stage, 1)
+    with closing(CutOff(stage.config, stage.partitions)) as recovery, pytest.raises(Unavailable):
+        problems(recovery, "idle")
+
+
+def test_a_log_that_ends_early_is_damage_only_if_that_lasts(stage, monkeypatch):
+    """A leader that was replaced lacks the newest snapshots, too."""
+    entry, producer = stage.entry("idle"), clients.producer(stage.config)
+    ahead = (*entry.snapshots[:-1], msgspec.structs.replace(entry.snapshots[-1], offset=1000))
+    value = encode_entry(msgspec.structs.replace(entry, snapshots=ahead))
+    producer.produce(stage.config.topic("index"), value, b"idle", 0)
+    producer.flush(30)
+    audit = auditor.StateAuditor(stage.config, 1, lambda _: None)
+    with closing(audit._recovery):
+        for check in (partial(audit._wrong, 0, ["idle"]), partial(audit._judge, "idle")):
+            with pytest.raises(LogEndsEarlier):
+                check()
+        monkeypatch.setattr(auditor, "_SHORT_S", 0)
+        assert audit._wrong(0, ["idle"]) == ["idle"]
+        audit._judge("idle")
+    assert len(audit.findings(FailureType.STATE_CORRUPTION)) == 1

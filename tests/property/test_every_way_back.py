@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from headwater.backup.format import SNAPSHOTS, Kept, encode_segment, open_segment
 from headwater.backup.names import Offsets
-from headwater.compression import CODECS
 from headwater.log.checkpoints import mark
 from headwater.log.exports import decode_export, encode_export
 from headwater.log.fold import Agent, genesis
@@ -21,6 +20,7 @@ from headwater.state.model import Document, new_document, state_hash
 from headwater.state.patch import apply_patch, decode_patch, encode_patch, whole_patch
 from headwater.state.values import copy_value, same
 from headwater.tiers import open_tier
+from headwater.wire.compression import CODECS
 from tests.property.strategies import documents, patient
 
 KEPT = mark(genesis("a"), "kept", "manual")

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consumers.retention import RetentionPolicy
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from tests.property.strategies import examples
 from tests.support.pruning import Shelf
 

@@ -11,11 +11,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from headwater.errors import UndecodableRecord, UnsupportedValue
+from headwater.log.fold import Agent, apply_all, genesis
 from headwater.state.describe import describe
 from headwater.state.diff import diff
 from headwater.state.draft import Recorder
 from headwater.state.model import AgentState, Document, new_document, state_hash
-from headwater.state.patch import PatchError, apply_patch, decode_patch, encode_patch
+from headwater.state.patch import APPEND, SET, PatchError, apply_patch, decode_patch, encode_patch
 from headwater.state.values import (
     canonical,
     copy_and_pack,
@@ -36,6 +37,31 @@ def test_round_trip(value: Any) -> None:
     assert shape(unpack(pack(value))) == shape(value)
     assert shape(unpack(canonical(value))) == shape(value)
     assert pack(unpack(pack(value))) == pack(value)
+
+
+@own.patient
+@given(own.documents, own.documents, st.lists(own.ops | own.rubbish, max_size=3))
+def test_sharing_changes_neither_the_fold_nor_what_was_shared(first, second, ops):
+    agent, alone = (Agent(genesis("a"), copy_value(first)) for _ in range(2))
+    shared = []
+    for patch in (diff(first, second), ops, *([op] for op in ops), diff(second, first)):
+        shared.append((agent.share(), pack(agent.document)))
+        for each in (agent, alone):
+            apply_all(each, [list(patch)] * 2)
+        assert pack(agent.document) == pack(alone.document)
+        assert agent.inapplicable == alone.inapplicable
+    assert all(pack(twin.document) == packed for twin, packed in shared)
+
+
+def test_a_fold_after_sharing_copies_only_its_path_and_only_once():
+    agent = Agent(genesis("a"), new_document() | {"messages": [{"n": 0}, {"n": 1}]})
+    before = agent.share().document
+    apply_all(agent, [[(SET, ("messages", 1, "n"), 2)]])
+    messages = agent.document["messages"]
+    apply_all(agent, [[(APPEND, ("messages",), 3)]])
+    assert (before["messages"], messages) == ([{"n": 0}, {"n": 1}], [{"n": 0}, {"n": 2}, 3])
+    assert messages[0] is before["messages"][0]
+    assert agent.document["data"] is before["data"]
 
 
 @own.patient

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal
 
 import headwater
@@ -20,9 +22,15 @@ from headwater.errors import (
     PointNotFound,
     Unavailable,
 )
+from headwater.log.chain import partition_of
 from tests.simulation import kernel
+from tests.simulation.broker import cluster as brokers
+from tests.simulation.crowds import Crowd
 from tests.simulation.ledger import BrokenPromise, Ledger, State
 from tests.simulation.outside import BOARD, PAYERS, Refused
+from tests.simulation.scenario import FAULTS
+from tests.support.effect_model import EffectModel, lapse
+from tests.support.pages import applied
 from tests.support.registers import CLAIM, EXPECTED, RegisterClient
 
 if TYPE_CHECKING:
@@ -41,9 +49,9 @@ INTERRUPTS = (SoftTimeLimit, KeyboardInterrupt)
 class SlowState(AgentState):
     """Takes as long to be converted as a large one, so that a cancellation comes meanwhile."""
 
-    def to_document(self) -> dict[str, Any]:
+    def to_document(self, *given: Any, **named: Any) -> dict[str, Any]:
         kernel.sim.sleep(kernel.sim.rnd() * 0.2)
-        return AgentState.to_document(self)
+        return AgentState.to_document(self, *given, **named)
 
 
 def tokens(state: Any) -> State:
@@ -60,6 +68,8 @@ class Client:
         self.world, self.name = world, name
         self.rng = world.sim.rng
         self.has = world.scenario.has
+        self.pages: dict[str, tuple[int, Any]] = {}
+        self.calm = not any(map(self.has, FAULTS))
 
     def say(self, text: str) -> None:
         """Add to the story."""
@@ -105,13 +115,17 @@ class Client:
         agent_id = self.rng.choice(self.world.agents)
         ledger = self.world.ledgers[agent_id]
         acts: list[Callable[[headwater.Client, Ledger], None]] = [self.own] * 3
-        acts += [self.read] * self.has("readers")
+        acts += [self.read, self.watch] * self.has("readers")
         acts += [self.change_unclaimed] * self.has("unclaimed")
         acts += [self.change_together, self.read_together] * self.has("transactions")
         acts += [self.fork] * self.has("forks")
         acts += [self.checkpoint, self.list_checkpoints] * self.has("checkpoints")
         acts += [self.pay] * 3 * self.has("effects")
+        acts += [self.run_errands] * self.has("effects")
         acts += [self.share] * self.has("shared")
+        acts += [self.own_together] * 2 * self.has("crowds")
+        acts += [self.decide] * 4 * self.has("decisions")
+        acts += [self.send, self.send, self.receive] * self.has("messages")
         acts += [self.use_registers] * 12 * self.has("levels")
         try:
             self.rng.choice(acts)(hw, ledger)
@@ -149,6 +163,29 @@ class Client:
                 ledger.compare(session.state, session.version, hw.get(ledger.agent_id))
         work.settle()
 
+    def own_together(self, hw: headwater.Client, ledger: Ledger) -> None:
+        """Open an agent, and use its session from several threads."""
+        with self.open(hw, ledger.agent_id) as session:
+            self.crowd(session, ledger).run(hw)
+
+    def crowd(self, session: Any, ledger: Ledger) -> Crowd:
+        """Several callers of a session."""
+        self.say(f"owns {ledger.agent_id} in epoch {session.epoch}, with several callers")
+        return Crowd(self.name, session, ledger, calm=self.calm)
+
+    def send(self, hw: headwater.Client, _ledger: Ledger) -> None:
+        """Send messages, from several threads or from one."""
+        if self.rng.random() < 0.3:
+            self.world.mail.send_together(hw)
+        self.signal()
+        self.world.mail.send(hw)
+
+    def receive(self, hw: headwater.Client, _ledger: Ledger) -> None:
+        """Wait for messages, and take them."""
+        self.signal()
+        unclaimed = self.has("unclaimed") and self.rng.random() < 0.5
+        self.world.mail.take(hw, None if unclaimed else "wait")
+
     def pay(self, hw: headwater.Client, _ledger: Ledger) -> None:
         """Own an agent that makes effects."""
         tool = self.world.tool
@@ -167,6 +204,23 @@ class Client:
                 except (ChangesDropped, InDoubt):
                     with suppress(ChangesDropped):
                         session.flush()
+
+    def run_errands(self, hw: headwater.Client, _ledger: Ledger) -> None:
+        """A new agent makes effects with keys and without, from several threads."""
+        model, choice = EffectModel(hw, f"errand-{self.world.count()}"), self.rng.choice
+        try:
+            for _ in range(10):
+                acts = [partial(model.step, reset=self.rng.random() < 0.3)] * 4
+                acts += [partial(model.keyed, choice(["charge", "search"]), choice("ab"))] * 2
+                acts += [partial(model.reopen, hw)]
+                choice([*acts, model.restore, partial(lapse, hw), model.unstorable])()
+                if self.rng.random() < 0.7:
+                    model.keyless(choice([1, 2]))
+        except (*EXPECTED, PointNotFound) as error:
+            if self.calm and not isinstance(error, PointNotFound):
+                raise BrokenPromise(f"{self.name} got {error!r} without any fault") from error
+        finally:
+            model.agent.release_soon()
 
     def share(self, hw: headwater.Client, _ledger: Ledger) -> None:
         """Write to the shared state."""
@@ -195,15 +249,29 @@ class Client:
     # Without owning.
 
     def read(self, hw: headwater.Client, ledger: Ledger) -> None:
-        """A reader sees all that was acknowledged before."""
-        acknowledged = ledger.version
+        """A reader sees all that was acknowledged before, unless a former leader answers."""
+        events = brokers.cluster.topics[self.world.topic("events")]
+        log = events[partition_of(ledger.agent_id.encode(), len(events))]
+        acknowledged, stale_answers = ledger.version, log.stale_answers
         try:
             found = hw.get(ledger.agent_id)
         except AgentNotFound:
-            if acknowledged:
+            if acknowledged and log.stale_answers == stale_answers:
                 raise
             return
+        if log.stale_answers > stale_answers:
+            acknowledged = 0
         ledger.check_read(tokens(found.state), found.version, acknowledged)
+
+    def watch(self, hw: headwater.Client, ledger: Ledger) -> None:
+        """A page that resumes a watch gets each version once, and has its state."""
+        version, page = self.pages.get(ledger.agent_id, (0, None))
+        with suppress(AgentNotFound):
+            for update in islice(hw.watch(ledger.agent_id, after=version, timeout=0.3), 50):
+                if not update.reset and update.version != version + 1:
+                    raise BrokenPromise(f"a watch at version {version} got {update.version}")
+                version, page = self.pages[ledger.agent_id] = update.version, applied(page, update)
+                ledger.check_read(tuple(page["messages"]), version, 0)
 
     def change_unclaimed(self, hw: headwater.Client, ledger: Ledger) -> None:
         """Changes by compare-and-set."""
@@ -218,6 +286,10 @@ class Client:
                     ledger.drop(token)
                     raise
                 ledger.confirm(token)
+
+    def decide(self, hw: headwater.Client, _ledger: Ledger) -> None:
+        """Unchanged values, blocks that raise, and transactions that read more than they write."""
+        self.world.decisions.make(hw)
 
     def change_together(self, hw: headwater.Client, ledger: Ledger) -> None:
         """A transaction of several agents, the first of which this process may own."""
@@ -441,6 +513,10 @@ class AsyncClient(Client):
             agent_id = self.rng.choice(self.world.agents)
             transacts = self.has("transactions") and self.rng.random() < 0.3
             act = self.transact_async if transacts else self.own_async
+            if self.has("crowds") and self.rng.random() < 0.4:
+                act = self.own_together_async
+            if self.has("messages") and self.rng.random() < 0.3:
+                act = self.correspond_async
             try:
                 async with asyncio.timeout(self.patience(3.0)):
                     await act(hw, self.world.ledgers[agent_id])
@@ -450,6 +526,13 @@ class AsyncClient(Client):
                 self.world.check_error(self.name, error)
                 self.say(f"{agent_id}: {type(error).__name__}: {str(error)[:100]}")
             await asyncio.sleep(self.rng.random() * 0.2)
+
+    async def correspond_async(self, hw: headwater.AsyncClient, _ledger: Ledger) -> None:
+        """Send messages, or take some."""
+        if self.rng.random() < 0.6:
+            await self.world.mail.send_async(hw, self.patience)
+        else:
+            await self.world.mail.take_async(hw)
 
     def patience(self, most_s: float) -> float | None:
         """How long the client waits before it cancels."""
@@ -473,6 +556,11 @@ class AsyncClient(Client):
             raise
         self.conclude(made, committed=True)
 
+    async def own_together_async(self, hw: headwater.AsyncClient, ledger: Ledger) -> None:
+        """Open an agent, and use its session from several tasks."""
+        async with hw.agent(ledger.agent_id, timeout=CLAIM) as session:
+            await self.crowd(session, ledger).run_async(hw, cancels=self.has("cancels"))
+
     async def own_async(self, hw: headwater.AsyncClient, ledger: Ledger) -> None:
         """Open an agent, change it some times, and give it up."""
         async with hw.agent(ledger.agent_id, timeout=CLAIM) as session:
@@ -485,12 +573,12 @@ class AsyncClient(Client):
                         await self.change_async(session, ledger)
                 except TimeoutError:
                     if self.rng.random() < 0.5:  # or else the next change finds out
-                        await self.flush_async(session)
+                        await self._flush_async(session)
                 except (InDoubt, ChangesDropped):
-                    await self.flush_async(session)
+                    await self._flush_async(session)
                 await asyncio.sleep(self.rng.random() * 0.05)
             if self.has("readers") and self.rng.random() < 0.2:
-                await self.flush_async(session)
+                await self._flush_async(session)
                 ledger.compare(session.state, session.version, await hw.get(ledger.agent_id))
 
     async def change_async(self, session: headwater.AsyncSession, ledger: Ledger) -> None:
@@ -509,7 +597,7 @@ class AsyncClient(Client):
                 self.grow(draft)
         ledger.acknowledge(session.version, token)
 
-    async def flush_async(self, session: headwater.AsyncSession) -> None:
+    async def _flush_async(self, session: headwater.AsyncSession) -> None:
         """Settle what a cancelled call left in doubt."""
         with suppress(ChangesDropped):
             await session.flush()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from math import log
 from typing import TYPE_CHECKING
 
-from tests.simulation import kernel
+from tests.simulation import fleet, kernel, tiers
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.scenario import Scenario
 
@@ -24,6 +24,9 @@ class Faults:
     def __init__(self, world: World, scenario: Scenario) -> None:
         self.world, self.scenario, self.sim = world, scenario, world.sim
         self.count = 0
+        self.release = 0
+        """That of the agents' code on nodes that start now."""
+        self.tiers = tiers.TierOutages(self.sim)
         self._stopped = False
         self._doomed: dict[kernel.Process, int] = {}
         """Crash points that a process survives before it dies at one."""
@@ -31,6 +34,7 @@ class Faults:
             "pauses": self._pause, "kills": self._kill, "crashes": self._crash, "cuts": self._cut,
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,
             "outages": self._take_down, "isolations": self._isolate, "splits": self._split,
+            "tiers": self._lose_tiers, "rules": self._deploy,
         }  # fmt: skip
         self._acts = [act for name, act in acts.items() if scenario.has(name)]
 
@@ -44,6 +48,7 @@ class Faults:
         sim = self.sim
         self._stopped = True
         self._doomed.clear()
+        self.tiers.end()
         sim.stall_p, sim.quantum = 0.0, 0
         for proc in sim.processes:
             proc.cut_until = 0.0
@@ -55,6 +60,13 @@ class Faults:
         if self.scenario.has("splits") and sim.rnd() < 0.5:
             self._split_nodes(kernel.FOREVER_S)
 
+    def check(self) -> None:
+        """At the end: neither new rules nor unreachable tiers make a state count as corrupt."""
+        if self.scenario.has("rules") and self.scenario.has("nodes"):
+            fleet.check_rules(self.world)
+        if self.scenario.has("tiers") and self.scenario.has("backup"):
+            self.tiers.check_repair(self.world)
+
     def crash_point(self, name: str) -> None:
         """A process comes to a named place of the code."""
         proc = self.sim.running().proc
@@ -62,6 +74,10 @@ class Faults:
         if split and proc.name.startswith("node-") and "claim" in name and self.sim.rnd() < 0.2:
             self.world.say("network", f"its split ends while {proc.name} claims agents")
             self.sim.split_until = 0.0
+        # A node passes these only a few times in a run.
+        rare = proc.name.startswith("node-") and name.startswith(("spawn.", "start.", "inbox."))
+        if rare and self.scenario.has("crashes") and not self._stopped and self.sim.rnd() < 0.15:
+            self._doomed[proc] = 0
         if proc not in self._doomed:
             return
         self._doomed[proc] -= 1
@@ -126,6 +142,19 @@ class Faults:
     def _replace(self, proc: kernel.Process) -> None:
         """Something like a supervisor starts it again, under its old name or another one."""
         self.sim.after(self.sim.rnd() * 2, self.world.restart, proc.name)
+
+    def _lose_tiers(self, _: kernel.Process) -> None:
+        seconds = self._length()
+        error = self.tiers.begin(seconds)
+        self.world.say("tiers", f"FAULT: calls raise {error.__name__} for {seconds:.3f} s")
+
+    def _deploy(self, _: kernel.Process) -> None:
+        """A node is replaced by one whose transitions forbid all that the last release's allow."""
+        nodes = [p for p in self.sim.processes if p.alive and p.name.startswith("node-")]
+        if nodes:
+            self.release += 1
+            self.world.say("operator", f"FAULT: release {self.release} has other transitions")
+            self._kill(self.sim.rng.choice(nodes))
 
     def _split(self, _: kernel.Process) -> None:
         if self.sim.split_until <= self.sim.now:

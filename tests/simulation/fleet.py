@@ -14,11 +14,12 @@ from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
 from headwater.errors import HeadwaterError
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.records import CommandKind, ProcessRole
+from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.records import CommandKind, FailureEvent, ProcessRole
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.node import run as run_node
-from tests.simulation import kernel
+from tests.simulation import family, kernel
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.services import beating
 
@@ -32,6 +33,8 @@ PATIENCE = timedelta(seconds=5)
 """How long nodes are cut off before their agents move."""
 CONTINUED = "continued"
 """The client's agent."""
+TRANSITIONS = ({"a": ["b"], "b": ["c"], "c": ["a"]}, {"a": ["c"], "c": ["b"], "b": ["a"]})
+"""Of even and odd releases."""
 
 
 class Hosted(headwater.HostedAgent):
@@ -48,14 +51,21 @@ class Hosted(headwater.HostedAgent):
         token = self.world.token(ledger, kernel.sim.running().proc.name)
         async with agent.change() as state:
             state.messages.append(token)
+            if self.transitions:
+                (state.status,) = self.transitions.get(state.status, ["a"])
         ledger.acknowledge(agent.version, token)
 
 
 def run_hosting(world: World, name: str) -> None:
     """A node with a supervisor."""
     Hosted.world = world
+
+    class Released(Hosted):
+        kind = Hosted.kind
+        transitions = TRANSITIONS[world.faults.release % 2] if world.scenario.has("rules") else {}
+
     while True:
-        kinds = {Hosted.kind: kind_of(Hosted)}
+        kinds = {Hosted.kind: kind_of(Released), **family.KINDS}
         try:
             node = Node(world.config(name), kinds, NodeSettings(replicas=2))
             code = run_node(node, threading.Event())
@@ -67,6 +77,14 @@ def run_hosting(world: World, name: str) -> None:
             if node.fault is not None:
                 raise BrokenPromise(f"a thread of {name} died") from node.fault
         kernel.sim.sleep(1)
+
+
+def check_rules(world: World) -> None:
+    """Each step kept the transitions of its release, so none was reported."""
+    for message in Feed(world.config("judge"), "recovery").read_all():
+        event = decoded(FailureEvent, message)
+        if event is not None and event.subject == "transitions":
+            raise BrokenPromise(f"judged by the rules of another release: {event.description}")
 
 
 def run_detector(world: World, name: str) -> None:

@@ -13,10 +13,12 @@ class Mutation:
     name: str
     module: str
     replace: Mapping[str, str]
-    seeds: int
-    only: tuple[str, ...]
+    seeds: int = 0
+    only: tuple[str, ...] = ()
     """The activities and faults that it takes."""
     focus: str = ""
+    machine: str = ""
+    """The state machine of ``tests/property/test_api_model.py`` that finds it, too."""
 
     def apply(self, source: str) -> str:
         """The module's source with the defect. Each text must occur exactly once."""
@@ -48,7 +50,7 @@ _ALL = (
         name="lease-unchecked",
         # An acknowledgement counts though the lease has expired and another process owns the agent.
         module="headwater.agent.lease",
-        replace={"return self.clock.holds(generation) or self._unchecked": "return True"},
+        replace={"return self.clock.holds(generation)": "return True"},
         seeds=30,
         only=("pauses", "cuts"),
     ),
@@ -84,7 +86,7 @@ _ALL = (
     Mutation(
         name="cancelled-and-running",
         # A call whose task was cancelled runs on in its thread, beside the next change.
-        module="headwater.agent.threads",
+        module="headwater.threads",
         replace={
             "            stopped = error\n            cancelled.set()\n": (
                 "            raise error\n"
@@ -96,7 +98,7 @@ _ALL = (
     Mutation(
         name="checkpoint-hidden",
         # The index refers to a checkpoint whose transaction is not yet committed in its partition.
-        module="headwater.recovery.recover",
+        module="headwater.recovery.log_reader",
         replace={
             "            end = reader.range(name, partition)[1]\n": "            end = None\n"
         },
@@ -118,20 +120,15 @@ _ALL = (
     Mutation(
         name="intent-not-awaited",
         # A call with effects outside begins before the log has its intent.
-        module="headwater.effects",
-        replace={
-            "            change = self._session.change(level=WEAK if self.finished else EVENTUAL)\n"
-            "            with change": (
-                "            change = self._session.change(level=WEAK)\n            with change"
-            )
-        },
+        module="headwater.agent.effects",
+        replace={"WEAK if idempotent else EVENTUAL": "WEAK"},
         seeds=90,
         only=("effects", "kills", "crashes"),
     ),
     Mutation(
         name="no-barrier",
         # A STRONG read returns what the process has, however old.
-        module="headwater.reads",
+        module="headwater.client.reads",
         replace={
             "            newest = self._barriers.append(partition, deadline_s)\n": (
                 "            return 0\n"
@@ -146,10 +143,9 @@ _ALL = (
         # of the chain covers the claim.
         module="headwater.log.fold",
         replace={
-            "        (change.prev == head.hash or not CHECK_PREV)\n"
-            "        and change.epoch == head.epoch\n"
-            "        and change.nonce == head.nonce\n": (
-                "        change.epoch < head.epoch or change.prev == head.hash\n"
+            "change.prev == head.hash and change.epoch == head.epoch"
+            " and change.nonce == head.nonce": (
+                "change.epoch < head.epoch or change.prev == head.hash"
             )
         },
         seeds=5,
@@ -158,8 +154,8 @@ _ALL = (
     Mutation(
         name="past-unread",
         # Readers do not learn what a change depends on.
-        module="headwater.replica",
-        replace={"if past := _past_of(headers, number, offset):": "if past := None:"},
+        module="headwater.kafka.follower",
+        replace={"value := headers.get(PAST_HEADER)": "value := None"},
         seeds=60,
         only=("levels", "slow"),
     ),
@@ -179,7 +175,7 @@ _ALL = (
         name="half-committed",
         # A transaction commits though another change of one of its agents came first.
         module="headwater.agent.transaction",
-        replace={"return all(member is None or member.comes_first(p)": "return all(True"},
+        replace={"return all(member is None or member._comes_first(p)": "return all(True"},
         seeds=30,
         only=("transactions", "unclaimed"),
     ),
@@ -206,6 +202,225 @@ _ALL = (
         },
         seeds=5,
         only=("nodes", "kills"),
+    ),
+    Mutation(
+        name="reads-unvalidated",
+        # A transaction commits though an agent that it has only read was changed meanwhile.
+        module="headwater.agent.transaction",
+        replace={"for member in self._unchanged:": "for member in ():"},
+        seeds=5,
+        only=("decisions",),
+        machine="unowned",
+    ),
+    Mutation(
+        name="resolver-skipped",
+        # The result of a resolver counts as read by its writer, whose next write replaces it.
+        module="headwater.shared",
+        replace={"            writer += _RESOLVED\n": ""},
+        seeds=5,
+        only=("decisions",),
+        machine="shared",
+    ),
+    Mutation(
+        name="token-trusted",
+        # The offsets of a foreign token become part of the connection's causal past.
+        module="headwater.client.reads",
+        replace={
+            "self._receive(after, partition, deadline_s)": (
+                "self._causality.add(parse_token(after, suspended_clock()))"
+            )
+        },
+        seeds=5,
+        only=("decisions",),
+        machine="unowned",
+    ),
+    Mutation(
+        name="barrier-taken-for-lost",
+        # A read that waited for another thread's barrier fails when that one is acknowledged.
+        module="headwater.agent.barriers",
+        replace={
+            "                return barrier\n        raise": (
+                "                return barrier\n            break\n        raise"
+            )
+        },
+        seeds=5,
+        only=("crowds",),
+        machine="unowned",
+    ),
+    Mutation(
+        name="input-unchecked",
+        # A consumer commits a message of a partition that it has lost.
+        module="headwater.agent.inputs",
+        replace={
+            "if refused := sorted(self._refused(positions)):": "if refused := []:",
+            "self._by_place(found)\n": "dict.fromkeys(self.offsets, 0)\n",
+        },
+        seeds=5,
+        only=("inputs",),
+        machine="input",
+    ),
+    Mutation(
+        name="no-turns",
+        # Callers of one session do not wait for each other.
+        module="headwater.agent.turns",
+        replace={
+            "return queue[0] is ticket": "return True",
+            "return self._queue[0]() is holder": "return ref(holder) in self._queue",
+        },
+        seeds=5,
+        only=("crowds", "async"),
+        machine="owned",
+    ),
+    Mutation(
+        name="drop-unreported",
+        # A change or a flush returns though a change was found to be dropped.
+        module="headwater.agent.session",
+        replace={"report.settled) if lost else None": "report.settled) if False else None"},
+        seeds=60,
+        only=("crowds", "cuts", "failovers", "outages"),
+    ),
+    Mutation(
+        name="falsely-dropped",
+        # A change that is in the log is reported as dropped.
+        module="headwater.agent.doubt",
+        replace={"number < applied, number >= applied": "False, True"},
+        seeds=20,
+        only=("crowds", "pauses"),
+        machine="owned",
+    ),
+    Mutation(
+        name="copy-trusted",
+        # A change without a claim that changes nothing, or raises, does not read the log.
+        module="headwater.agent.unclaimed",
+        replace={"if self._refresh() and": "if False and"},
+        seeds=5,
+        only=("decisions",),
+        machine="shared",
+    ),
+    Mutation(
+        name="key-runs-twice",
+        # Callers of one key do not wait for each other.
+        module="headwater.agent.effects",
+        replace={"self._held = self._turn()": "self._held = type(self._turn)('')()"},
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="anothers-result",
+        # An effect returns the result that another one has recorded under its key.
+        module="headwater.agent.effects",
+        replace={"found.name != self._name or ": ""},
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="keyless-stale",
+        # After a restart, an effect without a key returns the result for other arguments.
+        module="headwater.agent.effects",
+        replace={"note.inputs is not None and": "False and"},
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="restore-repeats",
+        # After a restore, an effect without a key is made again.
+        module="headwater.agent.effects",
+        replace={"if forgotten:": "if False:"},
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="stuck-after-lapse",
+        # After a lease has expired, an effect fails instead of claiming the agent again.
+        module="headwater.agent.effects",
+        replace={
+            "ensure_ownership()\n                self._writer": (
+                "check_ownership()\n                self._writer"
+            )
+        },
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="result-lost",
+        # A call whose result cannot be stored is not recorded as made.
+        module="headwater.agent.effects",
+        replace={"except Exception as error:": "except () as error:"},
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="step-reset",
+        # After the step was reset, effects without a key are taken for earlier ones.
+        module="headwater.state.ledger",
+        replace={"self.enter_round(self.rounds.current + 1)": "pass"},
+        seeds=10,
+        only=("effects",),
+        machine="effects",
+    ),
+    Mutation(
+        name="send-not-read-back",
+        # A send is acknowledged although a rival's record came first.
+        module="headwater.agent.inbox_writer",
+        replace={"return self._copy.successor == sent.hash": "return True"},
+        seeds=40,
+        only=("messages", "slow"),
+    ),
+    Mutation(
+        name="key-forgotten",
+        # A key is forgotten once its message was taken.
+        module="headwater.log.inboxes",
+        replace={"known[0] if known else ": ""},
+        seeds=10,
+        only=("messages",),
+    ),
+    Mutation(
+        name="other-topics-skipped",
+        # Taking a message also takes earlier ones of other topics.
+        module="headwater.state.inbox",
+        replace={"if self.last < each.id < last": "if False"},
+        seeds=10,
+        only=("messages",),
+    ),
+    Mutation(
+        name="wake-up-lost",
+        # Messages that were sent while no node ran the agent do not wake it.
+        module="headwater.agent.inboxes",
+        replace={"        self._notify()\n": ""},
+        seeds=30,
+        only=("children", "kills"),
+    ),
+    Mutation(
+        name="wait-forgotten",
+        # A new owner ignores the stored wait.
+        module="headwater.agent.steps",
+        replace={"None if failure else wait_of(session._document)": "None"},
+        seeds=10,
+        only=("children", "kills"),
+    ),
+    Mutation(
+        name="outcome-without-key",
+        # A child that is repeated after its report sends it again.
+        module="headwater.client.lives",
+        replace={"key=key, sender": "sender"},
+        seeds=60,
+        only=("children", "crashes", "pauses", "slow"),
+    ),
+    Mutation(
+        name="outcome-not-resumed",
+        # A new owner does not report the outcome that its predecessor stored.
+        module="headwater.agent.steps",
+        replace={
+            " or outcome_of(document) is not None": " or (self._called and outcome_of(document))"
+        },
+        seeds=30,
+        only=("children", "crashes"),
     ),
 )
 

@@ -67,6 +67,8 @@ def prepare(mutation: Mutation | None = None) -> None:
     result = _simulate(WARM_UP)
     if result["problem"] and mutation is None:
         raise RuntimeError(f"the warm-up failed: {result['problem']}\n{result['details']}")
+    for proc in kernel.sim.processes:  # or a finaliser could wake an idle thread in a later run
+        proc.alive = False
     kernel.start(kernel.Simulation(0, active=False))
     gc.collect()
     gc.freeze()  # the end of the warm-up's threads would need their simulation

@@ -26,6 +26,8 @@ FAULTS: Mapping[str, float] = {
     "slow": 0.3,  # some requests take seconds
     "clocks": 0.3,  # clocks drift, and wall clocks jump
     "splits": 0.7,  # some nodes do not reach the others, though all reach the brokers
+    "tiers": 0.6,  # the backup's tier is unreachable, or refuses the credentials
+    "rules": 0.5,  # nodes are replaced by a release with other transitions
 }
 """Each fault, and the share of seeds that have it."""
 
@@ -41,16 +43,34 @@ ACTIVITIES: Mapping[str, float] = {
     "nodes": 0.05,  # nodes with hosted agents, detectors and strategies
     "retention": 0.3,  # the retention job runs, and the brokers compact
     "leases": 0.2,  # processes have different heartbeats and leases
-    "backup": 0.15,  # to a tier that is always there
+    "backup": 0.15,
     "transactions": 0.3,  # changes of several agents at once
     "effects": 0.2,  # calls outside that must not be repeated
     "shared": 0.2,  # a state that all clients write
     "sampling": 0.2,  # clients record their operations, which are checked at the end
     "levels": 0.2,  # registers are written, and read at each consistency level
+    "crowds": 0.3,  # several threads or tasks use one session
+    "decisions": 0.2,  # unchanged values, blocks that raise, read-only and write-skew transactions
+    "inputs": 0.1,  # members of a consumer group consume in transactions
+    "messages": 1.0,  # clients send to one agent, wait and take
+    "children": 1.0,  # hosted agents wait, and spawn others
 }
 
-_LATER = ("splits", "leases", "backup", "transactions", "effects", "shared", "sampling", "levels")
+_LATER = (
+    "splits",
+    "leases",
+    "backup",
+    "transactions",
+    "effects",
+    "shared",
+    "sampling",
+    "levels",
+    "crowds",
+    "decisions",
+    "inputs",
+)
 """Drawn apart, so that older seeds have the same other faults and activities as before."""
+_LATER += ("tiers", "rules", "messages", "children")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +118,9 @@ def draw(
     later = random.Random(f"later {seed}")
     drawn |= {name for name in _LATER if later.random() < shares[name]}
     if "nodes" not in drawn:
-        drawn.discard("splits")
+        drawn -= {"splits", "rules"}
+    if "backup" not in drawn:
+        drawn.discard("tiers")
     active = frozenset(drawn if only is None else only).difference(without)
     stalls = "stalls" in active
     drawn_focus = rng.choice(["", "", "events", "heartbeats", "index", "snapshots"])

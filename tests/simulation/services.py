@@ -13,10 +13,10 @@ import consumers.backup.job
 import headwater.agent.large
 from consumers.backup import Backup
 from consumers.retention import Retention, RetentionPolicy
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import ProcessRole
-from headwater.program import heartbeats_of
+from headwater.process.program import heartbeats_of
 from headwater.tiers import memory, open_tier
 from streams.snapshots import Compactor
 from tests.simulation import kernel

@@ -32,6 +32,7 @@ def test_all_promises_hold_whatever_fails() -> None:
     assert run.stderr.splitlines()[-1].startswith(f"{SEEDS} seeds")
 
 
+@pytest.mark.long
 def test_a_seed_always_gives_the_same_execution() -> None:
     def executions(*arguments: str) -> list[str]:
         return re.findall(r"Execution (\w+)", simulate(*arguments).stdout)

@@ -16,11 +16,10 @@ import headwater
 import headwater.crash
 from consumers.detectors.failure_log import FailureTable
 from headwater import STRONG, Config
-from headwater.access import CLIENT, OPERATOR, ROLES
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
 from headwater.checking import Answer
-from headwater.checkpoint_policy import CheckpointPolicies
+from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import (
     AgentNotFound,
     Fenced,
@@ -31,14 +30,18 @@ from headwater.errors import (
 from headwater.fleet.components import nodes_of
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import FailureEvent, FailureType
+from headwater.kafka.access import CLIENT, OPERATOR, ROLES
 from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.tiers import open_tier
-from tests.simulation import fleet, kernel, services
+from tests.simulation import family, fleet, kernel, services
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.clients import AsyncClient, Client, tokens
+from tests.simulation.decisions import Decisions
 from tests.simulation.faults import Faults
+from tests.simulation.inputs import DEPOSITS, Deposits
 from tests.simulation.ledger import BrokenPromise, Ledger, State
+from tests.simulation.mail import CAPACITY, Mail
 from tests.simulation.outside import Board, Tool
 from tests.simulation.scenario import Scenario
 from tests.support.operations import contradictions
@@ -97,6 +100,8 @@ class World:
         self.agents = [f"agent-{number}" for number in range(1, scenario.agents + 1)]
         self.ledgers = {agent_id: Ledger(agent_id) for agent_id in self.agents}
         self.tool, self.board = Tool(), Board()
+        self.decisions, self.deposits = Decisions(self.count), Deposits(lambda: self.closing)
+        self.mail = Mail(self.count)
         together = scenario.has("transactions")
         self.registers = {
             name: agents for name, agents in REGISTERS.items() if together or len(agents) == 1
@@ -144,6 +149,7 @@ class World:
             send_timeout=timedelta(seconds=10),
             read_timeout=timedelta(seconds=10),
             checkpoints=self.checkpoints,
+            max_inbox_messages=CAPACITY,
             operations_sampled=float(self.scenario.has("sampling")),
         )
 
@@ -207,7 +213,7 @@ class World:
     def restart(self, name: str) -> None:
         """Start a process in place of one that died: under its name, or as another one."""
         job = self.jobs.pop(name)
-        if self.sim.rnd() < 0.5:
+        if name != family.NODE and self.sim.rnd() < 0.5:
             self.start(name.rpartition("-")[0], job)
         else:
             self._launch(name, job)
@@ -250,8 +256,14 @@ class World:
         for _ in range(scenario.clients):
             kind = AsyncClient if scenario.has("async") and self.sim.rnd() < 0.5 else Client
             self.start("client", partial(_run_client, kind))
+        for _ in range(2 * scenario.has("inputs")):
+            self.start("teller", lambda _, name: self.deposits.run_teller(self.config(name)))
         if scenario.has("nodes"):
             self._populate_fleet()
+        elif scenario.has("children"):
+            self._launch(family.NODE, family.run_home)
+        if scenario.has("children"):
+            self.sim.process("customer", lambda: family.run_customer(self))
         if scenario.has("retention"):
             self.sim.after(3.0, self.start, "retention", services.run_retention)
             self.sim.after(5.0, services.clean_logs, self)
@@ -291,6 +303,12 @@ class World:
                 self._check_agent(hw, self.ledgers[agent_id])
             self.tool.check(hw)
             self.board.check(hw)
+            self.decisions.check(hw)
+            self.deposits.check(hw)
+            self.mail.take_rest(hw)
+            self.say("judge", self.mail.check(hw))
+            if self.scenario.has("children"):
+                family.check(hw)
             self._check_hosted(hw)
             self._check_compactors()
             found = {each: self._check_state(hw, self.ledgers[each]) for each in self.agents}
@@ -305,6 +323,7 @@ class World:
         self._check_rights()
         if self.scenario.has("levels"):
             self._check_registers()
+        self.faults.check()
         self.sim.done = True
 
     def _check_agent(self, hw: headwater.Client, ledger: Ledger) -> None:
@@ -383,6 +402,7 @@ class World:
                 raise
             return
         with headwater.connect(config) as restored:
+            self.mail.check(restored, complete=name == "complete")
             there = set(restored.agents())
             for agent_id in self.agents:
                 if agent_id in there:
@@ -464,7 +484,7 @@ class World:
     def _check_rights(self) -> None:
         """No process did what the plan for administrators does not allow its role."""
         for name, operation, resource, used in sorted(brokers.cluster.used):
-            if used.startswith(RESTORED):
+            if used.startswith((RESTORED, DEPOSITS)):
                 continue
             # The judge looks at failures as an operator does.
             role = OPERATOR if name == "judge" else ROLES.get(name.partition("-")[0], CLIENT)
@@ -473,7 +493,7 @@ class World:
                 for right in role.rights(self.config(name))
             ):
                 raise BrokenPromise(
-                    f"{name} needs {operation} on {resource} {used}, which headwater.access does "
+                    f"{name} needs {operation} on {resource} {used}, which kafka.access does "
                     f"not have for the role {role.name}"
                 )
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from consumers.strategies import RecoveryService, ServiceSettings, Strategy
+from consumers.strategies.recovery_run import RetryPolicy
 from headwater import Config
 from headwater.clock import wall_ms
 from headwater.fleet.feed import Feed, Sender, decoded
@@ -19,8 +20,19 @@ from headwater.fleet.records import (
     RecoveryResult,
     RecoveryStatus,
 )
+from headwater.kafka.topics import connect_fleet
+from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import eventually
 from tests.support.scripted import ScriptedNode
+
+QUICK = RetryPolicy(attempts=2, first_s=0.05)
+
+
+def fleet_topics(kafka: Kafka, **settings) -> Config:
+    """Settings of new topics, those of nodes and failures included."""
+    made = fresh_config(kafka, **settings)
+    connect_fleet(made)
+    return made
 
 
 @contextlib.contextmanager

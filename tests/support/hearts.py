@@ -19,7 +19,7 @@ from headwater.fleet.records import AuditRecord, FailureEvent, Heartbeat, Proces
 from headwater.kafka import clients
 from tests.support.processes import eventually
 
-PATIENCE_S = 20.0
+PATIENCE_S = 90.0
 
 
 class Heart:

@@ -7,30 +7,35 @@ in the thread that calls them, as librdkafka does.
 from __future__ import annotations
 
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from confluent_kafka import KafkaError, TopicPartition
+from confluent_kafka import KafkaError, Message, TopicPartition
 
-from headwater.agent import ownlog
 from headwater.agent.claim import Claimant, Claimer
 from headwater.agent.context import Context
+from headwater.agent.inboxes import Inboxes
 from headwater.agent.operations import OperationRecorder
 from headwater.agent.publisher import Publisher
 from headwater.agent.session import Session
-from headwater.agent.transaction import NamedWriter, Transaction
+from headwater.agent.transaction import NamedWriter, Transaction, TransactionWriters
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.config import Config
-from headwater.errors import Unprovable
+from headwater.errors import Unavailable, Unprovable
 from headwater.kafka import clients
+from headwater.kafka.follower import Follower
+from headwater.kafka.outcomes import HEADER
 from headwater.log.fold import Head, fold, new_agent
 from headwater.log.records import StateChange, parse
 from headwater.recovery import Recovered
-from headwater.replica import Replica
+from headwater.recovery.follower import Replica
+from headwater.state.types import Types
 
 AGENT = "a"
 WHO = Claimant(agent_id=AGENT, session_id="s", request_id=None)
@@ -62,12 +67,19 @@ class Record:
         """There is one partition."""
         return 0
 
+    def timestamp(self):
+        """It has none."""
+        return 0, 0
+
     def headers(self) -> Any:
         """Its headers."""
         return self._headers
 
     def error(self) -> None:
         """It is no error."""
+
+    def __len__(self) -> int:
+        return len(self._value)
 
 
 class MemoryProducer:
@@ -76,6 +88,7 @@ class MemoryProducer:
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
         self._due: deque[tuple[Report, KafkaError | None, Record]] = deque()
+        self._reporting = threading.RLock()
 
     def produce(
         self,
@@ -99,10 +112,11 @@ class MemoryProducer:
 
     def poll(self, timeout_s: float = 0) -> int:
         """Report deliveries. One whose callback raises is not reported again."""
-        while self._due:
-            report, error, record = self._due.popleft()
-            if self._log.reporting:
-                report(error, record)
+        with self._reporting:  # librdkafka, too, counts a record until its callback has returned
+            while self._due:
+                report, error, record = self._due.popleft()
+                if self._log.reporting:
+                    report(error, record)
         return 0
 
     def flush(self, timeout_s: float = 0) -> int:
@@ -135,39 +149,26 @@ class MemoryConsumer:
     def poll(self, timeout_s: float) -> Record | None:
         """The next record that readers can see."""
         deadline = time.monotonic() + timeout_s
-        while self._next is None or self._next >= min(self._log.visible, len(self._log.records)):
+        while self._next is None or not self._log.is_followed(self._next):
             if time.monotonic() >= deadline:
                 return None
             time.sleep(0.001)
+        if self._next < self._log.first:
+            self._next = None
+            return Message(partition=0, error=KafkaError(KafkaError._AUTO_OFFSET_RESET))
         self._next += 1
         return self._log.records[self._next - 1]
+
+    def list_topics(self, *_: object, **__: object) -> None:
+        """There is one leader."""
+
+    def get_watermark_offsets(self, *_: object, **__: object) -> tuple[int, int]:
+        """The ends of the log."""
+        return self._log.first, len(self._log.records)
 
     def consume(self, most: int, timeout_s: float) -> list[Record]:
         """Nothing more: records come one by one."""
         return []
-
-    def close(self) -> None:
-        """Nothing to close."""
-
-
-class MemoryFollower:
-    """In place of :class:`headwater.kafka.reader.Follower`."""
-
-    def __init__(self, log: MemoryLog, start: int) -> None:
-        self._log = log
-        self.next_offset = start
-
-    def read(self, timeout_s: float) -> list[Record]:
-        """What has come since."""
-        if self.next_offset < self._log.first:
-            raise Unprovable("deleted")
-        found = self._log.records[self.next_offset :]
-        self.next_offset += len(found)
-        return found
-
-    def read_through(self, offset: int) -> list[Record]:
-        """What has come since."""
-        return self.read(0)
 
     def close(self) -> None:
         """Nothing to close."""
@@ -194,7 +195,7 @@ class MemoryWriter:
         **___: Any,
     ) -> None:
         """Append a record."""
-        record = self._log.append(key, value)
+        record = self._log.append(key, value, [(HEADER, b"id")])
         record.counts = False
         self._written.append(record)
         written(record.offset())
@@ -215,10 +216,11 @@ class MemoryWriter:
         """Nothing to close."""
 
 
-class MemoryWriters:
-    """In place of :class:`headwater.agent.transaction.TransactionWriters`."""
+class MemoryWriters(TransactionWriters):
+    """Writers that append to a log in memory."""
 
-    def __init__(self, log: MemoryLog) -> None:
+    def __init__(self, context: Context, log: MemoryLog) -> None:
+        super().__init__(context)
         self._log = log
 
     def take(self) -> Any:
@@ -237,6 +239,8 @@ class MemoryLog:
 
     config = Config(bootstrap_servers="none:1", node_id="n")
     node_id, incarnation, lease_ms = "n", b"i" * 16, 3000
+    types = Types()
+    formats = SimpleNamespace(is_open=True, require=lambda: None)
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -251,6 +255,19 @@ class MemoryLog:
         """Whether records get lost on their way to the log."""
         self.reporting = True
         """Whether deliveries are reported; else their reports are lost."""
+        self.following = True
+        """Whether the follower gets records; else its subscribers read them themselves."""
+        self.follower = Follower(self.config)
+
+    def clear(self) -> None:
+        """Begin another log."""
+        self.follower.close()
+        self.follower = Follower(self.config)
+        self.records.clear()
+
+    def is_followed(self, offset: int) -> bool:
+        """Whether the follower's consumer gets a record."""
+        return self.following and offset < min(self.visible, len(self.records))
 
     def append(self, key: bytes, value: bytes, headers: Any = None) -> Record:
         """Add a record."""
@@ -321,9 +338,17 @@ class MemoryLog:
         """A reader."""
         return nullcontext(self)
 
-    def scan(self, _: str, __: int, start: int, until: int) -> Iterator[list[Record]]:
+    def scan(self, _: str, __: int, start: int, until: int | None) -> Iterator[list[Record]]:
         """All records of a range."""
+        if start < self.first:
+            raise Unprovable("deleted")
+        if until is not None and until > self.visible:
+            raise Unavailable("no answer")
         yield self.records[start:until]
+
+    def events_end(self, _: int) -> int:
+        """The next offset."""
+        return len(self.records)
 
     def advance(self, found: Recovered, *, until: int | None = None) -> Recovered:
         """The agent, read further."""
@@ -378,6 +403,9 @@ class MemoryProcess:
             operations=OperationRecorder(log.config, bytes(16), publisher),
             claimer=Claimer(made, made, claims),
             claims=claims,
+            directory=SimpleNamespace(forget=lambda _: None),
+            lives=made,
+            inboxes=Inboxes(lambda: self.context),
         )
 
     def open(self) -> Session:
@@ -387,7 +415,7 @@ class MemoryProcess:
 
     def transaction(self) -> Transaction:
         """A transaction."""
-        writers: Any = MemoryWriters(self.log)
+        writers: Any = MemoryWriters(self.context, self.log)
         return Transaction(self.context, writers, None)
 
     def open_unclaimed(self) -> UnclaimedSession:
@@ -401,9 +429,11 @@ def memory_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryProcess]:
     log = MemoryLog()
     monkeypatch.setattr(clients, "producer", lambda *_, **__: MemoryProducer(log))
     monkeypatch.setattr(clients, "consumer", lambda *_, **__: MemoryConsumer(log))
-    monkeypatch.setattr(ownlog, "Follower", lambda *given: MemoryFollower(log, given[3]))
+    monkeypatch.setattr("headwater.kafka.follower._POLL_S", 0.002)
     process = MemoryProcess(log)
     try:
         yield process
     finally:
         process.context.publisher.close(0)
+        process.context.replica.close()
+        log.follower.close()

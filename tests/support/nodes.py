@@ -23,7 +23,7 @@ from headwater.fleet.records import (
     NodeMode,
     RouteStatus,
 )
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
 from tests.support import faulty_agents
 from tests.support.fleet import PATIENCE_S, Fleet
 from tests.support.history import Record, all_violations

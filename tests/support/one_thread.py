@@ -17,9 +17,7 @@ overlaps: list[str] = []
 class OneThreadConsumer(Consumer):
     """A consumer that notes which thread is inside one of its calls."""
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self.inside: tuple[int, str] | None = None
+    inside: tuple[int, str] | None = None
 
 
 def _noting(name: str) -> Callable[..., Any]:

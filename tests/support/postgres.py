@@ -27,7 +27,7 @@ import psycopg
 from headwater.local.paths import cache_dir
 from headwater.local.process import Watchdog
 
-_START_S = 30.0
+_START_S = 120.0
 _STOP_S = 5.0
 _USER = "headwater"
 
@@ -79,7 +79,7 @@ class Server(NamedTuple):
 def postgres(**settings: str) -> Iterator[str]:
     """The URL of a new, empty server; ``settings`` are those of its ``postgresql.conf``.
 
-    Raises :class:`NoPostgres` where none can be had.
+    Raises :class:`NoPostgres` where none can be had, and RuntimeError if it does not start.
     """
     programs = find_programs()
     home = Path(tempfile.mkdtemp(prefix="headwater-postgres-"))
@@ -157,15 +157,15 @@ def _fetch(cache: Path, unpacked: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _run(command: list[str], **options: Any) -> str:
+def _run(command: list[str], failure: type[Exception] = NoPostgres, **options: Any) -> str:
     try:
         done: subprocess.CompletedProcess[str] = subprocess.run(
             command, capture_output=True, text=True, check=True, timeout=300, **options
         )
     except subprocess.CalledProcessError as error:
-        raise NoPostgres(f"{' '.join(command)}: {error.stderr.strip()[-500:]}") from error
+        raise failure(f"{' '.join(command)}: {error.stderr.strip()[-500:]}") from error
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise NoPostgres(f"{' '.join(command)}: {error}") from error
+        raise failure(f"{' '.join(command)}: {error}") from error
     return done.stdout
 
 
@@ -196,7 +196,7 @@ def _init(programs: Programs, home: Path, password: str) -> None:
     login = [f"--username={_USER}", f"--pwfile={secret}", "--auth=scram-sha-256"]
     layout = ["--encoding=UTF8", "--locale=C", "--no-sync", "--no-instructions"]
     command = [str(programs.folder / "initdb"), f"--pgdata={home / 'data'}", *login, *layout]
-    _run(command, env=programs.environment, cwd=home, **owner)
+    _run(command, RuntimeError, env=programs.environment, cwd=home, **owner)
 
 
 def _start(command: list[str], programs: Programs, home: Path, group: int) -> Server:
@@ -223,7 +223,7 @@ def _await_ready(url: str, server: Server) -> None:
         except psycopg.OperationalError as error:
             if server.popen.poll() is not None or time.monotonic() > deadline:
                 said = server.log.read_text(errors="replace")
-                raise NoPostgres(f"PostgreSQL does not start: {error}\n{said}") from error
+                raise RuntimeError(f"PostgreSQL does not start: {error}\n{said}") from error
             time.sleep(0.02)
         else:
             return

@@ -17,7 +17,7 @@ import psutil
 from benchmarks.child import ROOT, checkout_environment
 from headwater import Config
 from headwater.local.process import Child
-from headwater.supervise import ChildProcesses, child_environment
+from headwater.process.supervise import ChildProcesses, child_environment
 
 __all__ = ["ROOT", "Program", "Programs", "environment", "eventually", "programs"]
 

@@ -13,7 +13,7 @@ from typing import Any
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 from consumers.retention import Retention, RetentionPolicy
-from headwater.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.kafka import clients
 from headwater.log.fold import fold, new_agent
 from headwater.log.notes import Note, encode_note
@@ -120,9 +120,11 @@ class Fleet:
         stop = threading.Event()
 
         def work() -> None:
+            began = time.monotonic()
             while not stop.is_set():
                 self.step()
-                time.sleep(pause_s)
+                # Ever slower, or on a busy machine it outruns the checks of what it wrote.
+                stop.wait(pause_s * max(1, (time.monotonic() - began) / 3))
 
         thread = threading.Thread(target=work)
         thread.start()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.levels import Level
+from headwater.config.levels import Level
 
 
 def append(

@@ -16,9 +16,9 @@ from headwater import Config
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.reader import Reader
+from headwater.kafka.topics import connect_topics
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import IndexEntry, decode_entry
-from headwater.topics import connect_topics
 from streams.snapshots import Compactor
 from streams.snapshots.store import decode_position
 from tests.support.compaction import Author, check_entry, check_previous, folded, skips_of

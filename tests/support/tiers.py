@@ -30,6 +30,13 @@ KEYS = st.one_of(
 )
 """Keys as strange as they may be."""
 
+CALLS = {
+    "save": lambda tier: tier.save("b", b"2"),
+    "load": lambda tier: tier.load("a"),
+    "list": lambda tier: list(tier.list()),
+    "delete": lambda tier: tier.delete("a"),
+}
+
 HOSTILE_KEYS = [
     *("", "/", "/a", "a/", "a//b", ".", "..", "../a", "a/../b", "a/./b", "a\0b", "\ud800"),
     *("x" * 513, "é" * 257),

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import yaml
 
-from headwater.checkpoint_policy import CheckpointPolicy
 from headwater.cli import COMMANDS
 from headwater.cli.services import compact, heal
+from headwater.config.checkpoint_policy import CheckpointPolicy
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVICES: dict[str, dict[str, Any]] = yaml.safe_load((ROOT / "compose/compose.yaml").read_text())[

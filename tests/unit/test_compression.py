@@ -14,7 +14,8 @@ import snappy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.compression import (
+from headwater.errors import CorruptData, DecompressionBomb
+from headwater.wire.compression import (
     LIMIT_BYTES,
     MEGABYTE,
     Codec,
@@ -24,7 +25,6 @@ from headwater.compression import (
     compressed,
     decompress,
 )
-from headwater.errors import CorruptData, DecompressionBomb
 
 PACKING = (Codec.GZIP, Codec.LZ4, Codec.SNAPPY)
 MIXED = b"headwater " * 30 + random.Random(4).randbytes(150) + bytes(200)

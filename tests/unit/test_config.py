@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from headwater import Config
-from headwater.checkpoint_policy import CheckpointPolicy
-from headwater.config import MOST_STATE_BYTES, Profile
+from headwater.config import Profile
+from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.errors import ConfigError
 from headwater.kafka import clients
 
@@ -63,7 +63,6 @@ def test_environment_overrides_file_and_arguments_override_both(tmp_path: Path) 
             {"HEADWATER_CHECKPOINTS_STEPS": "5"},
             "unknown settings steps; there are enabled, trigger",
         ),
-        ({"HEADWATER_MAX_STATE_BYTES": str(MOST_STATE_BYTES + 1)}, "max_state_bytes.*83,886,080"),
     ],
 )
 def test_a_wrong_setting_is_named(environ: dict[str, str], says: str) -> None:
@@ -145,6 +144,7 @@ _DERIVED = {
     "checkpoints": "[see there](checkpoints.md#policies)",
     "replication": "brokers, at most 3",
     "kafka": "none",
+    "topics": "none",
 }
 """Defaults that are found when they are needed."""
 
@@ -171,5 +171,7 @@ def test_the_documentation_lists_every_setting_with_its_default() -> None:
     """The code is the source: a default that changes there must change in the table."""
     text = Path(__file__).parents[2].joinpath("docs/configuration.md").read_text(encoding="utf-8")
     table = dict(re.findall(r"^\| `([a-z_]+)` \| (.+?) \|", text, re.MULTILINE))
-    defaults = {f.name: None if f.default is MISSING else f.default for f in fields(Config)}
+    defaults = {
+        f.name: None if f.default is MISSING else f.default for f in fields(Config) if f.repr
+    }
     assert table == {name: _documented(name, default) for name, default in defaults.items()}

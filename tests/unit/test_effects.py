@@ -3,22 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
 
 from headwater.agent.session import Session
-from headwater.aio import AsyncSession
-from headwater.effects import (
-    LEDGER,
-    MAX_RESULT_BYTES,
-    RecordedEffect,
-    expired,
-    keep_ledger,
-    recorded_effects,
-    replay_ledger,
-)
+from headwater.client.aio import AsyncSession
 from headwater.errors import (
     ChangeRejected,
     ChangesDropped,
@@ -27,13 +19,19 @@ from headwater.errors import (
     InvalidState,
     PointNotFound,
     SessionClosed,
-    TooLarge,
     Unavailable,
-    UnsupportedValue,
 )
 from headwater.node.agent_slot import AgentRun
 from headwater.node.hosted import HostedAgent
 from headwater.recovery.travel import PastState
+from headwater.state.ledger import (
+    LEDGER,
+    RecordedEffect,
+    expired,
+    keep_ledger,
+    recorded_effects,
+    replay_ledger,
+)
 from headwater.state.model import new_document
 from headwater.state.patch import REMOVE, SET, Op
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
@@ -202,18 +200,6 @@ def test_a_process_that_may_have_lost_the_agent_makes_no_call(
     assert tool.calls == []
 
 
-def test_a_result_that_no_ledger_can_hold_leaves_the_effect_unknown(
-    process: MemoryProcess,
-) -> None:
-    """It took place: it must not be repeated."""
-    session = process.open()
-    with pytest.raises(TooLarge, match="reference"), session.effect("send", key="k") as effect:
-        effect.run(bytes, MAX_RESULT_BYTES)
-    with pytest.raises(UnsupportedValue), session.effect("send", key="j") as effect:
-        effect.run(object)
-    assert [effect.key for effect in session.effect.pending()] == ["k", "j"]
-
-
 def test_without_a_key_an_effect_belongs_to_its_step(process: MemoryProcess, tool: Tool) -> None:
     """It can be made once in each step, and goes when the step is over."""
     session = process.open()
@@ -229,7 +215,7 @@ def test_without_a_key_an_effect_belongs_to_its_step(process: MemoryProcess, too
         with session.change() as state:
             state.step += 1
     assert tool.calls == [0, 1, 2]
-    assert list(session.state.tool_contexts[LEDGER]) == ["send@2"]
+    assert [effect.key for effect in recorded_effects(session.copy().tool_contexts)] == ["send@2"]
 
 
 def test_one_block_makes_one_call(process: MemoryProcess, tool: Tool) -> None:
@@ -266,12 +252,12 @@ def test_changes_of_the_state_leave_the_ledger_alone(process: MemoryProcess, too
     session.replace(whole)
     assert session.copy().tool_contexts == {"mine": 2, **ledger}
     unchecked: Any = PastState(recovered=before, checkpoint=None)
-    assert session.restore_to(unchecked).changed
+    assert session._restore_to(unchecked).changed
     assert session.copy().tool_contexts == ledger == process.log.look(AGENT).state.tool_contexts
     assert session.copy().messages == ["one"]
-    assert not session.restore_to(unchecked).changed
+    assert not session._restore_to(unchecked).changed
     assert LEDGER not in before.state.tool_contexts
-    session.put({**new_document(), "session_id": "s"})
+    session._put({**new_document(), "session_id": "s"})
     assert session.copy().tool_contexts == ledger
 
 
@@ -425,3 +411,19 @@ def test_another_session_of_the_process_never_repeats_a_call_that_begins(
         monkeypatch.setattr(Session, "check_ownership", be_suspended)
         effect.run(tool)
     assert [each.key for each in unknown] == ["k"]
+
+
+def test_former_members_decide_effects_in_the_callers_draft(process):
+    session = process.open()
+    begin(session, "made")
+    begin(session, "not made")
+    with pytest.deprecated_call():
+        edits = session.effect.confirmation("made", 7), session.effect.withdrawal("not made")
+    with session.change() as state:
+        for edit in edits:
+            edit(state)
+    made = session.effect.find("made")
+    assert (made.result, session.effect.find("not made")) == (7, None)
+    with pytest.deprecated_call(), session.change() as state:
+        session.effect.write(state, dataclasses.replace(made, key="copy"))
+    assert session.effect.find("copy").result == 7

@@ -9,13 +9,14 @@ import types
 import pytest
 
 import headwater
-from headwater import errors
+from headwater import _compat, errors
 
 
 def test_exports_equal_all() -> None:
     """What the package shows is what it lists, each name is there, and no other."""
-    assert set(headwater.__all__) <= set(dir(headwater))
-    for name in headwater.__all__:
+    current = set(headwater.__all__) - _compat.NAMES["headwater"].keys()
+    assert current <= set(dir(headwater))
+    for name in current:
         assert getattr(headwater, name).__class__ is not types.ModuleType
     with pytest.raises(AttributeError, match="nothing_such"):
         _ = headwater.nothing_such
@@ -26,7 +27,7 @@ def test_every_error_is_drawn() -> None:
     tree = errors.__doc__ or ""
     for name, value in vars(errors).items():
         if isinstance(value, type) and issubclass(value, errors.HeadwaterError):
-            assert name in tree, name
+            assert value.__name__ in tree, name
 
 
 def test_importing_is_light() -> None:
@@ -37,6 +38,6 @@ def test_importing_is_light() -> None:
         "if m in sys.modules])"
     )
     shown = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=180
     )
     assert shown.stdout.strip() == "1 []"

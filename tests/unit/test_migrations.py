@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from headwater import EVENTUAL, AgentState, Migrations
+from headwater import AgentState, Config, Migrations
 from headwater.agent.base import SessionBase
 from headwater.agent.causality import Causality
 from headwater.agent.claim import Claimant
+from headwater.client.migrations import upgrade_session
 from headwater.errors import (
     AgentNotFound,
     ConfigError,
@@ -19,9 +20,9 @@ from headwater.errors import (
     UpgradeFailed,
 )
 from headwater.log.fold import Agent, new_agent
-from headwater.migrations import upgrade_session
 from headwater.recovery import Failed, Recovered
 from headwater.state.model import Document, new_document
+from headwater.state.types import NO_TYPES
 from headwater.state.version import STATE_VERSION
 from tests.support.memory_log import AGENT, memory_process
 
@@ -161,12 +162,17 @@ def test_steps_are_registered_once_and_without_gaps() -> None:
 def _session(code_version: int | None, **fields: Any) -> SessionBase:
     """A session without a log, of code that knows a version of states."""
     context: Any = SimpleNamespace(
-        config=SimpleNamespace(max_state_bytes=1 << 20, level=EVENTUAL),
+        config=Config(bootstrap_servers="none:1"),
         state_version=code_version,
         causality=Causality(),
+        inboxes=SimpleNamespace(open=lambda *_: None),
+        recovery=SimpleNamespace(types=NO_TYPES),
     )
     recovered: Any = SimpleNamespace(
-        partition=0, next_offset=0, agent=SimpleNamespace(document={**new_document(), **fields})
+        partition=0,
+        next_offset=0,
+        _state_bytes=None,
+        agent=SimpleNamespace(document={**new_document(), **fields}),
     )
     who = Claimant(agent_id="a", session_id="s", request_id=None)
     return SessionBase(context, who, recovered)
@@ -174,7 +180,7 @@ def _session(code_version: int | None, **fields: Any) -> SessionBase:
 
 def _change(session: SessionBase, **metadata: Any) -> dict[str, Any]:
     """The metadata after one change that replaces it."""
-    view = session._open_draft(_change)
+    view = session._open_draft()
     view.metadata = metadata
     view.step = view.step + 1
     session._seal()
@@ -197,11 +203,11 @@ def test_a_new_agents_first_change_says_the_version() -> None:
 def test_a_change_that_is_taken_back_takes_its_version_back() -> None:
     """An upgrade that was not sent leaves the version of the state that is there."""
     session = _session(3, session_id="s")
-    session.expect_version(3)
-    session._open_draft(_change).step = 5
+    session._expect_version(3)
+    session._open_draft().step = 5
     session._seal()
-    assert session.copy().metadata == {STATE_VERSION: 3}
-    session.abandon()
+    assert session._document["metadata"] == {STATE_VERSION: 3}
+    session._abandon()
     assert session._state_version == 1
     assert _change(session) == {}
 

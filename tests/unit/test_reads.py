@@ -7,16 +7,16 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any, Unpack
+from typing import Unpack
 
 import pytest
 
 from headwater import CAUSAL, EVENTUAL, STRONG, WEAK, AgentNotFound, Unavailable
-from headwater.agent import ownlog
+from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.errors import ChangeRejected, ConfigError, Fenced, InDoubt, TooStale
+from headwater.log.past import CausalPast, parse_token
 from headwater.log.records import READERS
-from headwater.reads import ReadOptions, ReadResult, Reads
-from tests.support.memory_log import AGENT, MemoryFollower, MemoryProcess, memory_process
+from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 
 SOON = timedelta(seconds=0.1)
@@ -131,30 +131,16 @@ def test_a_bound_of_versions_counts_records(
         read(max_staleness=1, timeout=SOON)
 
 
-def test_a_strong_change_needs_no_consumer_of_its_own_while_the_replica_has_it(
-    process: MemoryProcess, read: Callable[..., ReadResult], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One that the replica does not show as the agent's newest record is looked for in the log."""
-    opened: list[object] = []
-
-    def follower(*given: Any) -> MemoryFollower:
-        opened.append(given)
-        return MemoryFollower(process.log, given[3])
-
-    monkeypatch.setattr(ownlog, "Follower", follower)
+def test_a_strong_change_reads_only_what_precedes_it(process, read):
     session = process.open()
-    append(session, 2, level=STRONG)
-    assert not opened
     process.log.visible = len(process.log.records)
+    append(session, 2, level=STRONG)
     append(session, 3, level=STRONG)
-    assert len(opened) == 1
     process.log.visible = 1000
-    append(session, 4, level=STRONG)
     process.open()
     with pytest.raises(Fenced):
-        append(session, 5, level=STRONG)
-    assert len(opened) == 2
-    assert read(level=STRONG).state.messages == [1, 2, 3, 4]
+        append(session, 4, level=STRONG)
+    assert read(level=STRONG).state.messages == [1, 2, 3]
 
 
 def test_a_state_that_was_read_stays_as_it_is(
@@ -193,3 +179,47 @@ def test_a_change_without_a_claim_is_seen_once_it_is_settled(process: MemoryProc
     process.log.reporting = True
     session.flush()
     assert process.context.causality.past.offsets == {0: len(process.log.records)}
+
+
+def test_a_barrier_whose_report_is_lost_is_sent_again(process, read, monkeypatch):
+    """A signal's exception in another thread can take the report's place."""
+    send, reports = process.context.publisher.send, [lambda *_: None]
+
+    def send_once_unreported(partition, key, value, report, **options):
+        send(partition, key, value, reports.pop() if reports else report, **options)
+
+    monkeypatch.setattr(process.context.publisher, "send", send_once_unreported)
+    assert read(level=STRONG).version == 1
+    assert barriers(process) >= 2
+
+
+def test_a_foreign_token_fails_its_own_read_alone(process, read):
+    with pytest.raises(TooStale, match="another cluster"):
+        read(after=CausalPast({0: 1000}).token)
+    assert read(after=read(level=CAUSAL).token).version == 1
+
+
+def test_offsets_of_other_partitions_are_not_taken_on_trust(process, read):
+    """A barrier takes their place when such a partition is read."""
+    before_s = process.context.causality.past.until_s
+    assert read(after=CausalPast({0: 1, 3: 1000}).token).version == 1
+    past = process.context.causality.past
+    assert 3 not in past.offsets
+    assert not past.is_known(3) and past.until_s > before_s
+
+
+def test_options_as_people_write_them(process, read):
+    assert read(level="strong", timeout="1m").level is STRONG
+    assert barriers(process) >= 1
+    assert read(max_staleness="1 minute", timeout=60).staleness < timedelta(minutes=1)
+    assert read(max_staleness=0).staleness == 0
+    for name, wrong in (("level", "firm"), ("timeout", "soon"), ("max_staleness", -1)):
+        with pytest.raises(ConfigError, match=name):
+            read(**{name: wrong})
+    with pytest.raises(ConfigError, match="token"):
+        read(after=7)
+
+
+def test_there_is_a_token_after_a_read_of_an_empty_partition(process):
+    process.context.causality.recovered(0, 0)
+    assert parse_token(process.context.causality.past.token, 0).is_known(0)

@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.agent import ownlog
-from headwater.errors import ConfigError, Conflict, InDoubt, TooLarge, Unavailable
+from headwater.errors import ChangeRejected, ConfigError, Conflict, InDoubt, TooLarge, Unavailable
+from headwater.recovery.agent_log import AgentLog
 from headwater.shared import (
     LAST_WRITER_WINS,
     MULTI_VALUE,
@@ -27,11 +28,12 @@ from headwater.shared import (
     SharedState,
     VersionOrder,
     VersionVector,
+    _Write,
     compare,
     increment,
     merge,
 )
-from tests.support.memory_log import AGENT, MemoryFollower, MemoryProcess, memory_process
+from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 
 vectors = st.dictionaries(st.sampled_from("abc"), st.integers(1, 3)).map(VersionVector)
 MIRRORED = {
@@ -91,9 +93,13 @@ def board(process: MemoryProcess) -> Open:
     """Opens the shared state as one of several processes does."""
 
     def open_(
-        name: str, resolution: Resolution | Custom = LAST_WRITER_WINS, *, versions: bool = True
+        name: str,
+        resolution: Resolution | Custom = LAST_WRITER_WINS,
+        *,
+        versions: bool = True,
+        timeout_s: float = 60,
     ) -> SharedState:
-        log = SharedLog(process.open_unclaimed, 0.5)
+        log = SharedLog(process.open_unclaimed, timeout_s)
         look = partial(process.log.look, AGENT)
         return SharedState(AGENT, log, look, name, resolution, versions)
 
@@ -254,7 +260,7 @@ def test_without_versions_the_last_write_wins_unseen(board: Open, process: Memor
 
 def test_a_write_whose_report_is_lost_counts_once(board: Open, process: MemoryProcess) -> None:
     """The log says whether it was made; while the brokers do not answer, the caller waits."""
-    ann = board("ann")
+    ann = board("ann", timeout_s=0.5)
     ann.write(n=0)
     process.log.losing = True
     with pytest.raises(InDoubt, match="read"):
@@ -266,7 +272,7 @@ def test_a_write_whose_report_is_lost_counts_once(board: Open, process: MemoryPr
 
 def test_a_write_in_doubt_is_settled_before_the_next(board: Open, process: MemoryProcess) -> None:
     """Both count once, though their acknowledgements are lost for a while."""
-    ann = board("ann")
+    ann = board("ann", timeout_s=0.5)
     ann.write(n=0)
 
     def report_from_now_on() -> None:
@@ -344,20 +350,117 @@ def test_a_write_whose_outcome_the_log_no_longer_tells_is_not_made_again(
     board: Open, process: MemoryProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Others have written since, and the records between are too many to read."""
-    ann, bob = board("ann"), board("bob")
+    ann, bob = board("ann", timeout_s=0.5), board("bob", timeout_s=0.5)
     ann.write(n=0)
-    read = MemoryFollower.read_through
+    read = AgentLog.read_through
     failed: list[int] = []
 
-    def read_late(follower: MemoryFollower, offset: int) -> Any:
+    def read_late(follower: AgentLog, offset: int, own: Any) -> Any:
         if not failed:
             failed.append(offset)
             bob.write(topic="t")
             raise Unavailable("no answer")
-        return read(follower, offset)
+        return read(follower, offset, own)
 
-    monkeypatch.setattr(MemoryFollower, "read_through", read_late)
+    monkeypatch.setattr(AgentLog, "read_through", read_late)
     monkeypatch.setattr(ownlog, "_FAR", 0)
     with pytest.raises(InDoubt):
         ann.update(lambda data: data.update(n=data["n"] + 1))
     assert ann.read() == {"n": 1, "topic": "t"}
+
+
+@pytest.mark.parametrize("versions", [True, False])
+def test_calls_that_change_nothing_in_an_old_copy_see_the_log(board, versions):
+    ann, bob = board("ann", versions=versions), board("bob", versions=versions)
+    ann.write(stop=True, jobs=[])
+    for again in (partial(ann.write, stop=True), lambda: ann.update(lambda d: d.update(stop=True))):
+        bob.write(stop=False)
+        again()
+        assert bob.read()["stop"] is True
+    bob.write(jobs=["job"])
+    assert ann.update(lambda data: data["jobs"].pop()) == "job"
+    bob.write(extra=1)
+    ann.delete("extra")
+    assert bob.read() == {"stop": True, "jobs": []}
+
+
+def test_a_write_is_not_too_large_for_a_state_that_has_shrunk(board, monkeypatch):
+    ann, bob = board("ann"), board("bob")
+    ann.write(old="x" * 3000)
+    monkeypatch.setattr(ann._log._session, "_max_state_bytes", 5000)
+    bob.delete("old")
+    ann.write(new="y" * 3000)
+    assert list(bob.read()) == ["new"]
+
+
+def test_a_resolved_value_is_resolved_again_until_it_was_read(board):
+    ann, bob = (board(name, lambda _, *both: max(both)) for name in ("ann", "bob"))
+    ann.write(bid=100)
+    assert [bob.write(bid=bid) for bid in (5, 6, 200, 7)] == [("bid",)] * 4
+    assert bob.read() == {"bid": 200}
+    assert bob.write(bid=1) == ()
+
+
+def test_a_resolver_may_change_its_arguments(board):
+    """Though it is called again after a rival's write."""
+
+    def both(_, theirs, mine):
+        mine[:0] = theirs
+        return mine
+
+    ann, bob = board("ann", both), board("bob", both)
+    ann.write(items=[1])
+    bob.write(other=0)
+    ann.write(items=[2])
+    bob.write(items=[3])
+    assert ann.read()["items"] == [2, 3]
+
+
+def test_an_error_rests_only_on_writes_that_count(board):
+    """The first write of the batch is too large, so the second must not have seen it."""
+    ann = board("ann")
+    ann.write(n=0)
+    ann._log._session._max_state_bytes = 5000
+    batch = [
+        _Write(lambda state, _: state.data.update(large="x" * 9000)),
+        _Write(lambda state, _: 1 // ("large" not in state.data)),
+    ]
+    ann._log._finish(batch)
+    assert isinstance(batch[0].error, TooLarge)
+    assert (batch[1].error, batch[1].result) == (None, 1)
+
+
+def test_an_update_that_waits_for_itself_raises(board):
+    ann, bob = board("ann"), board("bob")
+    with pytest.raises(ChangeRejected, match="waits for this function"):
+        ann.update(lambda _: ann.write(n=1))
+    with pytest.raises(ChangeRejected, match="waits for this function"):
+        ann.update(lambda _: bob.update(lambda _: ann.write(n=1)))
+    assert ann.write(n=2) == ()
+
+
+@pytest.mark.parametrize("text", ["multi-value", "MULTI_VALUE"])
+def test_a_resolution_as_text(board, text):
+    board("ann").write(plan="a")
+    board("bob", text).write(plan="b")
+    assert board("eve").read_all() == {"plan": ["a", "b"]}
+
+
+def test_async_functions_are_refused(board):
+    async def function(*_):
+        return 1
+
+    board("ann").write(n=0)
+    bob = board("bob", function)
+    for call in (partial(bob.update, function), partial(bob.write, n=1)):
+        with pytest.raises(TypeError, match="async function"):
+            call()
+    assert bob.read() == {"n": 0}
+
+
+def test_a_write_with_a_transaction_points_to_update(board, process):
+    ann = board("ann")
+    with pytest.raises(TypeError, match="use update"):
+        ann.write(n=1, transaction=process.transaction())
+    ann.write(transaction="t-17")
+    assert ann.read() == {"transaction": "t-17"}

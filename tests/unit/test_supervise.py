@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from headwater import Config
-from headwater.supervise import (
+from headwater.process.supervise import (
     ChildProcesses,
     Patience,
     Supervisor,
@@ -29,7 +29,7 @@ QUICK = Patience(first_s=20.0, silence_s=0.5, orderly_s=0.2, again_s=0.05, longe
 
 NOTE = """
 import os, pathlib, signal, sys, time
-from headwater.supervise import connect_to_supervisor, predecessor_killed_by
+from headwater.process.supervise import connect_to_supervisor, predecessor_killed_by
 alive = connect_to_supervisor()
 signal.signal(signal.SIGTERM, lambda *_: os._exit(7) if "polite" in sys.argv else None)
 with pathlib.Path(sys.argv[1]).open("a") as file:
@@ -110,7 +110,7 @@ def test_one_that_crashes_is_followed_by_one_that_knows(tmp_path: Path) -> None:
 
 SUPERVISED = """
 import os, sys
-from headwater.supervise import Patience, run_supervised
+from headwater.process.supervise import Patience, run_supervised
 patience = Patience(orderly_s=1.0, again_s=0.05, longest_s=0.1)
 sys.exit(run_supervised("it", sys.argv[1:], os.environ, patience, print))
 """
@@ -192,3 +192,14 @@ def test_a_process_is_started_again_whatever_else_fails(
         supervisor.add("it", command(CRASHES, notes), os.environ, QUICK)
         eventually(tended(supervisor, lambda: len(noted(notes)) > 1), 30, "it runs again")
     assert refused
+
+
+def test_one_that_keeps_crashing_does_not_count_as_working() -> None:
+    """Not even in the moments after its starts."""
+    said: list[str] = []
+    with Supervisor(said.append) as supervisor:
+        worker = supervisor.add("it", [sys.executable, "-S", "-c", "1/0"], os.environ, QUICK)
+        assert worker.is_working
+        restarted = tended(supervisor, lambda: len(said) > 1 and worker.process is not None)
+        eventually(restarted, 60, "it is started a third time")
+        assert not worker.is_working

@@ -61,7 +61,7 @@ def test_round_trip(name: str) -> None:
     for record in fastavro.utils.generate_many(codec(name).schema, 20):
         value = codec(name).encode(record)
         assert value[:2] == b"\xc3\x01"
-        assert codec(name).decode(value) == codec(name).decode(value)
+        assert codec(name).decode(value) == record
         with pytest.raises(UndecodableRecord):
             codec(name).decode(value + b"\0")
 

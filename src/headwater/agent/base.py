@@ -3,34 +3,94 @@
 from __future__ import annotations
 
 import gc
+import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
-from weakref import ref
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, TypeVar, Unpack
 
+from headwater._compat import FormerSession, level_for
+from headwater.agent.before import Rewind, StateReader, before_draft
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.large import in_one_record
+from headwater.agent.notes import send_policy
 from headwater.agent.operations import BegunOperation
-from headwater.effects import LEDGER
+from headwater.agent.receiving import SessionInbox
+from headwater.agent.turns import Turn
+from headwater.clock import wall_ms
+from headwater.config.checkpoint_policy import PolicySettings
+from headwater.config.convert import LevelLike, as_level
+from headwater.config.levels import Level
 from headwater.errors import ChangeRejected, Conflict, HeadwaterError, InvalidState, TooLarge
-from headwater.levels import Level
 from headwater.log.checkpoints import Checkpoint, noted
 from headwater.log.notes import Note
 from headwater.recovery import Recovered
-from headwater.state.draft import Recorder, StateView, read_only
-from headwater.state.model import AgentState, Document, broken_rule, invalid_state
-from headwater.state.values import heaviest, pack
+from headwater.state.draft import Recorder, StateView
+from headwater.state.inbox import has_taken
+from headwater.state.ledger import LEDGER, LedgerEntries
+from headwater.state.life import OUTBOX, seal_next
+from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
+from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime
+from headwater.state.types import Stored
+from headwater.state.values import copy_value, heaviest, pack
 from headwater.state.version import STATE_VERSION, version_of
 from headwater.state.views import MapView
+from headwater.threads import Caller, current_caller
+
+T = TypeVar("T")
+
+_COPY_AGAIN_S = 0.001
 
 
-class SessionBase:
+class SessionBase(FormerSession):
     """One agent's state inside a session, changed by one draft at a time. ``recovered`` is what it
     was opened with.
+
+    Only the holder of ``_turn`` changes the session. A draft that is open when a turn begins was
+    left behind by an exception.
     """
+
+    # CPython is slower at every attribute of an object that has over 30 in its dict.
+    __slots__ = (
+        "__dict__",
+        "__weakref__",
+        "_before",
+        "_blocked",
+        "_causality",
+        "_collected",
+        "_context",
+        "_document",
+        "_drafter",
+        "_edition",
+        "_ended_wait",
+        "_folding",
+        "_has_ids",
+        "_inbox",
+        "_ledger",
+        "_level",
+        "_max_change_bytes",
+        "_max_state_bytes",
+        "_now_ms",
+        "_open",
+        "_partition",
+        "_patience_s",
+        "_reader",
+        "_recorder",
+        "_size_bytes",
+        "_spawned",
+        "_state_version",
+        "_step",
+        "_turn",
+        "_types",
+        "_who",
+        "recovered",
+    )  # fmt: skip
 
     def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
         self._context = context
+        self._types = context.recovery.types
         self._who = who
         self._partition = recovered.partition
         self._blocked: HeadwaterError | None = None
@@ -39,13 +99,30 @@ class SessionBase:
         self._causality.recovered(recovered.partition, recovered.next_offset)
         self._level = context.config.level
         self._max_state_bytes = context.config.max_state_bytes
-        self._change: ref[Any] = ref(type(self))
-        """The change whose draft was opened last."""
+        self._max_change_bytes = context.config.max_change_bytes
+        # Longer than librdkafka's own timeout, which is what reports a change as failed.
+        self._patience_s = context.config.send_timeout.total_seconds() + 5
+        self._turn = Turn(f"agent {who.agent_id!r}: a change is open", self._patience_s)
+        self._drafter: Caller | None = None
+        """The caller whose draft was opened last."""
+        self._edition = 0
+        """Counts drafts, their rollbacks, and documents."""
+        self._folding = False
+        """Whether the document is being changed without a draft."""
+        self._before: dict[tuple[int, int, Rewind], tuple[Any, Any]] = {}
+        """Parts of the document, each with what other callers read while a draft is open."""
         self._collected = False
-        self._reader: StateView | None = None
+        self._now_ms: Callable[[], int] = wall_ms
+        self._ended_wait: object = None
+        """The stored wait that the step in progress follows."""
+        self._spawned = False
+        """Whether the last change left children to be started."""
         self._state_version: int | None = None
         """The version that the next change gives the state; None while the code has none."""
-        self._install(recovered.agent.document)
+        attempts = context.config.max_message_attempts
+        self._inbox = SessionInbox(context.inboxes, who.agent_id, recovered.next_offset, attempts)
+        self._inbox.is_expected = has_taken(recovered.agent.document)
+        self._install(recovered.agent.document, recovered._state_bytes)
 
     @property
     def agent_id(self) -> str:
@@ -59,18 +136,95 @@ class SessionBase:
 
     @property
     def state(self) -> StateView:
-        """The state, to be read; ``change()`` changes it."""
-        if self._open and not self._is_held(collect=False):
-            self.abandon()
-        if self._reader is None:
-            self._reader = read_only(self._document)
+        """The state, to be read; ``change()`` changes it. Without another caller's open draft."""
+        if self._open and self._has_draft():
+            self._recorder.write_back()
         return self._reader
 
+    def set_checkpoint_policy(self, **settings: Unpack[PolicySettings]) -> None:
+        """Override the configured checkpoint policy for this agent, until it is deleted.
+
+        Replaces the settings of earlier calls; without any, the configured policy applies again.
+        ``enabled=False`` stops automatic checkpoints. The state and its version do not change.
+        Raises :class:`ConfigError`, :class:`OutdatedService` and :class:`Unavailable`.
+        """
+        self._check_blocked()
+        send_policy(self._context, self.agent_id, settings)
+
+    def now(self) -> datetime:
+        """The time by which the agent's waits end, in UTC; a test can advance it."""
+        return datetime.fromtimestamp(self._now_ms() / 1000, UTC)
+
     def copy(self) -> AgentState:
-        """A plain copy of the state, the caller's to keep."""
-        if self._open and not self._is_held():
-            self.abandon()  # else replace() would write the interrupted change
-        return AgentState.from_document(self.agent_id, self._document)
+        """A plain copy of the state as of one version, the caller's to keep."""
+        if self._has_draft() and not self._collected:
+            # Else replace() would write an interrupted change that a traceback in a cycle keeps.
+            self._collected = True
+            gc.collect()
+        return AgentState(self.agent_id, **self._read(self._types.load))
+
+    def _copy_document(self) -> Document:
+        """As :meth:`copy`, with values in their stored forms."""
+        document: Document = self._read(copy_value)
+        return document
+
+    @property
+    def state_hash(self) -> bytes:
+        """The hash of the state."""
+        return self._read(partial(state_hash, self.agent_id))
+
+    def _has_draft(self) -> bool:
+        """Whether the caller is inside the block of its own draft."""
+        first = self._turn.first()
+        caller = self._drafter
+        return self._open and first is not None and first.caller is caller is current_caller()
+
+    def _hide_draft(self, part: Any, rewind: Rewind) -> Any:
+        """A part of the document without another caller's draft; copied once for each draft."""
+        key = self._edition, id(part), rewind
+        if self._has_draft():
+            return part
+        known = self._before.get(key)
+        if known is None:
+            # It is the part itself only if the draft has ended meanwhile.
+            copy = self._read(lambda p: rewind(p, []) if p is part else p, part, rewind)
+            known = self._before[key] = part, copy
+        return known[1]
+
+    def _read(self, read: Callable[[Any], T], part: Any = None, rewind: Rewind = before_draft) -> T:
+        """Call ``read`` with the document, or a ``part``, that no other caller changes meanwhile.
+        It does not wait for the turn, whose holder may hang, but queues for it, so that no further
+        draft begins.
+        """
+        if self._has_draft():
+            self._recorder.write_back()
+            return read(self._document if part is None else part)
+        place = self._turn()
+        try:
+            if self._turn.ask(place, current_caller()) and not self._open:
+                return read(self._document if part is None else part)
+            while (copy := self._copy_undisturbed(place, part, rewind)) is None:
+                time.sleep(_COPY_AGAIN_S)
+        finally:
+            self._turn.give_back(place)
+        return read(copy)
+
+    def _copy_undisturbed(self, place: object, part: Any, rewind: Rewind) -> Any:
+        """A copy without the open draft; None if the document was changed meanwhile."""
+        recorder, is_open, _, undone = progress = self._progress()
+        if self._folding and not self._turn.is_held_by(place):
+            return None
+        undo = recorder.undo[:undone] if is_open else []
+        try:
+            copy = rewind(recorder.document if part is None else part, undo)
+        except LookupError:  # an undo entry met a list that had changed
+            if self._progress() == progress:
+                raise
+            return None
+        return copy if self._progress() == progress else None
+
+    def _progress(self) -> tuple[Recorder, bool, int, int]:
+        return self._recorder, self._open, self._edition, len(self._recorder.undo)
 
     @property
     def size_bytes(self) -> int:
@@ -87,19 +241,28 @@ class SessionBase:
         """Whether the log knows the agent, as far as this session has read it."""
         return True
 
-    def block(self, error: HeadwaterError) -> None:
+    def _block(self, error: HeadwaterError) -> None:
         """Let every later call raise ``error``."""
         self._blocked = error
+        self._inbox.close()
 
-    def expect_version(self, version: int) -> None:
+    def _expect_version(self, version: int) -> None:
         """The next change brings the state to that version of its layout."""
         self._state_version = version
 
-    def level_of(self, level: Level | None) -> Level:
+    def _level_of(self, level: LevelLike | None, wait: bool | None = None) -> Level:
         """The level of a change: where none is named, that of the configuration."""
-        return level or self._level
+        if wait is not None:
+            level = level_for(wait, level)
+        if level is None:
+            return self._level
+        return level if type(level) is Level else as_level(level)
 
-    def begin_operation(self) -> BegunOperation | None:
+    def _check_blocked(self) -> None:
+        if self._blocked is not None:
+            raise self._blocked
+
+    def _begin_operation(self) -> BegunOperation | None:
         """For the record of a change; None if the agent's operations are not recorded."""
         return self._context.operations.begin(self.agent_id)
 
@@ -110,13 +273,15 @@ class SessionBase:
             self.copy(),
         )
 
-    def _install(self, document: Document) -> None:
-        """Work on another document from now on."""
+    def _install(self, document: Document, size_bytes: int | None = None) -> None:
+        """Work on another document from now on. A bound of its size saves measuring it."""
         self._document = document
-        self._recorder = Recorder(document)
-        self._reader = None
+        self._recorder = Recorder(document, types=self._types)
+        self._reader = StateReader(self, document, self._types).view
+        self._recorder.source = self._reader._recorder.source = self._inbox
+        self._edition += 1
         self._open = False
-        self._size_bytes = len(pack(document))
+        self._size_bytes = len(pack(document)) if size_bytes is None else size_bytes
         self._read_identity()
 
     def _read_identity(self) -> None:
@@ -124,6 +289,7 @@ class SessionBase:
         ledger of effects.
         """
         self._ledger = self._document["tool_contexts"].get(LEDGER)
+        self._step: int = self._document["step"]
         ids = (self._document["session_id"], self._document["request_id"])
         # The session's ids become part of the state with its first change, not by its claim.
         self._has_ids = ids == (self._who.session_id, self._who.request_id)
@@ -134,40 +300,40 @@ class SessionBase:
                 found = version_of(self.agent_id, ids[0], self._document["metadata"])
                 self._state_version = found or code_version
 
-    def _open_draft(self, change: object) -> StateView:
-        """Open the draft of ``change``; :class:`ChangeRejected` while another one is open."""
+    def _open_draft(self, caller: Caller | None = None) -> StateView:
+        """With the turn: open a draft."""
         if self._open:
-            self._check_closed()
-        recorder = self._recorder
-        recorder.reset()
-        self._change = ref(change)
+            self._abandon()
+        caller = caller or current_caller()
+        if caller is not self._drafter:  # views that the last caller kept must stay closed
+            self._recorder, self._drafter = Recorder(self._document, types=self._types), caller
+            self._recorder.source = self._inbox
+        view = self._recorder.reset()
+        self._edition += 1
         self._open, self._collected = True, False
-        return recorder.view
+        return view
 
-    def _check_closed(self) -> None:
-        """:class:`ChangeRejected` while a draft is open.
+    def _leave(self, holder: object) -> None:
+        """Give back the turn of ``holder``, and take back its draft unless that was sent."""
+        try:
+            if self._open and self._turn.is_held_by(holder) and not self._draft_was_sent():
+                self._abandon()
+        finally:
+            self._turn.give_back(holder)
 
-        A ``with`` block keeps its change alive. One that is gone without having ended its draft was
-        interrupted by a signal's exception right before its end: that draft is taken back.
-        """
-        if self._open:
-            if self._is_held():
-                raise ChangeRejected(
-                    f"agent {self.agent_id!r}: a change is open already; end it first or, where an "
-                    "exception interrupted its end, call flush()"
-                )
-            self.abandon()
+    def _draft_was_sent(self) -> bool:
+        """Whether the open draft has to stay until the log says whether it counts."""
+        return False
 
-    def _is_held(self, *, collect: bool = True) -> bool:
-        """Whether the open draft's ``with`` block may still run."""
-        if collect and self._change() is not None and not self._collected:
-            self._collected = True
-            gc.collect()  # the exception's traceback, which refers to the change, may be in a cycle
-        return self._change() is not None
+    def _taken_back(self) -> ChangeRejected:
+        return ChangeRejected(
+            f"agent {self.agent_id!r}: this change was taken back before its end; make it again"
+        )
 
-    def abandon(self) -> None:
+    def _abandon(self) -> None:
         """Take an open draft back. Where an exception ends that early, it can be done again."""
         if self._open:
+            self._edition += 1
             self._recorder.rollback()
             self._read_identity()
             self._close_draft()
@@ -176,6 +342,8 @@ class SessionBase:
         """Close the draft; what was done in it stays."""
         self._recorder.close()
         self._open = False
+        if self._before:
+            self._before = {}
 
     def _seal(self) -> bytes | None:
         """The draft's patch, or None if it changes nothing; :class:`InvalidState` if it breaks a
@@ -184,30 +352,43 @@ class SessionBase:
         The draft stays open, so that it can still be taken back.
         """
         if not self._open:
-            raise ChangeRejected(
-                f"agent {self.agent_id!r}: this change was taken back before its end; make it again"
-            )
-        recorder = self._recorder
-        if recorder.is_empty:
+            raise self._taken_back()
+        recorder, document = self._recorder, self._document
+        # Saves most changes a call: with operations, and without gaps or objects, none is empty.
+        if (not recorder.undo or recorder.has_gaps or recorder._loans) and recorder.is_empty:
             return None
         if not self._has_ids:
             view = recorder.view
             view.session_id, view.request_id = self._who.session_id, self._who.request_id
         if self._state_version is not None:
             self._stamp(recorder.view.metadata)
-        if self._document["tool_contexts"].get(LEDGER) is not self._ledger:
+        if document["tool_contexts"].get(LEDGER) is not self._ledger:
             self._keep_ledger(recorder.view.tool_contexts)
-        self._check_rules(self._document)
+        if document["tool_contexts"].get(RUNTIME) is not recorder.runtime:
+            reinstate_runtime(recorder)
+        if recorder.runtime is not None:
+            self._seal_life(recorder.runtime)
+        if document["step"] < self._step:
+            LedgerEntries(recorder.view.tool_contexts).begin_round()
+        if broken_rule(document) is not None:
+            self._check_rules(document)
         patch = recorder.patch()
+        if (size_bytes := len(patch)) > self._max_change_bytes:
+            raise self._too_large(patch)
         # A change adds at most its own bytes; only near the limit is the state measured.
-        self._size_bytes += len(patch)
+        self._size_bytes += size_bytes
         if self._size_bytes > self._max_state_bytes:
-            self._size_bytes = len(pack(self._document))
-            self._check_size(self._document, self._size_bytes)
-        self._has_ids = True
+            self._size_bytes = len(pack(document))
+            self._check_size(document, self._size_bytes)
+        self._has_ids, self._step = True, document["step"]
         return patch
 
-    def pack_draft(self) -> bytes | None:
+    def _seal_life(self, runtime: dict[str, Any]) -> None:
+        self._spawned = bool(runtime.get(OUTBOX))
+        if NEXT in runtime:
+            seal_next(self._recorder, self._ended_wait, self._now_ms())
+
+    def _pack_draft(self) -> bytes | None:
         """The draft's patch for a transaction, None if it changes nothing."""
         patch = self._seal()
         if patch is None:
@@ -224,8 +405,25 @@ class SessionBase:
     def _keep_ledger(self, tool_contexts: MapView) -> None:
         """Undo it where a change replaced or removed the ledger as a whole."""
         if self._ledger is not None:
-            tool_contexts[LEDGER] = self._ledger
+            tool_contexts[LEDGER] = Stored(self._ledger)
         self._ledger = self._document["tool_contexts"][LEDGER]
+
+    def _peek_ledger(self) -> tuple[LedgerEntries, int]:
+        """The ledger and the state's step, without a wait or a copy."""
+        step = self._document["step"] if self._has_draft() else self._step
+        return LedgerEntries({LEDGER: self._ledger or {}}), step
+
+    def _has_room(self, size_bytes: int) -> bool:
+        """With the turn: whether the state may grow by so much."""
+        if self._size_bytes + size_bytes > self._max_state_bytes:
+            self._size_bytes = len(pack(self._document))
+        return self._size_bytes + size_bytes <= self._max_state_bytes
+
+    def _take_room(self, size_bytes: int) -> bool:
+        """:meth:`_has_room` for a value that is then added to the draft."""
+        fits = size_bytes <= self._max_change_bytes and self._has_room(size_bytes)
+        self._size_bytes += size_bytes if fits else 0
+        return fits
 
     def _check_rules(self, document: Document) -> None:
         """:class:`InvalidState` for a document that must not be published."""
@@ -238,6 +436,9 @@ class SessionBase:
         if size_bytes > limit:
             what = f"agent {self.agent_id!r}: its state"
             raise TooLarge(what, size_bytes, limit, heaviest(document))
+
+    def _too_large(self, patch: bytes) -> TooLarge:
+        return TooLarge(f"agent {self.agent_id!r}: the change", len(patch), self._max_change_bytes)
 
     def _made(
         self, note: Note, version: int, sequence: int, chain_hash: bytes, now_ms: int

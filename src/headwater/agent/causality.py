@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from confluent_kafka import KafkaError, Message
 
 from headwater.clock import Clock, suspended_clock
-from headwater.log.past import PAST_HEADER, CausalPast, parse_token
+from headwater.log.past import PAST_HEADER, CausalPast
 from headwater.recovery import Failed, Recovered
 
 Delivered = Callable[[KafkaError | None, Message], None]
@@ -55,10 +55,6 @@ class Causality:
                 partition = each.partition  # all of them were read up to the same record
                 self.recovered(partition, each.next_offset)
             yield each
-
-    def receive(self, token: str) -> None:
-        """Another process has passed its past on."""
-        self.add(parse_token(token, self._clock()))
 
     def after_barrier(self, partition: int, next_offset: int, sent_s: float) -> None:
         """``next_offset`` is behind all that the partition had acknowledged before ``sent_s``."""

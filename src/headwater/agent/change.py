@@ -2,50 +2,65 @@
 
 from __future__ import annotations
 
-from types import TracebackType
-from typing import Protocol
+from typing import Any, Protocol
 
 from headwater.agent.operations import BegunOperation
 from headwater.agent.pending import Pending
-from headwater.agent.threads import in_session_thread
-from headwater.errors import HeadwaterError
-from headwater.levels import WEAK, Level
+from headwater.agent.receiving import SessionInbox
+from headwater.agent.turns import Turn
+from headwater.config.levels import WEAK, Level
 from headwater.state.draft import StateView
+from headwater.threads import Caller, current_caller, in_session_thread
+from headwater.tracing import end_span, start_span
 
 
 class Changeable(Protocol):
-    """What a change needs of the session that it belongs to: an owner's, or one without claim."""
+    """What a change needs of the session that it belongs to: an owner's, or one without claim.
+    All but :meth:`_confirm` and :meth:`_confirm_async` are called with the session's turn.
+    """
+
+    _turn: Turn
+    _spawned: bool
+    _inbox: SessionInbox
 
     @property
-    def needs_settling(self) -> bool:
-        """Whether :meth:`begin` may block, or refuse."""
+    def _needs_settling(self) -> bool:
+        """Whether :meth:`_begin` may block, or refuse."""
 
-    def check_version(self, expected: int) -> None:
+    def _check_version(self, expected: int) -> None:
         """Raise :class:`Conflict` unless the state is at this version."""
 
-    def begin(self, change: object) -> StateView:
+    def _begin(self, change: object, caller: Caller | None = None) -> StateView:
         """Open the draft of ``change``."""
 
-    def abandon(self) -> None:
-        """Take the draft back."""
-
-    def begin_operation(self) -> BegunOperation | None:
+    def _begin_operation(self) -> BegunOperation | None:
         """For the record of a change; None if the agent's operations are not recorded."""
 
-    def publish(self, *, block: bool) -> Pending | None:
-        """Send the draft as one event; None if it is empty. BufferError if that would block."""
+    def _end_change(
+        self, change: object, error: BaseException | None, level: Level, block: bool
+    ) -> Pending | None:
+        """Send the draft as one event, unless it is empty or its block raised ``error``. Without
+        ``block``, raises BufferError where it would wait.
+        """
 
-    def settle(self, pending: Pending, level: Level) -> None:
+    def _try_children(self) -> None:
+        """Without the turn: start the children of the changes that count."""
+
+    def _leave(self, holder: object) -> None:
+        """Give the turn back, and take back a draft that was not sent."""
+
+    def _confirm(self, pending: Pending) -> None:
         """Wait until the event counts, or raise."""
 
-    async def settle_async(self, pending: Pending, level: Level) -> None:
+    async def _confirm_async(self, pending: Pending) -> None:
         """The same without blocking the event loop."""
 
 
 class Change:
     """``with agent.change() as state`` or ``async with``: one event, all or nothing.
 
-    An exception inside the block publishes nothing and leaves the state as it was.
+    The block has the session's turn: changes of other threads and tasks wait for its end. An
+    exception inside the block publishes nothing and leaves the state as it was.
     """
 
     __slots__ = ("__weakref__", "_expected_version", "_level", "_session", "pending")
@@ -59,52 +74,123 @@ class Change:
         self.pending: Pending | None = None
         """The event once it was sent; None for a change of nothing."""
 
+    @property
+    def version(self) -> int | None:
+        """After the block: the version that this change makes; None for a change of nothing."""
+        return None if self.pending is None else self.pending.version
+
+    def _begin(self) -> StateView:
+        if self._expected_version is not None:
+            self._session._check_version(self._expected_version)
+        return self._session._begin(self)
+
     def __enter__(self) -> StateView:
+        session, caller = self._session, current_caller()
         try:
-            if self._expected_version is not None:
-                self._session.check_version(self._expected_version)
-            return self._session.begin(self)
-        except HeadwaterError:  # none was opened
-            raise
+            if not session._turn.ask(self, caller):
+                session._turn.wait(self)
+            return session._begin(self, caller) if self._expected_version is None else self._begin()
         except BaseException:
-            self._session.abandon()
+            session._leave(self)
             raise
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: object
-    ) -> None:
-        if kind is not None:
-            self._session.abandon()
-            return
-        begun = None if self._level is WEAK else self._session.begin_operation()
-        pending = self.pending = self._session.publish(block=True)
-        if pending is not None and self._level is not WEAK:
-            self._session.settle(pending, self._level)
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            session, level = self._session, self._level
+            begun = None if level is WEAK or error is not None else session._begin_operation()
+            pending = self.pending = session._end_change(self, error, level, True)
+        finally:
+            self._session._leave(self)
+        if pending is not None and level is not WEAK:
+            session._confirm(pending)
             if begun is not None:
-                begun.changed(self._level, pending.version)
+                begun.changed(level, pending.version)
+            if session._spawned:
+                session._try_children()
 
     async def __aenter__(self) -> StateView:
-        if self._expected_version is not None or self._session.needs_settling:
-            return await in_session_thread(self.__enter__, undo=lambda _: self._session.abandon())
-        return self.__enter__()
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        if kind is not None:
-            self._session.abandon()
-            return
-        begun = None if self._level is WEAK else self._session.begin_operation()
+        session, caller = self._session, current_caller()
         try:
-            pending = self._session.publish(block=False)
-        except BufferError:
-            # Back-pressure waits on a thread, not on the event loop.
-            pending = await in_session_thread(self._session.publish, block=True)
-        self.pending = pending
-        if pending is not None and self._level is not WEAK:
-            await self._session.settle_async(pending, self._level)
+            if not session._turn.ask(self, caller):
+                await session._turn.wait_async(self)
+            if session._inbox.is_expected:
+                await session._inbox.load_async()
+            if self._expected_version is not None or session._needs_settling:
+                return await in_session_thread(self._begin)
+            return session._begin(self, caller)
+        except BaseException:
+            session._leave(self)
+            raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        session, level = self._session, self._level
+        try:
+            begun = None if level is WEAK or error is not None else session._begin_operation()
+            try:
+                self.pending, waits = session._end_change(self, error, level, False), False
+            except BufferError:
+                waits = True
+            if waits:  # on a thread, not on the event loop
+                end = session._end_change
+                self.pending = await in_session_thread(end, self, error, level, True)
+        finally:
+            session._leave(self)
+        if self.pending is not None and level is not WEAK:
+            await session._confirm_async(self.pending)
             if begun is not None:
-                begun.changed(self._level, pending.version)
+                begun.changed(level, self.pending.version)
+            if session._spawned:
+                await in_session_thread(session._try_children)
+
+
+class TracedChange(Change):
+    """A change with a span, from the wait for its turn to its acknowledgement."""
+
+    __slots__ = ("_agent_id", "_span")
+
+    def __init__(
+        self, session: Changeable, level: Level, expected_version: int | None, agent_id: str
+    ) -> None:
+        super().__init__(session, level, expected_version)
+        self._agent_id = agent_id
+        self._span: Any = None
+
+    def _start_span(self) -> None:
+        self._span = start_span("change", agent_id=self._agent_id, level=self._level.name)
+
+    def _end_span(self, error: BaseException | None) -> None:
+        if self.version is not None:
+            self._span.set_attribute("headwater.version", self.version)
+        end_span(self._span, error)
+
+    def __enter__(self) -> StateView:
+        self._start_span()
+        try:
+            return super().__enter__()
+        except BaseException as error:
+            self._end_span(error)
+            raise
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            super().__exit__(kind, error, trace)
+        except BaseException as raised:
+            self._end_span(raised)
+            raise
+        self._end_span(error)
+
+    async def __aenter__(self) -> StateView:
+        self._start_span()
+        try:
+            return await super().__aenter__()
+        except BaseException as error:
+            self._end_span(error)
+            raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            await super().__aexit__(kind, error, trace)
+        except BaseException as raised:
+            self._end_span(raised)
+            raise
+        self._end_span(error)

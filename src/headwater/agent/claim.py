@@ -15,22 +15,22 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from headwater import topics
 from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
 from headwater.agent.lease import INCARNATION_BYTES, Lease, heartbeat_partition
 from headwater.agent.releasing import Claims
-from headwater.agent.threads import check_cancelled
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, RetryableError
+from headwater.errors import AgentOwned, HeadwaterError, RetryableError
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import AgentReport, Command, CommandAgent, CommandKind
+from headwater.kafka import topics
 from headwater.log.chain import record_digest
 from headwater.log.fold import Head
 from headwater.log.records import Encoder
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import recover_many
+from headwater.recovery.bulk import look_many
+from headwater.threads import check_cancelled
 
 log = logging.getLogger("headwater.claim")
 
@@ -218,7 +218,8 @@ class _Probe:
 
 class Takeover:
     """Claims agents as they become free. ``tracker``: one that the caller feeds; None: this reads
-    the heartbeats itself.
+    the heartbeats itself. ``objection`` says why an agent without an owner is not to be claimed; no
+    other claim can come between its answer and this one.
     """
 
     def __init__(
@@ -227,7 +228,9 @@ class Takeover:
         lease: Lease,
         claimer: Claimer,
         tracker: HeartbeatTracker | None = None,
+        objection: Callable[[Head], str] | None = None,
     ) -> None:
+        self._objection = objection
         self._recovery = recovery
         self._lease = lease
         self._claimer = claimer
@@ -311,6 +314,8 @@ class Takeover:
             return AgentOwned(moved, head.epoch)
         if ours and not self._claimer.is_leftover(head):
             return owned_by(head, "another session has it")
+        if self._objection and not head.owned and (why := self._objection(head)):
+            return AgentOwned(f"agent {head.agent_id!r} {why}", head.epoch)
         return None
 
     def _heartbeats(self) -> HeartbeatTracker:
@@ -326,14 +331,9 @@ class Takeover:
         missing = [name for name in names if name not in replicas]
         if not missing:
             return
-        for found in recover_many(self._recovery, missing):
-            if isinstance(found, Recovered):
-                yield found.agent_id, found
-            elif isinstance(found.error, AgentNotFound):
-                # A new agent continues the chain of a deleted one with its id.
-                yield found.agent_id, self._recovery.look(found.agent_id)
-            else:
-                yield found.agent_id, found.error
+        # A new agent continues the chain of a deleted one with its id.
+        for found in look_many(self._recovery, missing):
+            yield found.agent_id, found if isinstance(found, Recovered) else found.error
 
     def _is_free(self, head: Head) -> bool:
         """Whether a claim may be written: no session owns the agent, or the owner's lease has

@@ -2,18 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any, Protocol
 
 from headwater.agent.causality import Causality
 from headwater.agent.claim import Claimer
 from headwater.agent.lease import Lease
+from headwater.agent.ledger_writer import LocalOutcomes
 from headwater.agent.operations import OperationRecorder
 from headwater.agent.publisher import Publisher
+from headwater.agent.receiving import InboxStore
 from headwater.agent.releasing import Claims
 from headwater.config import Config
-from headwater.effects import LocalOutcomes
+from headwater.fleet.directory import AgentDirectory
 from headwater.recovery import Recovery
-from headwater.replica import Replica
+from headwater.recovery.follower import Replica
+from headwater.state.life import StartRecord
+from headwater.state.model import Document
+
+
+class Lives(Protocol):
+    """What a session does to other agents."""
+
+    def start_child(self, agent_id: str, start: StartRecord, task: Any) -> None:
+        """Start a child, with its task in the stored form, unless that was done."""
+
+    def report(self, agent_id: str, document: Document, error: str = "") -> None:
+        """Send a child's outcome to its parent, once; ``error`` if it has not finished."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +44,11 @@ class Context:
     claimer: Claimer
     claims: Claims
     operations: OperationRecorder
+    directory: AgentDirectory
+    lives: Lives
+    inboxes: InboxStore
+    delete: Callable[[Any, bool], None] = lambda session, erase: session._write_deletion(erase)
+    """Deletes or erases a session's agent, with what belongs to it; called with the turn."""
     state_version: int | None = None
     """The version of the code's states; None where it has no migrations."""
     outcomes: LocalOutcomes = field(default_factory=LocalOutcomes)

@@ -47,13 +47,11 @@ def count_applied(left: Sequence[Pending], tried: Sequence[ClaimAttempt], head_h
 
 def settled(left: Sequence[Pending], applied: int) -> Settled:
     """The outcome of ``left``, of which the first ``applied`` are in the log."""
-    for pending in left[applied:]:
-        pending.dropped = True
-    return Settled(
-        applied=tuple(p.version for p in left[:applied] if p.checkpoint_id is None),
-        dropped=tuple(p.version for p in left[applied:] if p.checkpoint_id is None),
-        dropped_checkpoints=tuple(p.checkpoint_id for p in left[applied:] if p.checkpoint_id),
-    )
+    for number, pending in enumerate(left):
+        pending.settled, pending.dropped = number < applied, number >= applied
+        if pending.notify is not None:
+            pending.notify()
+    return Settled.of(left)
 
 
 def dropped_error(agent_id: str, version: int, lost: Settled) -> ChangesDropped:

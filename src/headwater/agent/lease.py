@@ -13,25 +13,27 @@ from __future__ import annotations
 
 import logging
 import math
+import queue
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
-from headwater.agent.threads import check_cancelled
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
+from headwater.fleet.formats import FORMAT_HEADERS
 from headwater.fleet.records import NodeMode
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
-from headwater.sabotage import NO_LEASE_CHECK, active
 from headwater.text import error_text
-from headwater.topics import HEARTBEATS
+from headwater.threads import check_cancelled
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.lease")
@@ -39,6 +41,9 @@ log = logging.getLogger("headwater.lease")
 INCARNATION_BYTES = 16
 _STRAIN = 0.25
 _LINGER_MS = 20
+_POLL_S = 0.05
+_LONGEST_PAUSE_S = 0.25
+"""The clock of a wait stands still while the machine sleeps; the lease's does not."""
 _SOON = 0.25
 """A share of the interval: heartbeats for many new agents in a row are not worth their cost."""
 _LAST_S = 1.0
@@ -82,16 +87,18 @@ class LeaseClock:
 
 class Heartbeats:
     """Sends a process's heartbeats from a thread of its own. Where the process ends in order, the
-    last one says so.
+    last one says so. ``properties`` are for its producer.
     """
 
-    def __init__(self, config: Config, clock: Clock = suspended_clock) -> None:
+    def __init__(self, config: Config, clock: Clock = suspended_clock, **properties: Any) -> None:
         self.config = config
         self.node_id = config.node_id
         self.report: Callable[[bool], Mapping[str, Any]] | None = None
         """Returns additional fields for each heartbeat; called by the heartbeat's thread. With
         False, after a heartbeat that could not be sent, only the required ones.
         """
+        self.headers: Callable[[], Iterable[tuple[str, bytes]]] = tuple
+        """Returns additional headers for each heartbeat."""
         self.may_beat: Callable[[], bool] = lambda: True
         """A process that cannot obey any more must not keep its agents: it stops beating."""
         self.round_trip_s: float | None = None
@@ -108,12 +115,13 @@ class Heartbeats:
         """The share of an interval between the last heartbeat and the next one."""
         self._acknowledged_s = -math.inf
         self._stop = threading.Event()
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal's handler
         self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
         # Its own client: a backlog of changes must not hold a heartbeat up. One that is not
         # delivered within a lease is worth nothing.
         self._producer = clients.LastingProducer(
-            config, linger_ms=0, message_timeout_ms=max(self.lease_ms, 1000)
+            config, linger_ms=0, message_timeout_ms=max(self.lease_ms, 1000), **properties
         )
 
     def begin(self) -> None:
@@ -127,14 +135,19 @@ class Heartbeats:
 
     def beat_soon(self) -> None:
         """Send the next heartbeat at once, because other processes wait for its content."""
-        self._share = 0.0
+        self._hasten(0.0)
+
+    def _hasten(self, share: float) -> None:
+        if share < self._share:
+            self._share = share
+            self._wake.put(None)
 
     def announce(self, *, wait: bool) -> None:
         """Send what :attr:`report` says now within a quarter of an interval. With ``wait``, send it
         at once, and wait until it is acknowledged; for a lease at most.
         """
         if not wait:
-            self._share = min(self._share, _SOON)
+            self._hasten(_SOON)
             return
         since_s = self.clock.now()
         until_s = since_s + self.lease_ms / 1000
@@ -149,6 +162,7 @@ class Heartbeats:
         ``in_order``; without it, detectors report a failure.
         """
         self._stop.set()
+        self._wake.put(None)
         if self._thread is not None:
             self._thread.join()
             if in_order:
@@ -182,7 +196,7 @@ class Heartbeats:
                     last_s = self.clock.now()
                     self._beat()
                 left_s = last_s + self._share * interval_s - self.clock.now()
-                self._producer.poll(max(0.005, min(0.05, left_s)))
+                self._pause(max(0.005, left_s))
                 search.waited(self._topic, self.clock.now() - min(self._waiting, default=math.inf))
             except BaseException:
                 # No error may end this thread: the process would lose its agents.
@@ -190,11 +204,20 @@ class Heartbeats:
                 last_s = self.clock.now() - interval_s * 3 / 4
                 self._stop.wait(interval_s / 4)
 
+    def _pause(self, left_s: float) -> None:
+        """Wait for an acknowledgement, or else until the next heartbeat is due."""
+        if self._waiting:
+            self._producer.poll(min(_POLL_S, left_s))
+            return
+        self._producer.poll(0)
+        with suppress(queue.Empty):
+            self._wake.get(timeout=min(_LONGEST_PAUSE_S, left_s))
+
     def _beat(self) -> None:
         self._sequence += 1
         sent_s = self.clock.now()
         try:
-            self._send_beat(self._heartbeat("BEAT"), sent_s)
+            self._send_beat(self._heartbeat("BEAT"), sent_s, *self.headers())
         except Exception as error:  # noqa: BLE001 - it is logged, without a trace a second
             log.error(
                 "heartbeat sent without details, which could not be collected: %s",
@@ -202,7 +225,7 @@ class Heartbeats:
             )
             self._send_beat(self._heartbeat("BEAT", detailed=False), sent_s)
 
-    def _send_beat(self, value: bytes, sent_s: float) -> None:
+    def _send_beat(self, value: bytes, sent_s: float, *headers: tuple[str, bytes]) -> None:
         def delivered(error: KafkaError | None, _: Message) -> None:
             self._waiting.remove(sent_s)
             if error is not None:
@@ -216,7 +239,14 @@ class Heartbeats:
         self._waiting.append(sent_s)
         try:
             self._producer.produce(
-                self._topic, value, self.node_id.encode(), self._partition, delivered
+                self._topic,
+                value,
+                self.node_id.encode(),
+                self._partition,
+                delivered,
+                None,
+                0,
+                [*FORMAT_HEADERS, *headers],
             )
         except BufferError:
             self._waiting.remove(sent_s)
@@ -241,7 +271,6 @@ class Lease(Heartbeats):
 
     def __init__(self, config: Config, clock: Clock = suspended_clock) -> None:
         super().__init__(config, clock)
-        self._unchecked = NO_LEASE_CHECK in active()
         # Many go as few requests, one for each partition: they linger until all are handed over.
         self._claims = clients.LastingProducer(config, linger_ms=_LINGER_MS)
         self._search = clients.LeaderSearch(self._claims)
@@ -267,7 +296,7 @@ class Lease(Heartbeats):
 
     def holds(self, generation: int) -> bool:
         """Whether agents claimed in ``generation`` are still this process's alone."""
-        return self.clock.holds(generation) or self._unchecked
+        return self.clock.holds(generation)
 
     @property
     def strained(self) -> bool:
@@ -281,6 +310,14 @@ class Lease(Heartbeats):
         """As :meth:`Heartbeats.stop`; also ends claims that are in flight."""
         super().stop(in_order=in_order)
         self._claims.flush(0.1)
+
+    def close(self) -> None:
+        """Stop, and disconnect."""
+        try:
+            self.stop()
+        finally:
+            self._producer.close()
+            self._claims.close()
 
     def doubt_leaders(self) -> None:
         """Partitions may have new leaders: look them up before claims are sent."""

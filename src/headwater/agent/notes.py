@@ -17,6 +17,7 @@ from confluent_kafka import KafkaError, Message
 from headwater.agent.context import Context
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
+from headwater.config.tables import encode_own_policy
 from headwater.errors import (
     ConfigError,
     HeadwaterError,
@@ -31,6 +32,7 @@ from headwater.log.notes import (
     CheckpointType,
     Forget,
     Note,
+    PolicyNote,
     encode_note,
     pack_metadata,
 )
@@ -47,7 +49,7 @@ class Sent:
     """A sent note or part of a patch. The producer calls it with the delivery report."""
 
     agent_id: str
-    note: Note | Forget | bytes
+    note: Note | Forget | PolicyNote | bytes
     queued: bool = False
     done: bool = False
     offset: int = -1
@@ -88,7 +90,14 @@ def send_emergency(
     ]
 
 
-def send_note(context: Context, agent_id: str, note: Note | Forget) -> int:
+def send_policy(context: Context, agent_id: str, settings: Mapping[str, Any]) -> None:
+    """Replace an agent's own settings for checkpoints, and wait for the acknowledgement."""
+    note = PolicyNote(policy=encode_own_policy(settings))
+    context.recovery.formats.require()  # older services would ignore them
+    send_note(context, agent_id, note)
+
+
+def send_note(context: Context, agent_id: str, note: Note | Forget | PolicyNote) -> int:
     """Write one note, and return its offset once it is acknowledged.
 
     Raises :class:`Unavailable` where that takes too long; the note may still arrive then.

@@ -17,8 +17,8 @@ from confluent_kafka import KafkaError, Message
 from headwater.agent.publisher import Publisher
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.config.levels import Level
 from headwater.fleet.records import ClientOperation, OperationKind
-from headwater.levels import Level
 
 log = logging.getLogger("headwater.operations")
 

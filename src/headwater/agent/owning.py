@@ -11,17 +11,29 @@ from headwater.agent.claim import Claimant, ClaimPolicy, Takeover, ask_for_relea
 from headwater.agent.context import Context
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.errors import HeadwaterError
+from headwater.errors import AgentNotFound, HeadwaterError
+from headwater.log.fold import Head
 
 log = logging.getLogger("headwater.session")
 
 AnySession = TypeVar("AnySession", Session, UnclaimedSession, Session | UnclaimedSession)
 
 
-def own(context: Context, who: Claimant, policy: ClaimPolicy, timeout_s: float) -> Session:
+def own(
+    context: Context, who: Claimant, policy: ClaimPolicy, timeout_s: float, seen: int | None = None
+) -> Session:
     """Claim an agent once it is free, or raise :class:`AgentOwned`: at once under ``"refuse"``,
     otherwise after ``timeout_s``. ``"steal"`` first asks the owner's node to release it.
+
+    A claim revives a deleted agent. If it was deleted after the version ``seen``, this raises
+    :class:`AgentNotFound` instead.
     """
+
+    def refuse_deleted(head: Head) -> str:
+        if seen is not None and head.deleted and head.version > seen:
+            raise AgentNotFound(f"agent {head.agent_id!r} was deleted")
+        return ""
+
     agent_id, claimer, recovery = who.agent_id, context.claimer, context.recovery
     recovered = recovery.look(agent_id)
     if claimer.is_owned(recovered.head):
@@ -29,7 +41,7 @@ def own(context: Context, who: Claimant, policy: ClaimPolicy, timeout_s: float) 
             raise owned_by(recovered.head, 'claim="refuse"')
         if policy == "steal":
             ask_for_release(context.config, agent_id, recovered.head.node_id)
-    takeover = Takeover(recovery, context.lease, claimer)
+    takeover = Takeover(recovery, context.lease, claimer, objection=refuse_deleted)
     try:
         known, timeout_s = {agent_id: recovered}, 0.0 if policy == "refuse" else timeout_s
         with closing(takeover.run((agent_id,), lambda _: who, timeout_s, known)) as outcomes:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
 from confluent_kafka import KafkaError, Message
 
 from headwater.agent.lease import Lease
+from headwater.threads import Caller
 
 
 class Delivery(Enum):
@@ -22,27 +23,63 @@ class Delivery(Enum):
     FAILED = "not acknowledged"
 
 
+# A member of an enum takes several times as long to look up as a global.
+_SENT, _ACKNOWLEDGED = Delivery.SENT, Delivery.ACKNOWLEDGED
+
+
+@dataclass(slots=True)
+class Receipt:
+    """Whether a report of outcomes has reached ``caller``."""
+
+    caller: Caller
+    delivered: bool = False
+
+
 class Pending:
-    """One record that was sent. The producer calls it with the delivery report."""
+    """One record that was sent. The producer calls it with the delivery report.
+
+    ``settled``: it is in the log; ``dropped``: it never will be. ``awaited``: its ``caller`` waits
+    for that, or has ``abandoned`` the wait.
+    """
 
     __slots__ = (
-        "checkpoint_id", "delivery", "dropped", "error", "flight", "hash", "notify", "offset",
-        "settled", "version",
+        "abandoned", "awaited", "caller", "checkpoint_id", "delivery", "dropped", "error", "flight",
+        "hash", "notify", "offset", "receipts", "report", "settled", "version",
     )  # fmt: skip
 
     def __init__(
-        self, flight: Flight, chain_hash: bytes, version: int, checkpoint_id: str | None = None
+        self,
+        flight: Flight,
+        chain_hash: bytes,
+        version: int,
+        checkpoint_id: str | None = None,
+        caller: Caller | None = None,
     ) -> None:
         self.flight = flight
         self.hash = chain_hash
         self.version = version
-        self.delivery = Delivery.SENT
-        self.settled = False
-        self.dropped = False
+        self.delivery = _SENT
+        self.settled = self.dropped = self.awaited = self.abandoned = False
         self.checkpoint_id = checkpoint_id
+        self.caller = caller
+        self.receipts: tuple[Receipt, ...] = ()
         self.offset = -1
+        self.report: Message | None = None
         self.error: KafkaError | None = None
         self.notify: Callable[[], object] | None = None
+
+    @property
+    def reported(self) -> bool:
+        """Whether any caller has learned its outcome after a doubt."""
+        return any(receipt.delivered for receipt in self.receipts)
+
+    def reported_to(self, caller: Caller) -> bool:
+        """Whether this one has."""
+        return any(receipt.delivered and receipt.caller is caller for receipt in self.receipts)
+
+    def wait_is_over(self) -> bool:
+        """Whether it is settled, or waiting for its delivery report will not settle it."""
+        return self.settled or self.flight.doubt is not None or self.flight.frozen
 
     def __call__(self, error: KafkaError | None, message: Message) -> None:
         """Take the delivery report."""
@@ -59,6 +96,16 @@ class Settled:
     dropped: tuple[int, ...] = ()
     dropped_checkpoints: tuple[str, ...] = ()
 
+    @classmethod
+    def of(cls, records: Sequence[Pending]) -> Settled:
+        """The outcome of these records."""
+        dropped = [p for p in records if p.dropped]
+        return cls(
+            applied=tuple(p.version for p in records if p.settled and p.checkpoint_id is None),
+            dropped=tuple(p.version for p in dropped if p.checkpoint_id is None),
+            dropped_checkpoints=tuple(p.checkpoint_id for p in dropped if p.checkpoint_id),
+        )
+
 
 class Flight:
     """The unsettled records of one session, oldest first.
@@ -73,7 +120,14 @@ class Flight:
     """
 
     __slots__ = (
-        "_frozen", "_generation", "_lease", "_lock", "doubt", "interrupted", "next_offset", "queue",
+        "_generation",
+        "_lease",
+        "_lock",
+        "doubt",
+        "frozen",
+        "interrupted",
+        "next_offset",
+        "queue",
     )  # fmt: skip
 
     def __init__(self, lease: Lease, generation: int, *, interrupted: bool = False) -> None:
@@ -83,14 +137,20 @@ class Flight:
         self.queue: deque[Pending] = deque()
         self.doubt: Pending | None = None
         self.interrupted = interrupted
-        self._frozen = False
+        self.frozen = False
         self.next_offset = 0
         """After the last record that was settled."""
 
-    def add(self, chain_hash: bytes, version: int, checkpoint_id: str | None = None) -> Pending:
+    def add(
+        self,
+        chain_hash: bytes,
+        version: int,
+        checkpoint_id: str | None = None,
+        caller: Caller | None = None,
+    ) -> Pending:
         """A new record, behind all others, that is about to be sent."""
         self.interrupted = True
-        pending = Pending(self, chain_hash, version, checkpoint_id)
+        pending = Pending(self, chain_hash, version, checkpoint_id, caller)
         self.queue.append(pending)
         return pending
 
@@ -103,15 +163,7 @@ class Flight:
     def reported(self) -> bool:
         """Whether every record has its delivery report."""
         with self._lock:
-            return all(p.delivery is not Delivery.SENT for p in self.queue)
-
-    @property
-    def only_unproven(self) -> bool:
-        """Whether the brokers have all that is left, and the lease alone leaves it in doubt."""
-        with self._lock:
-            return bool(self.queue) and all(
-                p.delivery in (Delivery.ACKNOWLEDGED, Delivery.UNPROVEN) for p in self.queue
-            )
+            return all(p.delivery is not _SENT for p in self.queue)
 
     def calm(self) -> bool:
         """Whether everything is settled; then there is no doubt any more."""
@@ -127,8 +179,32 @@ class Flight:
         """
         with self._lock:
             self._settle()
-            self._frozen = True
+            self.stop()
             return tuple(self.queue)
+
+    def reopen(self, pending: Pending) -> None:
+        """Readers refuse the newest record, though it was acknowledged."""
+        with self._lock:
+            self.interrupted = self.frozen = True
+            pending.settled = False
+            self.queue.appendleft(pending)
+
+    def stop(self) -> None:
+        """Let no further acknowledgement settle a record. Takes no lock."""
+        self.frozen = True
+        self._notify_all()
+
+    def _notify_all(self) -> None:
+        for waiting in tuple(self.queue):  # another thread may be adding one
+            if waiting.notify is not None:
+                waiting.notify()
+
+    def failed_for(self, caller: Caller) -> Pending | None:
+        """A record of ``caller`` that was not acknowledged, or whose sending was interrupted."""
+        left = tuple(self.queue)
+        failed = [p for p in left if p.delivery is Delivery.FAILED]
+        failed += left[-1:] if self.interrupted and not self.frozen else ()
+        return next((p for p in failed if p.caller is caller), None)
 
     def suspect(self, pending: Pending) -> None:
         """The wait for ``pending`` ended early: nothing may follow before it is settled."""
@@ -143,20 +219,19 @@ class Flight:
                 pending.error = error
                 pending.delivery = Delivery.FAILED
             else:
+                pending.report = message
                 pending.offset = message.offset() or 0
                 held = self._lease.holds(self._generation)
-                pending.delivery = Delivery.ACKNOWLEDGED if held else Delivery.UNPROVEN
+                pending.delivery = _ACKNOWLEDGED if held else Delivery.UNPROVEN
             self._settle()
-            if self.doubt is None and pending.delivery is not Delivery.ACKNOWLEDGED:
+            if self.doubt is None and pending.delivery is not _ACKNOWLEDGED:
                 self.doubt = pending
-                for waiting in self.queue:
-                    if waiting.notify is not None:
-                        waiting.notify()
+                self._notify_all()
 
     def _settle(self) -> None:
         """Settle the oldest records, as far as they are acknowledged."""
         queue = self.queue
-        while not self._frozen and queue and queue[0].delivery is Delivery.ACKNOWLEDGED:
+        while not self.frozen and queue and queue[0].delivery is _ACKNOWLEDGED:
             first = queue[0]
             first.settled = True
             self.next_offset = first.offset + 1

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from headwater.agent.causality import Delivered, Headers
-from headwater.agent.threads import CallCancelled, check_cancelled, is_cancelled
+from headwater.agent.pending import Pending
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.records import AuditRecord
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.headers import with_headers
+from headwater.threads import CallCancelled, check_cancelled, is_cancelled, waker
 
 log = logging.getLogger("headwater.publisher")
 
@@ -38,6 +42,7 @@ class Publisher:
         self._producer = clients.LastingProducer(config, linger_ms=_LINGER_MS)
         self._search = clients.LeaderSearch(self._producer)
         self._busy = threading.Event()
+        self._hurry = threading.Event()
         self._stop = threading.Event()
         # Sets, because adding and removing is atomic: a count that an exception left one too high
         # would keep this publisher from reporting deliveries.
@@ -67,7 +72,11 @@ class Publisher:
         """
         client = self._producer.client
         try:
-            client.produce(self._topic, value, key, partition, delivered, None, 0, headers)
+            if headers:
+                record = self._topic, value, key, partition, delivered, None, 0, headers
+                with_headers(client.produce, *record)
+            else:
+                client.produce(self._topic, value, key, partition, delivered)
         except BufferError:
             if not block:
                 raise
@@ -117,9 +126,8 @@ class Publisher:
             self._producer.poll(_STEP_S)
             try:
                 with mapped("sending a change"):
-                    self._producer.produce(
-                        self._topic, value, key, partition, delivered, None, 0, headers
-                    )
+                    record = self._topic, value, key, partition, delivered, None, 0, headers
+                    with_headers(self._producer.produce, *record)
             except BufferError:
                 continue
             return
@@ -151,6 +159,21 @@ class Publisher:
             self._waiting.discard(caller)
         return True
 
+    async def wait_async(self, pending: Pending, timeout_s: float) -> None:
+        """:meth:`wait` for a task, until the wait for a record is over."""
+        wake = asyncio.Event()
+        pending.notify = partial(waker().wake, wake)
+        timeout = asyncio.get_running_loop().call_later(timeout_s, wake.set)
+        try:
+            self.hurried.add(pending)
+            if not self._hurry.is_set():
+                self._hurry.set()
+            if not pending.wait_is_over():
+                await wake.wait()
+        finally:
+            timeout.cancel()
+            self.hurried.discard(pending)
+
     def close(self, timeout_s: float) -> int:
         """Wait for what is in flight; returns how many records are still undelivered."""
         deadline = time.monotonic() + timeout_s
@@ -163,6 +186,10 @@ class Publisher:
             self._busy.set()
             self._thread.join()
         return left
+
+    def disconnect(self) -> None:
+        """After :meth:`close`: give up what is undelivered, and the connections."""
+        self._producer.close()
 
     def _run(self) -> None:
         # A thread that waits in flush() sleeps on where this one takes its delivery report. So this
@@ -181,7 +208,8 @@ class Publisher:
         elif self.hurried:
             self._producer.flush(_STEP_S)
         else:
-            time.sleep(_STEP_S)
+            self._hurry.wait(_STEP_S)
+            self._hurry.clear()
             if not self._waiting:
                 self._producer.poll(0)
         if not len(self._producer):

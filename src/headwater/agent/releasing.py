@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.agent.lease import Lease
-from headwater.clock import wall_ms
+from headwater.clock import back_off, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import AgentReport
@@ -38,7 +38,7 @@ class _Unused:
     late: bool = False
     until_s: float = 0.0
     next_s: float = 0.0
-    pause_s: float = _FIRST_S
+    attempts: int = 0
 
 
 class Claims:
@@ -125,8 +125,8 @@ class Claims:
             now_s = time.monotonic()
             due = {name: e for name, e in self._left.items() if closing or e.next_s <= now_s}
             for each in due.values():
-                each.next_s = now_s + each.pause_s
-                each.pause_s = min(2 * each.pause_s, _LONGEST_S)
+                each.attempts += 1
+                each.next_s = now_s + back_off(each.attempts, _FIRST_S, _LONGEST_S)
             try:
                 self._release(due)
             except Exception:  # whatever it is, the next agents need this thread
@@ -160,7 +160,7 @@ class Claims:
         try:
             parts = [[key.decode() for key in keys or ()] for _, keys in heads.by_partition(due)]
             # One that cannot be read takes a whole timeout, so it comes last.
-            for names in sorted(parts, key=lambda names: min(due[name].pause_s for name in names)):
+            for names in sorted(parts, key=lambda names: min(due[name].attempts for name in names)):
                 self._release_in(heads, {name: due[name] for name in names})
         finally:
             heads.close()

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
-import sys
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+from weakref import ref
 
-from headwater.agent.base import SessionBase
-from headwater.agent.change import Change
+from headwater._compat import former_keywords, former_members, former_patch
 from headwater.agent.claim import (
     Claim,
     Claimant,
@@ -18,83 +17,75 @@ from headwater.agent.claim import (
 )
 from headwater.agent.context import Context
 from headwater.agent.doubt import claim_again, count_applied, dropped_error, in_doubt_error, settled
+from headwater.agent.effects import EffectLedger
 from headwater.agent.large import in_one_record
+from headwater.agent.ledger_writer import LedgerWriter, SessionEffects
 from headwater.agent.notes import Metadata, new_note
 from headwater.agent.ownlog import HeadFollower
-from headwater.agent.pending import Delivery, Flight, Pending, Settled
+from headwater.agent.pending import Delivery, Flight, Pending
 from headwater.agent.publisher import NOT_SENT
-from headwater.agent.threads import in_session_thread, waker
+from headwater.agent.restored import Restored as Restored
+from headwater.agent.unreported import OutcomeReport
+from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
+from headwater.config.convert import as_switch
+from headwater.config.levels import EVENTUAL, STRONG, WEAK, Level
 from headwater.crash import crash_point
-from headwater.effects import EffectLedger, SessionEffects, keep_ledger
 from headwater.errors import (
+    ChangeRejected,
     ChangesDropped,
+    Conflict,
     Fenced,
     HeadwaterError,
+    InvalidState,
     SessionClosed,
+    TooLarge,
     Unavailable,
+    UnsupportedValue,
 )
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
-from headwater.levels import EVENTUAL, STRONG, WEAK, Level
 from headwater.log.chain import record_digest
 from headwater.log.checkpoints import Checkpoint
+from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.fold import VERSIONED, Head
 from headwater.log.notes import CheckpointType, encode_note
-from headwater.recovery import Recovered
 from headwater.recovery.checkpoints import RESTORES
 from headwater.recovery.travel import Moment, PastState, travel
-from headwater.state.diff import diff
 from headwater.state.draft import StateView
+from headwater.state.ledger import restore_ledger
 from headwater.state.model import AgentState, Document, state_hash
-from headwater.state.patch import encode_patch, whole_patch
-from headwater.state.values import copy_value, pack, same
+from headwater.state.patch import whole_patch
+from headwater.state.runtime import restore_runtime
+from headwater.state.values import copy_value, pack
+from headwater.threads import Caller, current_caller, in_session_thread
 
 log = logging.getLogger("headwater.session")
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
-    """What a restore did: ``target`` was restored, and the agent is at ``version`` now.
-
-    ``before`` is the version that it was at, and ``checkpoint_id`` the checkpoint that keeps it;
-    None where there was nothing to do. ``size_bytes`` is the size of the state in the event.
-    """
-
-    agent_id: str
-    version: int
-    before: int
-    target: Recovered = field(repr=False)
-    checkpoint_id: str | None = None
-    size_bytes: int = 0
-
-    @property
-    def changed(self) -> bool:
-        """Whether there was anything to restore."""
-        return self.checkpoint_id is not None
+_CLAIMS_IN_A_ROW = 3
 
 
-class Session(SessionBase):
-    """One agent, owned by this process. Made by ``connection.agent(...)``; one thread (or task)
-    changes it at a time.
+@former_members
+class Session(WritingSession):
+    """One agent, owned by this process. Made by ``connection.agent(...)``; any number of
+    threads and tasks may use it at once.
 
     An exception may end any method at any instruction: a signal's, as KeyboardInterrupt, or a
     cancellation. What was sent is known all the same. A record is noted in the flight before it is
     sent; until the session has advanced behind it the flight is marked as interrupted. A session
-    whose flight is interrupted or in doubt sends nothing before :meth:`flush` has read the log.
+    whose flight is interrupted or in doubt sends nothing before it has read the log.
     """
 
     def __init__(self, context: Context, who: Claimant, claim: Claim) -> None:
         self._ended = True  # until all of this is there: see __del__
         super().__init__(context, who, claim.recovered)
-        self._key = who.agent_id.encode()
         self._send = context.publisher.send
         self._heads: HeadFollower | None = None
         self._invalidated: HeadwaterError | None = None
         self._admitted_offset = -1
         self._tried: list[ClaimAttempt] = []
-        self._outcome: Settled | None = None
-        """The outcome of what was in doubt, until the caller has it."""
+        self._transaction: ref[Any] = ref(type(self))
+        """The transaction that joined last."""
         self._effects = SessionEffects()
         self._adopt(claim)
         self._flight = Flight(context.lease, claim.generation)
@@ -127,85 +118,67 @@ class Session(SessionBase):
     @property
     def effect(self) -> EffectLedger:
         """``with agent.effect("send_invoice", key=...) as effect``: a call that is made once."""
-        context, keep = self._context, self._context.config.effects_keep
-        keep_ms = round(keep.total_seconds() * 1000)
-        return EffectLedger(self, self._effects, context.outcomes, keep_ms)
+        return EffectLedger(
+            self._ledger_writer(), self._types, self._context.recovery.formats.require
+        )
+
+    def _ledger_writer(self) -> LedgerWriter:
+        return LedgerWriter(self, self._effects, self._context.outcomes, self._context.config)
+
+    def _send_outcomes(self) -> None:
+        """With the turn: send the outcomes of effects that this process knows and the log lacks."""
+        if self._context.outcomes.of_agent(self.agent_id):
+            self._settle_all()
+            writer = self._ledger_writer()
+            try:
+                sent = writer.draft(self._open_draft())
+                writer.note_sent(sent, self._publish(block=True))
+            finally:
+                if not self._draft_was_sent():
+                    self._abandon()
+
+    async def _send_outcomes_async(self) -> None:
+        await self._in_turn_async(self._send_outcomes)
+
+    def _pauses_before_release(self) -> Iterator[float]:
+        return self._effects.pauses_until_idle()
 
     def check_ownership(self) -> None:
         """Raise unless this session certainly owns the agent at this moment."""
-        if self._blocked is not None:
-            raise self._blocked
+        self._check_blocked()
         if not self._context.lease.holds(self._claim.generation):
             raise Unavailable(f"agent {self.agent_id!r}: this process's lease expired; try again")
 
-    def change(self, *, level: Level | None = None, expected_version: int | None = None) -> Change:
-        """A block whose draft becomes one event.
+    def ensure_ownership(self) -> None:
+        """:meth:`check_ownership`, but claim the agent again if the lease has lapsed."""
+        if not self._context.lease.holds(self._claim.generation):
+            self._in_turn(self._renew_claim)
+        self.check_ownership()
 
-        It returns once the change is acknowledged; at :data:`STRONG`, once it was seen to be
-        admitted; at :data:`WEAK` at once, and :meth:`flush` settles what is in flight. Without a
-        ``level`` that of the configuration applies. Raises :class:`Fenced` once the agent belongs
-        to another process, :class:`InDoubt` while an earlier change is undecided,
-        :class:`Conflict` if the state is not at ``expected_version``, and :class:`InvalidState` for
-        a state without a status or with a step beyond ``max_steps``: the session then has the state
-        from before the block.
-        """
-        return Change(self, self.level_of(level), expected_version)
+    async def _ensure_ownership_async(self) -> None:
+        if not self._context.lease.holds(self._claim.generation):
+            await self._in_turn_async(self._renew_claim)
+        self.check_ownership()
 
-    def replace(self, state: AgentState, *, level: Level | None = None) -> None:
-        """Make the state equal to ``state`` in one change: for callers who have whole states."""
-        pending, level = self._replace(state), self.level_of(level)
-        if pending is not None and level is not WEAK:
-            self.settle(pending, level)
+    def _renew_claim(self) -> None:
+        self._settle_all()
+        for _ in range(_CLAIMS_IN_A_ROW):  # under load, the lease can lapse again during a claim
+            if not self._context.lease.holds(self._claim.generation):
+                self._resolve()
 
-    async def replace_async(self, state: AgentState, *, level: Level | None = None) -> None:
-        """:meth:`replace` without blocking the event loop."""
-        pending, level = await in_session_thread(self._replace, state), self.level_of(level)
-        if pending is not None and level is not WEAK:
-            await self.settle_async(pending, level)
+    def _replace(self, state: AgentState, level: Level) -> None:
+        self._prepare()
+        document, patch = self._difference(state)
+        if patch is not None:
+            pending = self._dispatch("CHANGE", patch, block=True, document=document)
+            if level is not WEAK:
+                self._settle(pending, level)
 
-    def _replace(self, state: AgentState) -> Pending | None:
-        self._check()
-        self._check_closed()
-        document = state.to_document()
-        document["session_id"], document["request_id"] = self.session_id, self._who.request_id
-        self._stamp(document["metadata"])
-        keep_ledger(document, self._document)
-        self._check_rules(document)
-        ops = diff(self._document, document)
-        if not ops:
-            return None
-        patch = encode_patch(ops)
-        self._check_size(document, len(pack(document)))
-        return self._dispatch("CHANGE", patch, block=True, document=document)
-
-    def checkpoint(
-        self,
-        type: str = "manual",  # noqa: A002 - the name that the log has for it
-        label: str = "",
-        metadata: Metadata | None = None,
-        *,
-        level: Level | None = None,
-        self_contained: bool = False,
-    ) -> Checkpoint:
-        """Make a checkpoint: one small event behind all changes so far.
-
-        ``type`` is "manual", "milestone" (kept longest), "emergency" or "automatic". Changes that
-        are in flight are waited for together with it. ``self_contained``: the retention job
-        stores its whole state at the next pass, not after an hour. ``level`` and errors as in
-        :meth:`change`; :class:`TooLarge` for more than 64 KiB of label and metadata.
-        """
-        made, pending = self.send_checkpoint(type, label, metadata, self_contained)
-        level = self.level_of(level)
-        if level is not WEAK:
-            self.settle(pending, level)
-        return made
-
-    def send_checkpoint(
+    def _send_checkpoint(
         self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
     ) -> tuple[Checkpoint, Pending]:
-        """Send the event of :meth:`checkpoint`, and do not wait for it."""
-        self._check()
-        self._check_closed()
+        """With the turn: send the event of :meth:`checkpoint`, and do not wait for it."""
+        self._prepare()
         digest, now_ms = state_hash(self.agent_id, self._document), wall_ms()
         note = new_note(type_, label, metadata, self._version, digest, self_contained)
         pending = self._dispatch(
@@ -226,23 +199,32 @@ class Session(SessionBase):
         :class:`PointNotFound`, :class:`InvalidState` for a moment at which there was no state, and
         errors as :meth:`change`.
         """
-        self._check_closed()
-        self.flush()
-        return self.restore_to(travel(self._context.recovery, self.agent_id, moment), reason=reason)
+        return self._in_turn(self._restore, moment, reason)
 
-    def restore_to(self, past: PastState, *, reason: str = "") -> Restored:
+    def _restore(self, moment: Moment, reason: str) -> Restored:
+        self._drain()
+        return self._restore_to_in_turn(
+            travel(self._context.recovery, self.agent_id, moment), reason
+        )
+
+    @former_keywords(trip="past")
+    def _restore_to(self, past: PastState, *, reason: str = "") -> Restored:
         """:meth:`restore` to a moment that was looked up already."""
-        self._check_closed()
+        return self._in_turn(self._restore_to_in_turn, past, reason)
+
+    def _restore_to_in_turn(self, past: PastState, reason: str) -> Restored:
+        self._prepare()
         past.check_usable()
         before, target = self.version, past.recovered
         document = copy_value(target.agent.document)  # the caller's own must not change
-        keep_ledger(document, self._document)
-        if same(self._document, document):
+        restore_ledger(document, self._document)
+        restore_runtime(document, self._document)
+        if pack(self._document) == pack(document):
             return Restored(agent_id=self.agent_id, version=before, before=before, target=target)
         details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
         label = f"before version {target.version} was restored"
-        kept, _ = self.send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
-        size_bytes = self.put(document)
+        kept, _ = self._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
+        size_bytes = self._put_in_turn(document)
         return Restored(
             agent_id=self.agent_id,
             version=self.version,
@@ -252,57 +234,108 @@ class Session(SessionBase):
             size_bytes=size_bytes,
         )
 
-    def put(self, document: Document) -> int:
+    @former_patch
+    def _put(self, document: Document) -> int:
         """Replace the whole state, but for the ledger of effects, by ``document``: one RESTORE,
         which depends on nothing before it. Returns the bytes of its patch.
         """
-        keep_ledger(document, self._document)
+        return self._in_turn(self._put_in_turn, document)
+
+    def _put_repaired(self, document: Document) -> int:
+        """:meth:`_put` for a session without a proved state: runtime entries are the document's."""
+        return self._in_turn(self._put_in_turn, document, True)
+
+    def _put_in_turn(self, document: Document, repaired: bool = False) -> int:
+        self._prepare()
+        restore_ledger(document, self._document)
+        if not repaired:
+            restore_runtime(document, self._document)
         patch = whole_patch(document)
         pending = self._dispatch("RESTORE", patch, block=True, document=document)
-        self.settle(pending, EVENTUAL)
+        self._settle(pending, EVENTUAL)
+        self._effects.returned.clear()  # the program repeats these steps, as after a restart
         return len(patch)
 
     # The protocol of Change.
 
-    def check_version(self, expected: int) -> None:
+    def _check_version(self, expected: int) -> None:
         """Raise :class:`Conflict` unless the state, with what is in flight, is at this version."""
-        self._check()
+        self._prepare()
         if self._version != expected:
             raise self._unexpected_version(self._version, expected)
 
     @property
-    def needs_settling(self) -> bool:
-        """Whether :meth:`begin` would have to read the log, or refuse."""
+    def _needs_settling(self) -> bool:
+        """Whether :meth:`_begin` would have to read the log, or refuse."""
+        return self._is_stopped() or self._unreported.concerns(current_caller())
+
+    def _is_stopped(self) -> bool:
         flight = self._flight
         return self._blocked is not None or flight.doubt is not None or flight.interrupted
 
-    def begin(self, change: object) -> StateView:
-        """Open the draft of ``change``."""
+    def _begin(self, change: object = None, caller: Caller | None = None) -> StateView:
+        """Open the draft of ``change``, which has the turn."""
         flight = self._flight
-        if self._blocked is not None or flight.doubt is not None or flight.interrupted:
-            self._check()
-        return self._open_draft(change)
+        if self._unreported.by_caller or self._blocked or flight.doubt or flight.interrupted:
+            self._prepare()
+        return self._open_draft(caller)
 
-    def publish(self, *, block: bool) -> Pending | None:
-        """Send the draft as one event, or take it back if that cannot be done."""
+    def _prepare(self) -> None:
+        """At the start of a turn: settle any doubt, or raise what the caller has to know first."""
+        self._check_blocked()
+        if self._needs_settling:
+            caller, unreported = current_caller(), self._unreported
+            if own := unreported.undecided(caller) or self._flight.failed_for(caller):
+                raise in_doubt_error(self.agent_id, own)
+            if self._is_stopped():
+                self._settle_all()
+            self._deliver(unreported.for_change(caller))
+            unreported.forget(caller)
+        self._abandon()
+
+    def _drain(self) -> None:
+        """:meth:`_prepare`, with nothing left in flight."""
+        self._settle_all()
+        caller = current_caller()
+        own = self._unreported.undecided(caller)
+        self._deliver(self._unreported.for_change(caller, *filter(None, [own])))
+
+    def _draft_was_sent(self) -> bool:
+        return self._flight.interrupted
+
+    def _end_change(
+        self, change: object, error: BaseException | None, level: Level, block: bool
+    ) -> Pending | None:
+        if error is not None:
+            self._count_attempt(change, error, block)
+            return None
+        if not self._turn.is_held_by(change):
+            raise self._taken_back()
+        if level is STRONG and not block:
+            raise BufferError
         try:
-            patch = self._seal()
-            if patch is not None:
-                return self._dispatch("CHANGE", patch, block=block)
-            self._close_draft()
-        except BufferError:
+            pending = self._publish(block)
+        except (InvalidState, TooLarge, UnsupportedValue) as refusal:
+            self._count_attempt(change, refusal, block)
             raise
-        except BaseException:
-            if not self._flight.interrupted:
-                self.abandon()
-            raise
+        if level is not WEAK and pending is not None:
+            pending.awaited = True
+            if level is STRONG:  # it keeps the turn, since the log is read back in order
+                self._settle(pending, level)
+        return pending
+
+    def _publish(self, block: bool) -> Pending | None:
+        """Send the draft as one event; None if it is empty."""
+        patch = self._seal()
+        if patch is not None:
+            return self._dispatch("CHANGE", patch, block)
+        self._close_draft()
         return None
 
     def _dispatch(
         self,
         kind: str,
         patch: bytes,
-        *,
         block: bool,
         now_ms: int | None = None,
         document: Document | None = None,
@@ -314,15 +347,16 @@ class Session(SessionBase):
         An exception that comes before the event is sent leaves the session as it was. Nothing that
         can fail may follow the sending.
         """
-        patch = in_one_record(self._context, self.agent_id, patch, block=block)
-        if self._invalidated is not None:  # which may be since the parts were written
-            raise self._invalidated
+        patch = in_one_record(self._context, self._who.agent_id, patch, block)
+        if self._blocked is not None:  # by another thread, since the turn began
+            raise self._blocked
         sequence = self._sequence + 1
         version = self._version + (kind in VERSIONED)
         value = self._encoder.record(kind, self._hash, sequence, patch, now_ms or wall_ms())
         chain_hash = record_digest(value)
         flight = self._flight
-        pending = flight.add(chain_hash, version, checkpoint_id)
+        caller = self._drafter if self._open else current_caller()
+        pending = flight.add(chain_hash, version, checkpoint_id, caller)
         try:
             crash_point("session.before_send")
             headers, report = self._causality.stamp(self._partition, pending)
@@ -339,122 +373,95 @@ class Session(SessionBase):
         flight.interrupted = False
         return pending
 
-    def settle(self, pending: Pending, level: Level) -> None:
-        """Wait until the event counts at ``level``, or raise."""
-        flight = self._flight
+    def _settle(self, pending: Pending, level: Level) -> None:
+        """With the turn: wait until the event counts at ``level``, or raise."""
+        pending.awaited = True
         try:
-            self._context.publisher.wait(
-                lambda: pending.settled or flight.doubt is not None, self._patience_s
-            )
-        finally:
-            if not pending.settled:  # interrupted, or no word of it
-                flight.suspect(pending)
-        crash_point("session.after_ack")
-        self._conclude(pending, level)
-        self._causality.saw(self._partition, pending.offset + 1)
+            self._await_report(pending)
+            self._conclude(pending, level)
+        except BaseException as error:
+            self._stop_waiting(pending, error)
+            raise
+        self._confirmed(pending)
 
-    async def settle_async(self, pending: Pending, level: Level) -> None:
-        """The same without blocking the event loop. Cancelling it leaves the session in doubt
-        until :meth:`flush`: the change may still arrive.
-        """
-        wake, flight = asyncio.Event(), self._flight
-        pending.notify = partial(waker().wake, wake)
-        hurried, loop = self._context.publisher.hurried, asyncio.get_running_loop()
-        timeout = loop.call_later(self._patience_s, self._expire, pending, wake)
+    def _confirm(self, pending: Pending) -> None:
+        """:meth:`_settle` after the turn, so that the next changes are sent meanwhile."""
         try:
-            hurried.add(pending)
-            while not (pending.settled or flight.doubt is not None):
-                await wake.wait()
-                wake.clear()
-        finally:
-            timeout.cancel()
-            hurried.discard(pending)
             if not pending.settled:
-                flight.suspect(pending)
-        if not pending.settled or level is STRONG or self._invalidated is not None:
-            await in_session_thread(self._conclude, pending, level)
-        self._causality.saw(self._partition, pending.offset + 1)
+                self._await_report(pending)
+            if not pending.settled:
+                with self._turn():
+                    self._conclude(pending, EVENTUAL)
+        except BaseException as error:
+            self._stop_waiting(pending, error)
+            raise
+        self._confirmed(pending)
 
-    @staticmethod
-    def _expire(pending: Pending, wake: asyncio.Event) -> None:
-        """There is no report of a record, and there will be none."""
-        pending.flight.suspect(pending)
-        wake.set()
+    async def _confirm_async(self, pending: Pending) -> None:
+        try:
+            await self._context.publisher.wait_async(pending, self._patience_s)
+            if not pending.settled:
+                async with self._turn():
+                    await in_session_thread(self._conclude, pending, EVENTUAL)
+        except BaseException as error:
+            self._stop_waiting(pending, error)
+            raise
+        self._confirmed(pending)
+
+    def _await_report(self, pending: Pending) -> None:
+        self._context.publisher.wait(pending.wait_is_over, self._patience_s)
+        crash_point("session.after_ack")
+
+    def _stop_waiting(self, pending: Pending, error: BaseException) -> None:
+        """Unless it was dropped, the record may still arrive: the caller's flush will tell."""
+        if not isinstance(error, ChangesDropped):
+            self._unreported.abandon(pending)
+            pending.flight.suspect(pending)
+        if isinstance(error, Unavailable | ChangeRejected | Conflict):  # they mean "not sent"
+            raise in_doubt_error(self.agent_id, pending) from error
+
+    def _confirmed(self, pending: Pending) -> None:
+        if self._invalidated is not None:
+            raise self._invalidated
+        if self._unreported.by_caller:
+            self._unreported.forget(pending.caller)
+        self._causality.saw(self._partition, pending.offset + 1)
 
     def _conclude(self, pending: Pending, level: Level) -> None:
-        if self._invalidated is not None:
-            raise self._invalidated
-        if pending.settled:
-            if level is STRONG:
-                self._see_admitted(pending)
-        elif pending.delivery is not Delivery.FAILED and self._flight.only_unproven:
-            # The brokers have it, but the lease lapsed before they said so (a broker's failover
-            # can do that): the log knows whether it counts.
+        """With the turn: raise unless the record counts. Another caller may have found that out."""
+        if not (pending.settled or pending.dropped):
+            self._check_blocked()
+            if pending.delivery is Delivery.FAILED or not pending.wait_is_over():
+                raise in_doubt_error(self.agent_id, pending)
+            # The lease lapsed before its acknowledgement (a broker's failover can do that), or the
+            # doubt is about another record: the log knows whether this one counts.
             self._settle_all()
-        else:
-            raise in_doubt_error(self.agent_id, self._flight.doubt)
+        if level is STRONG and pending.flight is self._flight:
+            self._check_blocked()
+            self._see_admitted(pending)
+        if pending.dropped:
+            self._deliver(self._unreported.for_change(current_caller(), pending))
 
-    @property
-    def _patience_s(self) -> float:
-        # Longer than librdkafka's own timeout, which is what reports a change as failed.
-        return self._context.config.send_timeout.total_seconds() + 5
-
-    def flush(self) -> Settled:
-        """Wait for everything in flight. Where something failed, or an exception interrupted the
-        session, the log is read to learn which changes count: returns if they all do, raises
-        :class:`ChangesDropped` if some do not (the state is then as the log has it),
-        :class:`Unavailable` while the brokers do not answer. A draft that an exception left open is
-        taken back.
-        """
+    def _settle_all(self) -> None:
         crash_point("session.before_flush")
-        if self._blocked is not None:
-            raise self._blocked
+        self._check_blocked()
         flight = self._flight
         if not flight.interrupted:
-            self.abandon()
+            self._abandon()
         self._context.publisher.wait(lambda: flight.reported, self._patience_s)
-        if self._invalidated is not None:
-            raise self._invalidated
+        self._check_blocked()
         if flight.calm():
             self._causality.saw(self._partition, flight.next_offset)
             crash_point("session.after_flush")
-            return Settled()
-        return self._settle_all()
+        else:
+            self._resolve()
 
-    async def flush_async(self) -> Settled:
-        """:meth:`flush` without blocking the event loop."""
-        return await in_session_thread(self.flush)
+    def _error_of(self, report: OutcomeReport) -> HeadwaterError | None:
+        lost = report.settled.dropped or report.settled.dropped_checkpoints
+        return dropped_error(self.agent_id, self._version, report.settled) if lost else None
 
-    def _check(self) -> None:
-        """Raise unless the session may send. A doubt that only a lapsed lease causes is settled."""
-        if self._blocked is not None:
-            raise self._blocked
-        flight = self._flight
-        if flight.doubt is None and not flight.interrupted:
-            return
-        if flight.interrupted or not flight.only_unproven:
-            raise in_doubt_error(self.agent_id, flight.doubt)
-        self._settle_all()
-
-    def _settle_all(self) -> Settled:
-        """Learn from the log which changes count; :class:`ChangesDropped` unless all do."""
-        if self._outcome is None:
-            self._resolve(self._flight.freeze())
-        outcome, error = self._outcome, None
-        assert outcome is not None
-        if outcome.dropped or outcome.dropped_checkpoints:
-            error = dropped_error(self.agent_id, self._version, outcome)
-        try:
-            if error is not None:
-                raise error
-            return outcome
-        finally:
-            # Where a signal's exception takes the place of this error, the next call reports it.
-            if error is None or sys.exc_info()[1] is error:
-                self._outcome, self._flight.interrupted = None, False
-
-    def _resolve(self, left: tuple[Pending, ...]) -> None:
-        """Claim the agent again, at the next epoch, and read which of ``left`` stand before that.
+    def _resolve(self) -> None:
+        """Claim the agent again, at the next epoch, and read which records stand before that.
 
         The new claim is what makes the answer final: every reader refuses records of the old epoch
         that arrive behind it. Where an exception ends this early, it can be done again: the
@@ -462,23 +469,26 @@ class Session(SessionBase):
         """
         claims = self._context.claims
         self._flight.interrupted = True
+        left = self._flight.freeze()
         try:
             claim = claim_again(self._context.claimer, self._who, self._claim.epoch, self._tried)
             if not claim.admitted:
                 raise self._fence(claim.recovered.head)
-            outcome = settled(left, count_applied(left, self._tried, claim.recovered.head.hash))
+            applied = count_applied(left, self._tried, claim.recovered.head.hash)
             claims.discard(*(nonce for nonce in self._nonces() if nonce != claim.nonce))
             self._adopt(claim)
             self.recovered = claim.recovered
             self._causality.recovered(self._partition, claim.recovered.next_offset)
             self._install(claim.recovered.agent.document)
-            following = Flight(self._context.lease, claim.generation, interrupted=True)
-            self._tried, self._flight, self._outcome = [], following, outcome
+            self._unreported.add(*(p for p in left if not (p.settled or p.dropped)))
+            settled(left, applied)
+            self._tried, self._flight = [], Flight(self._context.lease, claim.generation)
         finally:
             if self._invalidated is not None:  # by another thread, which did not know these claims
                 claims.discard(*self._nonces())
-        if self._invalidated is not None:
-            raise self._invalidated
+            elif self._ended:
+                self._give_up()
+        self._check_blocked()
 
     def _fence(self, head: Head) -> Fenced:
         what = "is owned" if head.owned else "was claimed and released"
@@ -511,44 +521,77 @@ class Session(SessionBase):
             known = self._claim.recovered
             place = self._partition, known.next_offset
             self._heads = HeadFollower(self._context, known.head, *place)
-        if self._heads.passes(pending.hash, pending.offset):
+        if self._heads.passes(pending, pending.offset):
             self._admitted_offset = pending.offset
         elif self._heads.head.nonce != self._claim.nonce:
             raise self._fence(self._heads.head)
         else:
-            self._resolve((pending, *self._flight.freeze()))
-            self._settle_all()
+            self._flight.reopen(pending)
+            self._resolve()
 
     # The protocol of Transaction.
 
-    def join(self, transaction: object) -> StateView:
-        """Open a draft that ``transaction`` publishes, once all that came before is in the log."""
-        self._check_closed()
-        self.flush()
-        if not self._context.lease.holds(self._claim.generation):
-            self._settle_all()  # claims the agent again
-        return self._open_draft(transaction)
+    def _join(self, transaction: object) -> StateView:
+        """Open a draft that ``transaction`` publishes, once all that came before is in the log.
+        The transaction has the turn until :meth:`_leave`.
+        """
+        self._check_blocked()
+        turn = self._turn
+        try:
+            if not (turn.is_held_by(transaction) or turn.ask(transaction, current_caller())):
+                turn.wait(transaction)
+            self._renew_claim()
+            self._drain()
+            self._transaction = ref(transaction)
+            return self._open_draft()
+        except BaseException:
+            self._leave(transaction)
+            raise
 
-    def extend(self, patch: bytes) -> tuple[Pending, bytes]:
+    async def _reserve(self, transaction: object) -> None:
+        """Before :meth:`_join`: wait for the turn without a thread."""
+        turn = self._turn
+        try:
+            if not (turn.is_held_by(transaction) or turn.ask(transaction, current_caller())):
+                await turn.wait_async(transaction)
+        except BaseException:
+            self._leave(transaction)
+            raise
+
+    def _check_joined(self, transaction: object) -> None:
+        """Raise if a flush has taken the draft of ``transaction`` back."""
+        if not self._turn.is_held_by(transaction):
+            raise self._taken_back()
+
+    def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
         """The record for ``patch``, which is noted as in flight."""
-        self._check()
+        self._prepare_retry()
         value = self._encoder.record("CHANGE", self._hash, self._sequence + 1, patch, wall_ms())
-        return self._flight.add(record_digest(value), self._version + 1), value
+        pending = self._flight.add(record_digest(value), self._version + 1, None, current_caller())
+        pending.awaited = pending.abandoned = True
+        return pending, value
 
-    def comes_first(self, pending: Pending) -> bool:
+    def _comes_first(self, pending: Pending) -> bool:
         """True: a record that is acknowledged while the lease holds stands before any other claim.
         Raises where that is not certain.
         """
         self.check_ownership()
         return True
 
-    def renew(self) -> None:
+    def _prepare_retry(self) -> None:
         """After an abort: the draft can be sent again, as long as the session may send at all."""
-        self._check()
+        self._check_blocked()
 
-    def conclude(self, pending: Pending, committed: bool) -> None:
+    def _end_transaction(self, pending: Pending, committed: bool) -> None:
         """Take in the outcome of a record, unless that was done, by :meth:`flush` perhaps."""
-        if pending.flight is not self._flight or pending not in self._flight.queue:
+        if pending in self._flight.queue:
+            joined = self._turn.is_held_by(self._transaction() or self)
+            with contextlib.nullcontext() if joined else self._turn():
+                self._take_outcome(pending, committed)
+        OutcomeReport(current_caller(), [pending]).deliver(None)
+
+    def _take_outcome(self, pending: Pending, committed: bool) -> None:
+        if self._flight.frozen or pending not in self._flight.queue:  # a new claim settles it
             return
         if committed and self._hash != pending.hash:
             self._sequence += 1
@@ -557,54 +600,61 @@ class Session(SessionBase):
             self._close_draft()
         self._flight.withdraw()
 
-    def release(self) -> None:
-        """Settle what is in flight and release the agent, so that others can claim it at once.
-
-        Where that fails, because the brokers do not answer, it is released in the background.
-        """
+    def _release(self) -> None:
         if self._ended:
             return
-        dropped: ChangesDropped | None = None
         try:
-            self.flush()
-        except ChangesDropped as error:  # settled all the same
-            dropped = error
+            self._send_outcomes()
+            report = self._flush(last=True)
         finally:
             self._finish("RELEASE")
-        if dropped is not None:
-            raise dropped
+        self._deliver(report)
 
     def release_soon(self) -> None:
         """Release the agent in the background, if it is not released, without waiting."""
         if not self._ended:
             self._end()
 
-    def give_up(self) -> None:
+    def _release_claims(self) -> None:
         """Release the agent in the background, if an invalidated session still owns it: without
         its state, which may not be provable.
         """
         self._context.claims.give_up(self.agent_id, self._nonces(), late=bool(self._tried))
 
-    def delete(self) -> None:
-        """Delete the agent. Its log stays; the next claim begins with an empty state."""
-        self._check()
-        self.flush()
-        self._finish("DELETE")
+    def delete(self, *, erase: bool = False) -> None:
+        """Delete the agent, as :meth:`Client.delete` does; the next claim begins a new one."""
+        self._in_turn(self._delete, erase)
 
-    def _finish(self, kind: str) -> None:
-        """Write the session's last record, again if the agent had to be claimed again for it."""
+    def _delete(self, erase: bool = False) -> None:
+        self._prepare()
+        self._drain()
+        self._context.delete(self, as_switch(erase, "erase"))
+
+    def _write_deletion(self, erase: bool) -> None:
+        if erase:  # the head is kept for ever
+            self._who = replace(self._who, session_id="erased", request_id=None)
+            self._encoder = self._context.claimer.encoder(self._who, self.epoch, self._claim.nonce)
+        if self._finish("DELETE", ERASES if erase else KEEPS):
+            crash_point("session.before_inbox_deleted")
+            self._context.inboxes.delete(self.agent_id, self._version, erase=erase)
+        else:
+            self._check_blocked()
+
+    def _finish(self, kind: str, patch: bytes = b"") -> bool:
+        """Write the session's last record, again after a new claim; whether it was written."""
         try:
-            while not self.needs_settling:
+            while not self._is_stopped():
                 claim = self._claim
                 with contextlib.suppress(ChangesDropped):  # the record itself
-                    self.settle(self._dispatch(kind, b"", block=True), EVENTUAL)
+                    self._settle(self._dispatch(kind, patch, block=True), EVENTUAL)
                 if self._claim is claim:
                     self._context.claims.discard(claim.nonce)
-                    break
+                    return True
         finally:
             self._end()
+        return False
 
-    def invalidate(self, error: HeadwaterError) -> None:
+    def _invalidate(self, error: HeadwaterError) -> None:
         """From another thread: nothing that this session does counts as done any more, every call
         raises ``error``, and its process may claim the agent anew at once.
 
@@ -613,6 +663,7 @@ class Session(SessionBase):
         """
         self._invalidated = self._blocked = error
         self._ended = True
+        self._inbox.close()
         # After the lines above: a claim that is made meanwhile looks at them once it is taken.
         self._context.claims.discard(*self._nonces())
 
@@ -625,8 +676,10 @@ class Session(SessionBase):
         self._ended = True
         if self._blocked is None:
             self._blocked = SessionClosed(f"agent {self.agent_id!r}: this session has ended")
+        self._flight.stop()  # what is acknowledged from now on may stand behind the release
         self._give_up()
-        if self._heads is not None:
+        self._inbox.close()
+        if self._heads is not None and not self._is_in_use():
             with contextlib.suppress(HeadwaterError):
                 self._heads.close()
             self._heads = None

@@ -2,7 +2,8 @@
 
 The changes are collected in drafts. At the end of the block their records are sent in one short
 Kafka transaction, and it is committed only if each is the next one that its agent's log admits: so
-either all changes count, or none. Why this is so: docs/decisions/0026.
+either all changes count, or none. Agents that were only read are validated after these records are
+in the log, which makes transactions serializable. Why this is so: docs/decisions/0026 and 0035.
 """
 
 from __future__ import annotations
@@ -15,43 +16,50 @@ import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from types import TracebackType
-from typing import NamedTuple, Protocol, Self
+from typing import NamedTuple, Self
+from weakref import WeakValueDictionary
 
-from confluent_kafka import Consumer, Message, TopicPartition
+from confluent_kafka import Consumer, Message
 
-from headwater.access import CLIENT
+from headwater.agent.barriers import Barriers
 from headwater.agent.base import SessionBase
 from headwater.agent.claim import Claimant, owned_by, same_session
 from headwater.agent.context import Context
+from headwater.agent.inputs import InputGaps, TransactionInput
 from headwater.agent.pending import Flight, Pending
 from headwater.agent.session import Session
-from headwater.agent.threads import check_cancelled
+from headwater.agent.turns import Turn
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.clock import wall_ms
+from headwater.clock import back_offs, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import (
+    AgentOwned,
     ChangeRejected,
     Conflict,
     Fenced,
     HeadwaterError,
     InDoubt,
+    RetryableError,
     Unavailable,
     UndecodableRecord,
     Unprovable,
 )
 from headwater.kafka import clients
-from headwater.kafka.transactions import HEADER
+from headwater.kafka.access import CLIENT
+from headwater.kafka.outcomes import HEADER
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.chain import genesis_hash, record_digest
 from headwater.log.fold import Admission, Head, admit
-from headwater.log.records import check_agent_id, parse
+from headwater.log.records import IdLike, as_id, check_agent_id, parse
 from headwater.recovery import Recovered
 from headwater.state.draft import StateView
+from headwater.threads import check_cancelled
+from headwater.tracing import span
 
 log = logging.getLogger("headwater.transaction")
 
@@ -60,42 +68,9 @@ _LONGEST_MS = 10_000
 _IDLE_S = 3600.0
 """Kafka forgets transactional ids that are not used for long, by default 7 days."""
 _PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.5
-
-
-class Member(Protocol):
-    """What a transaction needs of each agent that it changes."""
-
-    @property
-    def agent_id(self) -> str:
-        """The agent."""
-
-    @property
-    def version(self) -> int:
-        """Its version before the transaction."""
-
-    def join(self, transaction: object) -> StateView:
-        """Open a draft, which only ``transaction`` publishes."""
-
-    def pack_draft(self) -> bytes | None:
-        """The draft's patch, None if it changes nothing. It can still be taken back."""
-
-    def extend(self, patch: bytes) -> tuple[Pending, bytes]:
-        """The record for a patch, which extends the agent's head, noted as sent."""
-
-    def comes_first(self, pending: Pending) -> bool:
-        """Whether the log will admit the record, which is acknowledged, if it is committed."""
-
-    def renew(self) -> None:
-        """After an abort: read the agent again. Raises :class:`Conflict` if it has changed."""
-
-    def conclude(self, pending: Pending, committed: bool) -> None:
-        """Take in the outcome of the record."""
-
-    def abandon(self) -> None:
-        """Take the draft back."""
-
-
-Patches = Sequence[tuple[Member, bytes]]
+_RETRY_S, _RETRY_WAITS = 0.5, 4
+_MOST_LOSERS = 16
+"""Each waits in a thread, and tasks have only twice as many for their commits."""
 
 
 class FreeAgent(SessionBase):
@@ -119,11 +94,14 @@ class FreeAgent(SessionBase):
         """The agent's version before the transaction."""
         return self._head.version
 
-    def join(self, transaction: object) -> StateView:
+    def _join(self, transaction: object) -> StateView:
         """Open a draft, which only ``transaction`` publishes."""
-        return self._open_draft(transaction)
+        return self._open_draft()
 
-    def extend(self, patch: bytes) -> tuple[Pending, bytes]:
+    def _leave(self, holder: object) -> None:
+        self._abandon()
+
+    def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
         """The record for a patch, which extends the agent's head."""
         head = self._head
         encoder = self._context.claimer.encoder(self._who, head.epoch, None)
@@ -131,15 +109,19 @@ class FreeAgent(SessionBase):
         flight = Flight(self._context.lease, -1)
         return flight.add(record_digest(value), head.version + 1), value
 
-    def comes_first(self, pending: Pending) -> bool:
-        """Whether no other record extends the head before this one. One that is in a transaction
+    def _comes_first(self, pending: Pending) -> bool:
+        """Whether no other record extends the head before this one."""
+        return self.is_current(pending.offset)
+
+    def is_current(self, until: int) -> bool:
+        """Whether no record before offset ``until`` extends the head. One that is in a transaction
         counts, whatever its outcome: two transactions could wait for each other.
         """
         recovery, key = self._context.recovery, self.agent_id.encode()
         topic = self._context.config.topic("events")
         try:
             with recovery.undecided.lend() as reader:
-                for batch in reader.scan(topic, self._partition, self._next_offset, pending.offset):
+                for batch in reader.scan(topic, self._partition, self._next_offset, until):
                     if any(m.key() == key and self._is_rival(m) for m in batch):
                         return False
         except Unprovable:  # deleted meanwhile
@@ -153,7 +135,7 @@ class FreeAgent(SessionBase):
             return False
         return admit(self._head, change) is Admission.ADMITTED
 
-    def renew(self) -> None:
+    def _prepare_retry(self) -> None:
         """After an abort: read the agent again. Raises :class:`Conflict` if it has changed."""
         recovered = self._context.recovery.look(self.agent_id)
         self._causality.recovered(self._partition, recovered.next_offset)
@@ -167,10 +149,15 @@ class FreeAgent(SessionBase):
                 self.copy(),
             )
 
-    def conclude(self, pending: Pending, committed: bool) -> None:
+    def _end_transaction(self, pending: Pending, committed: bool) -> None:
         """Take in the outcome of the record."""
         if committed:
             self._close_draft()
+
+
+Member = Session | FreeAgent
+"""An agent of a transaction."""
+Patches = Sequence[tuple[Member, bytes]]
 
 
 class NamedWriter(NamedTuple):
@@ -179,6 +166,38 @@ class NamedWriter(NamedTuple):
     name: str
     writer: TransactionalWriter
     until_s: float = math.inf
+
+
+class _CommitTurn(Turn):
+    """A turn that exists only while it is used."""
+
+    __slots__ = ("__weakref__", "_commits", "_losers", "_retry")
+
+    def __init__(self, busy: str, timeout_s: float) -> None:
+        super().__init__(busy, timeout_s)
+        self._retry = threading.Lock()  # taken by a loser, released by the next commit
+        self._losers: set[object] = set()
+        self._commits = 0
+
+    def stagger(self, loser: object) -> None:
+        """Before a conflict is raised: wait until earlier losers have committed, while they do.
+        If all ran their blocks again at once, n transactions would need n * n / 2 attempts.
+        """
+        try:
+            self._losers.add(loser)
+            for _ in range(_RETRY_WAITS if len(self._losers) <= _MOST_LOSERS else 0):
+                commits = self._commits
+                if self._retry.acquire(timeout=_RETRY_S) or commits == self._commits:
+                    return
+                check_cancelled()
+        finally:
+            self._losers.discard(loser)
+
+    def note_commit(self) -> None:
+        """With the turn: let the next loser continue."""
+        self._commits += 1
+        if self._retry.locked():
+            self._retry.release()
 
 
 class TransactionWriters:
@@ -192,7 +211,17 @@ class TransactionWriters:
         self._numbers = itertools.count(1)
         self._idle: queue.SimpleQueue[NamedWriter] = queue.SimpleQueue()
         self._closed = False
+        self.gaps = InputGaps()
+        self._lock = threading.Lock()
+        self._turns: WeakValueDictionary[object, _CommitTurn] = WeakValueDictionary()
         context.recovery.transactions.end = self.end
+
+    def turn_of(self, subject: object) -> _CommitTurn:
+        """The turn of this process's commits that use an agent, or a partition of an input."""
+        busy = f"{subject!r}: a transaction is being committed"
+        timeout_s = self._config.send_timeout.total_seconds()
+        with self._lock:
+            return self._turns.setdefault(subject, _CommitTurn(busy, timeout_s))
 
     def take(self) -> NamedWriter:
         """A writer without a transaction, for one thread."""
@@ -271,7 +300,8 @@ class _Output(NamedTuple):
 
 class Transaction:
     """``with hw.transaction() as tx``: everything done with ``tx`` happens at the end of the block,
-    or nothing does. An exception inside the block publishes nothing. For one thread at a time.
+    or nothing does. An exception inside the block publishes nothing.
+    Threads may add agents at the same time; each draft is for one thread at a time.
     """
 
     def __init__(
@@ -283,38 +313,57 @@ class Transaction:
         self._context = context
         self._writers = writers
         self._upgrade = upgrade
+        self._timeout_s = context.config.send_timeout.total_seconds()
         self._members: dict[str, tuple[Member, StateView]] = {}
         self._outputs: list[_Output] = []
-        self._offsets: dict[tuple[str, int], int] = {}
-        self._consumer: Consumer | None = None
+        self._input: TransactionInput | None = None
+        self._unchanged: list[Member] = []
+        """The agents that were only read, or set to the values that they had."""
         self._sent: list[tuple[Member | None, int, Pending]] = []
         """The events of the present attempt: member, partition and outcome."""
         self._deciding: str | None = None
         """The transactional id, once a commit may have been sent and its outcome is not known."""
-        self._ended = False
+        self._ended = self._left = False
+        self._ending, self._joining = threading.RLock(), threading.RLock()
         self.committed: bool | None = None
         """Whether the transaction counts; None before its end, and while that is not known."""
 
     def change(
-        self, agent: str | Session | UnclaimedSession, *, session: str | None = None
+        self, agent: IdLike | Session | UnclaimedSession, *, session: IdLike | None = None
     ) -> StateView:
         """The state of an agent, to be changed until the block ends.
 
-        ``agent`` is a session of this client that owns its agent and has no other change open, or
+        ``agent`` is a session of this client that owns its agent, whose other changes then wait; or
         the id of an agent without an owner, which gets the session id ``session`` or keeps its own.
         Raises :class:`AgentOwned` for an id whose agent has an owner.
         """
         self._check_open()
-        agent_id = agent if isinstance(agent, str) else agent.agent_id
-        known = self._members.get(check_agent_id(agent_id))
-        if known is None:
-            member = agent if isinstance(agent, Session) else self._free(agent_id, session)
-            known = self._members[agent_id] = member, member.join(self)
-        return known[1]
+        agent_id = check_agent_id(agent.agent_id if isinstance(agent, SessionBase) else agent)
+        if isinstance(agent, Session):
+            with self._joining:
+                if agent_id not in self._members:
+                    self._add(agent)
+        elif agent_id not in self._members:
+            self._add(self._free(agent_id, session))
+        return self._members[agent_id][1]
 
-    def version_of(self, agent_id: str) -> int:
+    def _add(self, member: Member) -> None:
+        try:
+            state = member._join(self)
+            with self._ending:
+                self._check_open()
+                self._members.setdefault(member.agent_id, (member, state))
+        finally:
+            self._leave_unless_member(member)
+
+    def _leave_unless_member(self, member: Member) -> None:
+        known = self._members.get(member.agent_id)
+        if known is None or known[0] is not member or self._left:
+            member._leave(self)
+
+    def version_of(self, agent_id: IdLike) -> int:
         """The version that an agent, which was changed, will have."""
-        return self._members[agent_id][0].version + 1
+        return self._members[check_agent_id(agent_id)][0].version + 1
 
     def send(
         self,
@@ -336,12 +385,11 @@ class Transaction:
         group, if the transaction commits. The consumer must not commit offsets by itself.
         """
         self._check_open()
-        if self._consumer not in (None, consumer):
-            raise ChangeRejected("a transaction takes its input from one consumer")
-        self._consumer = consumer
         for message in messages:
-            place = message.topic() or "", message.partition() or 0
-            self._offsets[place] = max(self._offsets.get(place, 0), (message.offset() or 0) + 1)
+            self._input = self._input or TransactionInput(consumer, self._writers.gaps)
+            if self._input.consumer is not consumer:
+                raise ChangeRejected("a transaction takes its input from one consumer")
+            self._input.add(message)
 
     def __enter__(self) -> Self:
         return self
@@ -354,35 +402,81 @@ class Transaction:
     ) -> None:
         if kind is None:
             self.commit()
-        else:
-            self.abandon()
+            return
+        self.abandon()
+        if isinstance(error, Exception) and not isinstance(error, RetryableError):
+            self._check_seen_together()
+
+    def _check_seen_together(self) -> None:
+        """Raise :class:`Conflict` in place of the block's exception, if that may rest on states
+        which never existed at the same time.
+        """
+        for member, _ in list(self._members.values())[:-1]:
+            if isinstance(member, FreeAgent):
+                with suppress(AgentOwned, Unavailable):
+                    member._prepare_retry()
 
     def abandon(self) -> None:
         """End the transaction before its commit, and take back all drafts."""
-        self._ended = True
+        with self._ending:
+            self._ended = self._left = True
         for member, _ in self._members.values():
-            member.abandon()
+            member._leave(self)
 
     def commit(self) -> None:
         """Make everything happen; the end of the block calls this.
 
         Raises :class:`Conflict` if an agent without an owner was changed meanwhile, and
         :class:`Unavailable` if the brokers do not answer; nothing has happened then, and the block
-        can be run again. Raises :class:`InDoubt` if it is not known whether the transaction was
-        committed; :meth:`settle` tells.
+        can be run again, but after :class:`InputRevoked` only with other messages. Raises
+        :class:`InDoubt` if it is not known whether the transaction was committed; :meth:`settle`
+        tells.
         """
-        self._check_open()
-        self._ended = True
+        with self._ending:
+            self._check_open()
+            self._ended, self.committed = True, False
+        contended = None
         try:
-            packed = [(member, member.pack_draft()) for member, _ in self._members.values()]
-            patches = [(member, patch) for member, patch in packed if patch is not None]
-            if patches or self._outputs or self._offsets:
+            patches, turns = self._pack(), self._turns()
+            with span("transaction"), ExitStack() as held:
+                for turn in turns:
+                    if contended is None and turn.first() is not None:
+                        contended = turn
+                    held.enter_context(turn())
+                if contended is not None:
+                    self._renew()  # finds a conflict without writing records in vain
                 self._repeat(patches)
-            else:
-                self.committed = True
-        finally:
-            if self._deciding is None:
+                for turn in turns:
+                    turn.note_commit()
+        except Conflict:
+            if contended is not None and self._input is None:  # a consumer has to poll
                 self.abandon()
+                contended.stagger(self)
+            raise
+        finally:
+            self.abandon()
+
+    def _pack(self) -> Patches:
+        patches = []
+        for member, _ in self._members.values():
+            if isinstance(member, Session):
+                member._check_joined(self)
+            if (patch := member._pack_draft()) is None:
+                self._unchanged.append(member)
+            else:
+                patches.append((member, patch))
+        return patches
+
+    def _turns(self) -> list[_CommitTurn]:
+        """Those of this process's commits that would abort this one, or consume the same
+        partition; in the order in which all take them.
+        """
+        inputs = self._input.offsets if self._input else {}
+        return [self._writers.turn_of(each) for each in (*sorted(self._members), *sorted(inputs))]
+
+    def _renew(self) -> None:
+        for member, _ in self._members.values():
+            member._prepare_retry()
 
     def settle(self) -> bool:
         """Whether the transaction was committed; this is final. Needed only after :class:`InDoubt`,
@@ -390,8 +484,9 @@ class Transaction:
 
         Raises :class:`Unavailable` while the brokers do not answer.
         """
-        if self._deciding is not None and not self._find_outcome(self._deciding):
-            self.abandon()
+        self.abandon()
+        if self._deciding is not None:
+            self._find_outcome(self._deciding)
         return bool(self.committed)
 
     def _find_outcome(self, name: str) -> bool:
@@ -407,19 +502,19 @@ class Transaction:
         if self._ended:
             raise ChangeRejected("this transaction has ended; begin another with hw.transaction()")
 
-    def _free(self, agent_id: str, session_id: str | None) -> FreeAgent:
+    def _free(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
         if self._upgrade is not None:
             self._upgrade(agent_id).release()
         recovered = self._context.recovery.look(agent_id)
         who = same_session(recovered)
         if session_id is not None:
-            who = replace(who, session_id=session_id)
+            who = replace(who, session_id=as_id(session_id, "session"))
         return FreeAgent(self._context, who, recovered)
 
     def _repeat(self, patches: Patches) -> None:
         """Run Kafka transactions until one is committed, or fails for good."""
-        deadline = time.monotonic() + self._context.config.send_timeout.total_seconds()
-        pause_s = _PAUSE_S
+        deadline = time.monotonic() + self._timeout_s
+        pauses = back_offs(_PAUSE_S, _LONGEST_PAUSE_S)
         while not self._attempt(patches):
             if time.monotonic() > deadline:
                 raise Conflict(
@@ -428,13 +523,14 @@ class Transaction:
                 )
             check_cancelled()
             # Two transactions that stopped each other must not meet again.
-            time.sleep(random.uniform(0, pause_s))
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-            for member, _ in patches:
-                member.renew()
+            time.sleep(random.uniform(0, next(pauses)))
+            self._renew()
 
     def _attempt(self, patches: Patches) -> bool:
         """One Kafka transaction. False if it was aborted, and may succeed the next time."""
+        if not (patches or self._outputs or self._input):
+            self.committed = self._are_reads_current()
+            return self.committed
         named = self._writers.take()
         writer = named.writer
         try:
@@ -455,7 +551,7 @@ class Transaction:
             (self._writers.give_back if clean else self._writers.discard)(named)
             self._conclude(committed=False)
             return False
-        self._deciding = named.name
+        self._deciding, self.committed = named.name, None
         try:
             crash_point("transaction.before_commit")
             writer.commit()
@@ -489,7 +585,7 @@ class Transaction:
         changes: Sequence[tuple[Member | None, bytes]] = patches or [(None, b"")]
         for member, patch in changes:
             key = named.name if member is None else member.agent_id
-            pending, value = self._marker(key) if member is None else member.extend(patch)
+            pending, value = self._marker(key) if member is None else member._extend(patch)
             partition = recovery.partition_of(key)
             self._sent.append((member, partition, pending))
             written = partial(setattr, pending, "offset")
@@ -499,11 +595,23 @@ class Transaction:
         for output in self._outputs:
             writer.put(*output[:4], _ignore, headers=output.headers)
         writer.settle()
-        if self._consumer is not None:
-            places = [TopicPartition(*place, at) for place, at in self._offsets.items()]
-            writer.add_offsets(places, self._consumer.consumer_group_metadata())
+        if self._input is not None:
+            writer.add_offsets(*self._input.validate(self._timeout_s))
         crash_point("transaction.all_sent")
-        return all(member is None or member.comes_first(p) for member, _, p in self._sent)
+        if not self._are_reads_current():
+            return False
+        return all(member is None or member._comes_first(p) for member, _, p in self._sent)
+
+    def _are_reads_current(self) -> bool:
+        """Whether the agents that it leaves unchanged are still as they were read."""
+        deadline_s = time.monotonic() + self._timeout_s
+        barrier_of = cache(partial(Barriers(self._context).append, deadline_s=deadline_s))
+        for member in self._unchanged:
+            if isinstance(member, Session):
+                member.check_ownership()
+            elif not member.is_current(barrier_of(member.recovered.partition).offset):
+                return False
+        return True
 
     def _marker(self, name: str) -> tuple[Pending, bytes]:
         """An event for a transaction that changes no agent, so that its outcome can be read."""
@@ -517,7 +625,9 @@ class Transaction:
             if committed:
                 self._context.causality.saw(partition, pending.offset + 1)
             if member is not None:
-                member.conclude(pending, committed)
+                member._end_transaction(pending, committed)
+        if committed and self._input is not None:
+            self._input.conclude()
         self.committed = committed
         self._deciding = None  # last: until then, settle() does all of this again
 

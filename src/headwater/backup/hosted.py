@@ -18,7 +18,7 @@ from headwater.config import Config
 from headwater.errors import CorruptData, KeyNotFound
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Route, RouteStatus
-from headwater.topics import connect_fleet
+from headwater.kafka.topics import connect_fleet
 
 FOLDER = f"{ROOT}/hosted/"
 

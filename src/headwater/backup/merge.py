@@ -37,10 +37,7 @@ def worth_merging(
 
 def _merged_bytes(names: Sequence[SegmentName]) -> int:
     """The size after the last merge of all segments, which has an even generation."""
-    generation = names[0].generation if names else 0
-    if not generation or generation % 2:
-        return 0
-    merged = takewhile(lambda name: name.generation == generation, names)
+    merged = takewhile(lambda name: name.generation and not name.generation % 2, names)
     return sum(name.size_bytes for name in merged)
 
 

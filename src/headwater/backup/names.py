@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from headwater.errors import CorruptData, UnsupportedFormat
+from headwater.wire import check_not_newer
 
 ROOT = "backup"
 MANIFEST_KEY = f"{ROOT}/manifest"
@@ -128,7 +129,8 @@ def _furthest(ways: _Ways) -> Offsets:
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The identity of the topics in a backup. ``created_at`` is their time of creation (ms since
-    1970), which distinguishes them from later topics with the same names.
+    1970), which distinguishes them from later topics with the same names. ``version`` is that of
+    the segments, ``format`` that of the records in them; formats 1 and 2 did not note it.
     """
 
     partitions: int
@@ -136,6 +138,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str
     created_at: int
     version: int = FORMAT_VERSION
+    format: int | None = None
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -152,9 +155,11 @@ def decode_manifest(value: bytes) -> Manifest:
                 f"backup in format {version}, but this release reads format {FORMAT_VERSION}: "
                 "upgrade headwater"
             )
-        return msgspec.json.decode(value, type=Manifest)
+        manifest = msgspec.json.decode(value, type=Manifest)
     except msgspec.DecodeError as error:
         raise CorruptData(f"undecodable manifest of the backup: {error}", "manifest") from error
+    check_not_newer("backup", manifest.format or 0)
+    return manifest
 
 
 class _Version(msgspec.Struct):

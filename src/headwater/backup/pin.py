@@ -35,6 +35,10 @@ class BackupPin(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: int
     address: str = ""
 
+    def is_stale(self, now_ms: int) -> bool:
+        """Whether a third of the time has passed for which retention waits for the backup."""
+        return now_ms - self.complete_at >= (self.expires_at - self.complete_at) / 3
+
 
 _decode = msgspec.msgpack.Decoder(BackupPin)
 _encode = msgspec.msgpack.Encoder()

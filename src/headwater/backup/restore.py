@@ -25,6 +25,7 @@ from confluent_kafka import (
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from headwater.backup.archive import Archive
+from headwater.backup.exclusive import check_no_services, fence_compactor
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item
 from headwater.backup.hosted import HostedRoute, load_hosted, restore_hosted
 from headwater.backup.live import Live, live, values
@@ -33,14 +34,16 @@ from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import Conflict, CorruptData, NotEmpty
+from headwater.fleet.routes import LABELS
 from headwater.kafka import clients
+from headwater.kafka.layout import check_format
 from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.topics import ALL, connect_topics
 from headwater.kafka.writer import Writer
-from headwater.log.checkpoints import is_state_key
+from headwater.log.checkpoints import POLICY_KEY, is_state_key
 from headwater.log.sealing import is_chunk_key
 from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
-from headwater.topics import connect_topics
 
 Advance = Callable[[str], None]
 _AHEAD = 2
@@ -97,7 +100,7 @@ class RestorePlan:
             "agents": sum(p.records[INDEX] for p in parts),
             "snapshots": sum(p.records[SNAPSHOTS] for p in parts),
             "checkpoints": sum(p.records[CHECKPOINTS] for p in parts),
-            "hosted": len(self.hosted),
+            "hosted": sum(not each.agent_id.startswith(LABELS) for each in self.hosted),
             "size_bytes": sum(p.size_bytes for p in parts),
             "damaged": (*(each for p in parts for each in p.damaged), *self.damaged),
         }
@@ -140,6 +143,18 @@ def _check(archive: Archive, part: Live) -> None:
             )
 
 
+def check_target(config: Config, plan: RestorePlan) -> None:
+    """Raise what :func:`restore` would refuse the cluster with. Creates no topics."""
+    topics = clients.metadata(clients.admin(config), config).topics
+    if any(config.topic(spec.name) not in topics for spec in ALL):
+        check_format(config, {name: len(each.partitions) for name, each in topics.items()})
+        return
+    partitions = connect_topics(config.with_(partitions=len(plan.partitions), create_topics=False))
+    with closing(Target(config, partitions)) as target:
+        target.check_empty()
+    check_no_services(config)
+
+
 def restore(
     archive: Archive,
     config: Config,
@@ -152,7 +167,7 @@ def restore(
 
     With ``partial``, leaves out agents with missing snapshots, and lists them in the result. Raises
     :class:`NotEmpty` if the cluster has agents or events, :class:`TopicMismatch` if it has another
-    number of partitions, :class:`Conflict` if another process writes to it meanwhile, and
+    number of partitions, :class:`Conflict` if services run or another process writes to it, and
     :class:`~.relocate.Lost`.
     """
     started = time.perf_counter()
@@ -160,6 +175,7 @@ def restore(
     target = Target(config, partitions)
     try:
         target.check_empty()
+        check_no_services(config)
         writing = _Writing(archive, target, plan, partial, advance)
         writing.run()
     finally:
@@ -203,7 +219,10 @@ class _Writing:
         self._write((CHECKPOINTS, INDEX), self._lines)
         crash_point("restore.index_written")
         self._write_positions()
-        hosted = [each for each in self._plan.hosted if each.agent_id in self._agents]
+        target.check_alone(self._lines[INDEX])
+        hosted = [
+            each for each in self._plan.hosted if each.agent_id.removeprefix(LABELS) in self._agents
+        ]
         restore_hosted(target.config, hosted)
         crash_point("restore.before_end")
         target.mark(None)
@@ -272,6 +291,9 @@ class _Writing:
         if item.key == POSITION_KEY:
             self._positions[line.partition] = value
             return
+        if item.key.startswith(POLICY_KEY):
+            self._put(line, item, value)
+            return
         try:
             moved = relocation.entry(value)
         except PROOF_ERRORS:
@@ -290,13 +312,14 @@ _HOLDS = "{}[{}] holds {}: restore into an empty cluster, or use another prefix"
 class Line:
     """A partition that is written, with the expected offset of the next record."""
 
-    __slots__ = ("_fail", "end", "next", "partition", "topic")
+    __slots__ = ("_fail", "end", "next", "partition", "start", "topic")
 
     def __init__(
         self, topic: str, partition: int, start: int, fail: Callable[[Exception], None]
     ) -> None:
         self.topic = topic
         self.partition = partition
+        self.start = start
         self.next = start
         """Offset of the next record to be acknowledged."""
         self.end = start
@@ -370,6 +393,7 @@ class Target:
         So readers see that older events were deleted, as by retention, and use snapshots.
         """
         name, lines = self.config.topic("events"), self.lines("events")
+        self._check_no_events()  # after the ends were read: no acknowledged event is deleted
         for line in lines:
             if line.end == 0:
                 self.put(line, RESTORE_KEY, b"", None)
@@ -388,12 +412,7 @@ class Target:
         """Raise :class:`NotEmpty` if the cluster has agents or events, unless they are from an
         unfinished restore.
         """
-        firsts, ends = self._offsets("events", EARLIEST), self._offsets("events", LATEST)
-        for partition, (first, end) in enumerate(zip(firsts, ends, strict=True)):
-            if end == first:
-                continue
-            if end - first > 1 or self.read("events", partition)[0].key() != RESTORE_KEY:
-                raise NotEmpty(_HOLDS.format(self.config.topic("events"), partition, "events"))
+        self._check_no_events()
         ends = self._offsets("index", LATEST)
         if not any(ends) or self.unfinished():
             return
@@ -401,6 +420,24 @@ class Target:
             held = {m.key() or b"" for m in self.read("index", partition)} if end else ()
             if not all(key.startswith(b"!") for key in held):
                 raise NotEmpty(_HOLDS.format(self.config.topic("index"), partition, "agents"))
+
+    def _check_no_events(self) -> None:
+        firsts, ends = self._offsets("events", EARLIEST), self._offsets("events", LATEST)
+        for partition, (first, end) in enumerate(zip(firsts, ends, strict=True)):
+            if end == first:
+                continue
+            if end - first > 1 or self.read("events", partition)[0].key() != RESTORE_KEY:
+                raise NotEmpty(_HOLDS.format(self.config.topic("events"), partition, "events"))
+
+    def check_alone(self, index: Sequence[Line]) -> None:
+        """After the index was written: fence the compactors that read it before, such as suspended
+        ones, and raise if a service or an agent has started meanwhile.
+        """
+        for line, end in zip(index, self._offsets("index", LATEST), strict=True):
+            if (line.start, line.end) != (0, end):  # a compactor writes there before it reads
+                fence_compactor(self.config, line.partition)
+        self._check_no_events()
+        check_no_services(self.config)
 
     def unfinished(self) -> bool:
         """Whether the cluster has an unfinished restore."""

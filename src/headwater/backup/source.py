@@ -2,73 +2,117 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
-from headwater.backup.archive import Archive
+from headwater.backup.archive import Archive, end_of
 from headwater.backup.format import SNAPSHOTS
-from headwater.backup.pin import read_pin
-from headwater.compression import Codec, compress, decompress
+from headwater.backup.pin import BackupPin, read_pin
 from headwater.config import Config
-from headwater.errors import ConfigError, CorruptData, KeyNotFound, PointNotFound
+from headwater.errors import (
+    AgentNotFound,
+    ConfigError,
+    CorruptData,
+    HeadwaterError,
+    KeyNotFound,
+    Unavailable,
+    Unprovable,
+)
+from headwater.kafka.layout import topics_created_at
 from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import partition_of
 from headwater.log.sealing import decode_snapshot, is_chunk_key
 from headwater.log.snapshots import PROOF_ERRORS, Snapshot
-from headwater.recovery.layers import BACKUP, REPLICA, ProofSource
-from headwater.tiers import Tier, open_tier
+from headwater.tiers import open_tier
 from headwater.tiers.keys import agent_key
+from headwater.wire.compression import Codec, compress, decompress
+
+REPLICA = "replica"
+BACKUP = "backup"
 
 
-class _Place:
-    """A tier that is opened when it is first needed."""
+class ProofSource(Protocol):
+    """Snapshots outside of the cluster: a replica or a backup."""
 
-    def __init__(self, url: str) -> None:
-        self._url = url
-        self._tier: Tier | None = None
-        self._lock = threading.Lock()
+    @property
+    def layer(self) -> str:
+        """:data:`REPLICA` or :data:`BACKUP`."""
 
-    def open(self) -> Tier:
-        """The tier. Raises :class:`ConfigError`, :class:`Unavailable`."""
-        with self._lock:
-            if self._tier is None:
-                self._tier = open_tier(self._url)
-            return self._tier
+    def find(self, agent_id: str) -> Iterable[Snapshot]:
+        """The agent's snapshots in any order. May raise after some, see :func:`is_answer`."""
 
     def close(self) -> None:
-        """Close the tier if it was opened."""
-        with self._lock:
-            if self._tier is not None:
-                self._tier.close()
-            self._tier = None
+        """Close connections."""
 
 
-class BackupSource(_Place):
-    """Finds an agent's snapshots in a backup, also those that were deleted since."""
+def is_answer(error: HeadwaterError) -> bool:
+    """Whether a source that raised this was read, and cannot prove a state. Any other error leaves
+    that unknown: no connection, no rights, a wrong setting, a missing package, a newer format.
+    """
+    if isinstance(error, CorruptData):
+        return error.check != "database"  # which says nothing about the values in it
+    return isinstance(error, Unprovable | AgentNotFound)
+
+
+class BackupSource:
+    """Finds an agent's snapshots in the backup, also those that were deleted since. Its address is
+    the setting ``backup``, or else the one that the cluster has.
+    """
 
     layer = BACKUP
 
-    def find(self, agent_id: str) -> Iterable[Snapshot]:
-        """The agent's snapshots. Skips corrupt segments, but raises :class:`CorruptData` if it then
-        finds none.
-        """
-        archive = Archive(self.open())
-        partition = partition_of(agent_id.encode(), archive.manifest().partitions)
+    def __init__(self, config: Config, partitions: int, readers: ReaderPool) -> None:
+        self._config = config
+        self._partitions = partitions
+        self._readers = readers
+
+    def find(self, agent_id: str) -> Iterator[Snapshot]:
+        """The agent's snapshots. Raises after them if the cluster knows of more than was found."""
+        partition = partition_of(agent_id.encode(), self._partitions)
+        with self._readers.lend() as reader:
+            pin = read_pin(reader, self._config, partition)
+        if pin is None and not self._config.backup:
+            raise Unprovable("the cluster has no backup")
+        address = self._config.backup or (pin.address if pin else "")
+        if not address:
+            raise ConfigError("set HEADWATER_BACKUP: the backup's address is not published")
+        with open_tier(address, self._config, must_exist=True) as tier:
+            yield from self._search(Archive(tier), agent_id, pin)
+
+    def _search(self, archive: Archive, agent_id: str, pin: BackupPin | None) -> Iterator[Snapshot]:
+        try:
+            manifest = archive.manifest()
+        except CorruptData as error:  # the segments may be intact
+            raise Unavailable(f"the backup's manifest cannot be read: {error}") from error
+        names = archive.chain(partition_of(agent_id.encode(), manifest.partitions))
         values: dict[int, tuple[bytes, bytes]] = {}
         damage: list[CorruptData] = []
-        for name in archive.chain(partition):
+        for name in names:
             try:
                 segment = archive.read(name)
                 values.update(_of(agent_id, segment.items, segment.values))
             except CorruptData as error:
                 damage.append(error)
-        found = list(_decoded(values))
-        if damage and not found:
-            raise damage[0]
-        return found
+        yield from _decoded(values)
+        if pin is not None:
+            self._check_whole(manifest.created_at, end_of(names).snapshots, pin)
+        if damage:
+            raise min(damage, key=is_answer)
+
+    def _check_whole(self, created_at: int, reached: int, pin: BackupPin) -> None:
+        with self._readers.lend() as reader:
+            if created_at != topics_created_at(self._config, reader):
+                raise ConfigError("this is the backup of other topics; check HEADWATER_BACKUP")
+        if reached < pin.snapshots:
+            raise Unavailable(
+                f"the backup had copied snapshots up to offset {pin.snapshots}, but its segments "
+                f"end at {reached}; see `headwater backup verify`"
+            )
+
+    def close(self) -> None:
+        """Nothing stays open."""
 
 
 def _of(agent_id: str, items: Any, read: Any) -> Iterator[tuple[int, tuple[bytes, bytes]]]:
@@ -92,17 +136,25 @@ def _decoded(values: dict[int, tuple[bytes, bytes]]) -> Iterator[Snapshot]:
             continue  # other snapshots may suffice
 
 
-class ReplicaSource(_Place):
+class ReplicaSource:
     """The newest full snapshot of each agent, kept under the agent's own key."""
 
     layer = REPLICA
 
+    def __init__(self, address: str, config: Config) -> None:
+        self._config = config
+        self._address = address
+
     def find(self, agent_id: str) -> Iterable[Snapshot]:
         """The snapshot, if there is one."""
         try:
-            return [decode_replica(self.open().load(replica_key(agent_id)))]
+            with open_tier(self._address, self._config, must_exist=True) as tier:
+                return [decode_replica(tier.load(replica_key(agent_id)))]
         except KeyNotFound:
             return []
+
+    def close(self) -> None:
+        """Nothing stays open."""
 
 
 def replica_key(agent_id: str) -> str:
@@ -131,43 +183,11 @@ def decode_replica(value: bytes) -> Snapshot:
         raise CorruptData(f"undecodable replica: {error}", "replica") from error
 
 
-class PublishedBackup:
-    """The backup whose address the cluster has, for processes without the setting ``backup``."""
-
-    layer = BACKUP
-
-    def __init__(self, config: Config, partitions: int, readers: ReaderPool) -> None:
-        self._config = config
-        self._partitions = partitions
-        self._readers = readers
-
-    def find(self, agent_id: str) -> Iterable[Snapshot]:
-        """The agent's snapshots, as in :meth:`BackupSource.find`."""
-        with self._readers.lend() as reader:
-            pin = read_pin(reader, self._config, partition_of(agent_id.encode(), self._partitions))
-        if pin is None:
-            raise PointNotFound("the cluster has no backup")
-        if not pin.address:
-            raise ConfigError("set HEADWATER_BACKUP: the backup's address is not published")
-        source = BackupSource(pin.address)
-        try:
-            return source.find(agent_id)
-        finally:
-            source.close()
-
-    def close(self) -> None:
-        """Nothing stays open."""
-
-
 def sources_of(config: Config, partitions: int, readers: ReaderPool) -> list[ProofSource]:
     """The sources in the order of the search. Does not open them. ``readers`` must not wait for
     open transactions.
     """
     found: list[ProofSource] = []
     if config.replica is not None:
-        found.append(ReplicaSource(config.replica))
-    if config.backup is not None:
-        found.append(BackupSource(config.backup))
-    else:
-        found.append(PublishedBackup(config, partitions, readers))
-    return found
+        found.append(ReplicaSource(config.replica, config))
+    return [*found, BackupSource(config, partitions, readers)]

@@ -22,6 +22,7 @@ from headwater.checking.search import (
     SessionOrder,
     Undecided,
 )
+from headwater.config.convert import DurationLike, as_choice, as_duration
 from headwater.errors import InvalidHistory
 
 _SLICE = 2_000
@@ -53,8 +54,8 @@ def check(
     history: Sequence[Operation],
     *,
     model: Model,
-    level: Consistency = Consistency.LINEARIZABLE,
-    timeout: timedelta = timedelta(minutes=1),
+    level: Consistency | str = Consistency.LINEARIZABLE,
+    timeout: DurationLike = timedelta(minutes=1),
 ) -> ConsistencyVerdict:
     """Whether a history of operations has a consistency level.
 
@@ -62,7 +63,8 @@ def check(
     process.
     """
     _validate(history, model)
-    budget = CheckBudget(timeout.total_seconds())
+    level = Consistency(as_choice(level, "level", list(Consistency)))
+    budget = CheckBudget(as_duration(timeout, "timeout").total_seconds())
     try:
         suspects = _find_contradiction(history, model, level, budget)
     except Undecided as reason:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from headwater.errors import InvalidHistory
+from headwater.config.files import read_text
+from headwater.errors import ConfigError, InvalidHistory, describe
 
 if TYPE_CHECKING:
     from _typeshed import StrPath
@@ -80,13 +82,17 @@ def _text(value: Any) -> str:
     return text if len(text) <= _LONGEST else f"{text[:half]}...{text[-half:]}"
 
 
-def read_history(path: StrPath) -> list[Operation]:
+def read_history(path: StrPath, *, max_bytes: float = math.inf) -> list[Operation]:
     """The operations of a file, in the order of their invocation.
 
-    Raises :class:`InvalidHistory` if a line is not an event, or does not fit those before it.
+    Raises :class:`InvalidHistory` if a line is not an event or does not fit those before it, and
+    for a file of more than ``max_bytes``.
     """
-    with open(path, encoding="utf-8", errors="surrogateescape") as file:  # noqa: PTH123
-        return parse_history(file, str(path))
+    try:
+        text = read_text(Path(path), max_bytes, errors="surrogateescape")
+    except ConfigError as error:
+        raise InvalidHistory(f"cannot read {path}: {error}") from None
+    return parse_history(text.split("\n"), str(path))
 
 
 def parse_history(lines: Iterable[str], name: str = "history") -> list[Operation]:
@@ -115,38 +121,82 @@ def parse_history(lines: Iterable[str], name: str = "history") -> list[Operation
     return sorted([*found, *pending.values()], key=lambda operation: operation.invoked)
 
 
-_TYPES = frozenset({"invoke", "ok", "fail", "info"})
+_TYPES = ("fail", "info", "invoke", "ok")
+_FIELDS = frozenset({"index", "process", "type", "f", "key", "value", "error"})
+_MISNAMED = {
+    **{name: name for name in _FIELDS},
+    **dict.fromkeys(("k", "keys", "register"), "key"),
+    **dict.fromkeys(("v", "val", "values"), "value"),
+    "idx": "index",
+    "err": "error",
+}
+_WITH_VALUE = {"invoke": ("write", "put", "append", "cas"), "ok": ("read", "get")}
+_DEEPEST = 100
+
+_Placed = tuple[str, dict[str, Any]]
 
 
-def _events(lines: Iterable[str], name: str) -> Iterator[tuple[str, dict[str, Any]]]:
+def _events(lines: Iterable[str], name: str) -> list[_Placed]:
     """Each event with its place in the file, in real-time order."""
-    events: dict[int, tuple[str, dict[str, Any]]] = {}
+    events: dict[int, _Placed] = {}
     for number, line in enumerate(lines, 1):
-        if not line.strip():
+        if not (line := line.removeprefix("\ufeff").strip()):
             continue
         place = f"{name}, line {number}"
-        try:
-            event = json.loads(line)
-        except ValueError as error:
-            raise InvalidHistory(f"{place}: not JSON: {error}") from error
+        event = _event(line, place)
+        index = event.setdefault("index", number)
+        if isinstance(index, float) and index.is_integer():  # as data frames write it
+            index = event["index"] = int(index)
+        if not isinstance(index, int) or index in events:
+            raise InvalidHistory(f"{place}: index {describe(index)} is not a unique integer")
+        events[index] = place, event
+    ordered = [events[index] for index in sorted(events)]
+    _check_values(ordered)
+    return ordered
+
+
+def _event(line: str, place: str) -> dict[str, Any]:
+    try:
+        event = json.loads(line)
         if not isinstance(event, dict) or not event.keys() >= {"process", "type", "f"}:
             raise InvalidHistory(f"{place}: an event is an object with process, type and f")
-        if event["type"] not in _TYPES:
-            raise InvalidHistory(f"{place}: type {event['type']!r} is not one of {sorted(_TYPES)}")
-        index = event.setdefault("index", number)
-        if not isinstance(index, int) or index in events:
-            raise InvalidHistory(f"{place}: index {index!r} is not a unique integer")
-        event["process"] = _hashable(event["process"])
-        events[index] = place, event
-    return (events[index] for index in sorted(events))
+        for name in event.keys() & {"process", "key", "value"}:
+            event[name] = _hashable(event[name])
+    except ValueError as error:
+        raise InvalidHistory(f"{place}: not JSON: {error}; write one object a line") from error
+    except RecursionError:
+        raise InvalidHistory(f"{place}: nested more than {_DEEPEST} levels deep") from None
+    if event["type"] not in _TYPES:
+        raise InvalidHistory(f"{place}: type {describe(event['type'])} is not one of {[*_TYPES]}")
+    if isinstance(event["f"], list | dict):
+        raise InvalidHistory(f"{place}: f must be the name of a function")
+    for other in event.keys() - _FIELDS:
+        if (meant := _MISNAMED.get(other.strip(" :").lower(), other)) not in event:
+            raise InvalidHistory(f"{place}: has {other!r} but no {meant!r}; rename the field")
+    return event
+
+
+def _check_values(events: list[_Placed]) -> None:
+    """Refuse values under another name: read as null, they would make any history consistent.
+
+    Recorders may omit a null, and add fields of their own, which then also stand beside values.
+    """
+    needed = [each for each in events if each[1]["f"] in _WITH_VALUE.get(each[1]["type"], ())]
+    usual = {name for _, event in needed if "value" in event for name in event}
+    for place, event in needed:
+        if "value" not in event and (not usual or event.keys() - usual - _FIELDS):
+            raise InvalidHistory(
+                f"{place}: this {event['f']} has no 'value'; rename the field that holds it, "
+                'or add "value": null'
+            )
 
 
 def _invocation(event: dict[str, Any]) -> Operation:
     return Operation(
         process=event["process"],
         function=event["f"],
-        key=_hashable(event.get("key")),
-        value=_hashable(event.get("value")),
+        key=event.get("key"),
+        value=event.get("value"),
         invoked=event["index"],
     )
 
@@ -156,7 +206,7 @@ def _completed(operation: Operation, event: dict[str, Any]) -> list[Operation]:
     if event["type"] == "info":
         return [operation]
     if event["type"] == "ok":
-        result = _hashable(event.get("value"))
+        result = event.get("value")
         return [replace(operation, outcome=Outcome.OK, completed=event["index"], result=result)]
     # With an error, the store was not reached or could not answer. Without one, it answered "no",
     # which says something about its state.
@@ -172,16 +222,18 @@ class _Boolean(Enum):
     TRUE = True
 
 
-def _hashable(value: Any) -> Any:
+def _hashable(value: Any, depth: int = 0) -> Any:
     """A JSON value that can be in a set, and equals no different one: lists as tuples, objects as
     frozen sets of pairs.
     """
+    if depth > _DEEPEST:  # before comparing or printing it would raise the same
+        raise RecursionError
     if isinstance(value, bool):
         return _Boolean(value)
     if isinstance(value, list):
-        return tuple(map(_hashable, value))
+        return tuple(_hashable(each, depth + 1) for each in value)
     if isinstance(value, dict):
-        return frozenset((key, _hashable(each)) for key, each in value.items())
+        return frozenset((key, _hashable(each, depth + 1)) for key, each in value.items())
     return value
 
 

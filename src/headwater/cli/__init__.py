@@ -16,15 +16,17 @@ from functools import partial
 from importlib import import_module
 from typing import Any, cast
 
+from headwater.text import install_hint
+
 try:
     import click
 except ModuleNotFoundError:
-    sys.exit("headwater's command line needs an extra: pip install 'headwater[cli]'")
+    sys.exit(f"headwater's command line needs an extra: {install_hint('cli')}")
 
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
 from headwater.errors import HeadwaterError
-from headwater.printing import log_to_stderr, printable
+from headwater.text import error_text, log_to_stderr, printable
 
 log = logging.getLogger("headwater.cli")
 
@@ -33,6 +35,8 @@ SECTIONS = {
         "up": ("local", "Start a local Kafka and all services."),
         "node": ("control", "Run a node, drain it, or send it a command."),
         "start": ("control", "Start agents on nodes."),
+        "send": ("messages", "Send a message to an agent."),
+        "result": ("life", "Wait for an agent's result, and print it."),
         "stop": ("control", "Stop agents until they are started again."),
         "pause": ("control", "Pause agents: they take no further steps."),
         "resume": ("control", "Resume paused agents."),
@@ -40,13 +44,16 @@ SECTIONS = {
         "demo": ("local", "Watch agents survive SIGKILL without losing a step."),
     },
     "Inspect": {
+        "console": ("console", "Show the fleet, agents and incidents in a browser."),
         "agents": ("agents", "List the agents."),
         "show": ("agents", "Show an agent's state, current or past."),
+        "inbox": ("messages", "List an agent's unread messages."),
         "history": ("agents", "Show an agent's log, record by record."),
         "diff": ("agents", "Show what changed in an agent's state."),
         "snapshots": ("agents", "List an agent's snapshots."),
         "nodes": ("nodes", "List the nodes, clients and services."),
         "locate": ("nodes", "Show which node runs an agent."),
+        "metrics": ("metrics", "Show states, transitions, errors, latency and throughput."),
         "failures": ("failures", "List the open failures."),
         "incident": ("failures", "Show one failure: what happened and what was tried."),
         "audit": ("failures", "Show what was detected, decided and done, in order."),
@@ -55,6 +62,7 @@ SECTIONS = {
     },
     "Repair": {
         "restore": ("change", "Restore an agent to an earlier state."),
+        "delete": ("change", "Delete or erase an agent with its children."),
         "fork": ("change", "Create an agent from another one's state."),
         "checkpoint": ("change", "Create, list, export and import checkpoints."),
         "verify": ("recovery", "Verify agents: replay the log and compare."),
@@ -68,6 +76,7 @@ SECTIONS = {
     "Operate": {
         "backup": ("backup", "Back up all agents to a storage tier."),
         "restore-cluster": ("backup", "Fill an empty cluster from a backup."),
+        "upgrade": ("upgrade", "Migrate a stopped installation from format 1."),
         "prune": ("services", "Delete expired snapshots, checkpoints and events."),
         "drill": ("drill", "Cause a failure and measure the recovery."),
         "recover": ("recovery", "Measure how long agents take to recover."),
@@ -106,7 +115,7 @@ class Headwater(click.Group):
             if error.name is None or error.name.partition(".")[0] == "headwater":
                 raise
             raise click.ClickException(
-                f"`headwater {cmd_name}` needs {error.name}: pip install 'headwater[cli,local]'"
+                f"`headwater {cmd_name}` needs {error.name}: {install_hint('cli,local')}"
             ) from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -152,7 +161,7 @@ def _run(command: Callable[[], Any]) -> int:
     except Exception as error:
         log.debug("traceback of the error", exc_info=True)
         say(
-            f"headwater: unexpected {error!r}: this is a bug in headwater; "
+            f"headwater: unexpected {error_text(error)}: this is a bug in headwater; "
             "`headwater -vv ...` shows the traceback"
         )
         return Exit.FAILED
@@ -203,7 +212,7 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 )
 @click.option(
     "--profile",
-    type=click.Choice(["default", "fast"]),
+    type=click.Choice(["default", "fast"], case_sensitive=False),
     help="Failover speed: leases of 3 s, or of 0.6 s. Default: HEADWATER_PROFILE.",
 )
 @click.option(

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater._compat import former_json
 from headwater.cli.connection import reading
 from headwater.cli.errors import Exit, NoTopics
+from headwater.cli.life import label_option
 from headwater.cli.options import (
     MOMENT,
     MomentCommand,
@@ -51,6 +53,7 @@ class _Row:
     partition: int
     entry: IndexEntry
     owner_gone: bool
+    labels: dict[str, str]
     prediction: Prediction | None = None
 
     @property
@@ -74,15 +77,18 @@ _SORT_KEYS: dict[str, Callable[[_Row], Any]] = {
     default="id",
     help="Sort by id, or largest first; rto is the predicted recovery time.",
 )
+@label_option(
+    "Only agents with this label; NAME alone: with any value. Repeat for more.", selects=True
+)
 @json_option
-def agents(long: bool, sort: str, as_json: bool) -> None:
+def agents(long: bool, sort: str, labels: dict[str, Any], as_json: bool) -> None:
     """List the agents.
 
     OWNER is the process that owns the agent, or "-"; "(gone)" says that its lease has expired, so
     that another process can claim the agent. With --sort rto or --json, also predicts how long
     recovering each agent would take, which takes a second to measure.
     """
-    rows, fleet = _rows(predicting=as_json or sort == "rto")
+    rows, fleet = _rows(labels, predicting=as_json or sort == "rto")
     rows.sort(key=lambda row: (_SORT_KEYS[sort](row), row.entry.head.agent_id))
     if as_json:
         emit_json([_agent_json(row) for row in rows])
@@ -100,14 +106,19 @@ def agents(long: bool, sort: str, as_json: bool) -> None:
         say("no agents")
 
 
-def _rows(*, predicting: bool) -> tuple[list[_Row], FleetPrediction | None]:
+def _rows(labels: dict[str, Any], *, predicting: bool) -> tuple[list[_Row], FleetPrediction | None]:
+    from headwater.fleet.directory import AgentDirectory
     from headwater.recovery.bulk import agent_heads
     from headwater.recovery.calibrate import Predictor
+    from headwater.state.life import as_selector
 
     try:
         # Predict for a client that follows the index, as every node does.
         with reading(follow_index=predicting) as recovery:
-            entries = list(agent_heads(recovery))
+            labelled = AgentDirectory(recovery.config, recovery.scans).find(as_selector(labels))
+            entries = [
+                e for e in agent_heads(recovery) if not labels or e.head.agent_id in labelled
+            ]
             fleet = Predictor(recovery).fleet(entries) if predicting and entries else None
             predictions = fleet.agents if fleet else [None] * len(entries)
             heads = [entry.head for entry in entries]
@@ -116,6 +127,7 @@ def _rows(*, predicting: bool) -> tuple[list[_Row], FleetPrediction | None]:
                 _Row(
                     partition=recovery.partition_of(e.head.agent_id),
                     entry=e,
+                    labels=labelled.get(e.head.agent_id, {}),
                     owner_gone=e.head.owned and e.head.incarnation not in live,
                     prediction=p,
                 )
@@ -128,7 +140,7 @@ def _rows(*, predicting: bool) -> tuple[list[_Row], FleetPrediction | None]:
 
 def _live_owners(config: Config) -> set[bytes]:
     """The incarnations of the live processes."""
-    from headwater.cli.nodes import read_processes
+    from headwater.fleet.processes import read_processes
 
     return {
         each.process.incarnation for each in read_processes(config) if each.is_live and each.process
@@ -140,6 +152,7 @@ def _agent_json(row: _Row) -> dict[str, Any]:
     return {
         **_head_json(row.entry.head),
         "owner_gone": row.owner_gone,
+        "labels": row.labels,
         "partition": row.partition,
         "snapshots": len(row.entry.snapshots),
         "snapshot_bytes": row.snapshot_bytes,
@@ -204,16 +217,20 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
 
     With --json, values without a JSON type are tagged: {"$datetime": "2026-01-02T03:04:05+00:00"}.
     """
-    from headwater.cli.tagged import to_tagged
+    from headwater.ext.graph_threads.messages import thread_messages
+    from headwater.state.tagged import to_tagged
+    from headwater.state.types import NO_TYPES
+    from headwater.text import encodable
 
     found = _recover(agent_id, moment)
-    document: Any = found.agent.document
+    document = NO_TYPES.load(found.agent.document)
+    messages = thread_messages(found.state) if agent_id.startswith("langgraph/") else None
     if field is not None:
-        value = look_up(document, field)
+        value = look_up(document if messages is None else {**document, "messages": messages}, field)
         if as_json:
             emit_json(to_tagged(value))
         elif isinstance(value, str) and not sys.stdout.isatty():
-            emit_exactly(value)
+            emit_exactly(encodable(value))
         else:
             emit_value(value)
     elif as_json:
@@ -222,6 +239,7 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
                 **(_head_json(found.head) if moment is None else record_json(found, _PAST)),
                 **record_json(found, "state_hash inapplicable"),
                 "state": to_tagged(document),
+                **({} if messages is None else {"messages": to_tagged(messages)}),
             }
         )
     else:
@@ -230,7 +248,7 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
         emit_fields(fields if moment is None else fields[:2])
         emit_fields([("state", found.state_hash.hex())])
         echo()
-        emit_value(document)
+        emit_value(document if messages is None else {"messages": messages})
 
 
 _PAST = "agent_id version warnings"
@@ -267,9 +285,14 @@ def look_up(value: Any, path: str) -> Any:
 
     Keys may contain dots and brackets: the longest matching key is used.
     """
+    from headwater.state.objects import StoredObject
+
     rest = path
     while rest:
+        if isinstance(value, StoredObject):
+            value = value.fields
         if isinstance(value, dict):
+            value = {f"[{k}]" if type(k) is int else str(k): item for k, item in value.items()}
             rest = rest.removeprefix(".")
             matching = [key for key in value if _starts_with(rest, key)]
             if not matching:
@@ -322,7 +345,7 @@ def history(agent_id: str, limit: int | None, long: bool, as_json: bool) -> None
     if not entries:
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
     if as_json:
-        emit_json([_entry_json(entry) for entry in entries])
+        emit_json([former_json(_entry_json(entry)) for entry in entries])
     else:
         columns = _HISTORY_LONG if long else _HISTORY
         emit_columns(columns, map(_entry_cells, entries), "OFFSET EPOCH SEQ VERSION")
@@ -416,7 +439,7 @@ def _short(value: Any, width: int | None) -> str:
 
 
 def _difference_json(found: Difference) -> dict[str, Any]:
-    from headwater.cli.tagged import to_tagged
+    from headwater.state.tagged import to_tagged
 
     return {
         "before": found.before,
@@ -430,7 +453,7 @@ def _difference_json(found: Difference) -> dict[str, Any]:
 
 def places_json(found: Difference) -> list[dict[str, Any]]:
     """The places that differ as JSON, values tagged as in ``show --json``."""
-    from headwater.cli.tagged import to_tagged
+    from headwater.state.tagged import to_tagged
 
     return [
         {
@@ -444,28 +467,34 @@ def places_json(found: Difference) -> list[dict[str, Any]]:
 
 
 @click.command()
-@agent_argument()
+@agent_argument(required=False)
 @click.option("--session", metavar="NAME", help="Only snapshots of this session.")
 @number_option("--limit", None, "Only the newest N of each session; 10 unless configured.")
 @long_option
 @json_option
 def snapshots(
-    agent_id: str, session: str | None, limit: int | None, long: bool, as_json: bool
+    agent_id: str | None, session: str | None, limit: int | None, long: bool, as_json: bool
 ) -> None:
     """List an agent's snapshots.
 
     Lists what retention keeps, newest first. `show --at`, `diff`, `fork` and `restore` accept the
-    ID. READS is the number of records that recovering the snapshot reads.
+    ID. READS is the number of records that recovering the snapshot reads. With --session and no
+    agent, lists that session across its agents.
     """
     from headwater.log.records import check_agent_id
     from headwater.recovery.listing import list_snapshots
 
+    if agent_id is not None:
+        check_agent_id(agent_id)
+    elif session is None:
+        raise click.UsageError("give an agent's ID, --session, or both")
     with reading() as recovery:
-        found = list_snapshots(recovery, check_agent_id(agent_id), session, limit)
+        found = list_snapshots(recovery, agent_id, session, limit)
     if as_json:
-        emit_json([_snapshot_json(info) for info in found])
+        emit_json([former_json(_snapshot_json(info)) for info in found])
     elif found:
         columns = _SNAPSHOTS_LONG if long else _SNAPSHOTS
+        columns = columns if agent_id else f"AGENT {columns}"
         emit_columns(columns, map(_snapshot_cells, found), "VERSION STEP SIZE READS")
     else:
         say("no snapshots")
@@ -480,6 +509,7 @@ _SNAPSHOTS_LONG = "ID KIND VERSION STATUS STEP SESSION TIME SIZE READS WHAT"
 
 def _snapshot_cells(info: SnapshotInfo) -> dict[str, object]:
     return {
+        "AGENT": info.agent_id,
         "ID": info.snapshot_id,
         "KIND": info.kind,
         "VERSION": info.version,

@@ -8,9 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater.cli import apps
 from headwater.cli.connection import NO_SERVER, check_topics, load_config, silence_client_logs
 from headwater.cli.errors import Exit
-from headwater.cli.options import dry_run_option, duration_option, json_option, yes_option
+from headwater.cli.options import (
+    dry_run_option,
+    json_option,
+    service_option,
+    service_options,
+    yes_option,
+)
 from headwater.cli.output import (
     confirm,
     counted,
@@ -22,8 +29,8 @@ from headwater.cli.output import (
     say,
     size,
 )
+from headwater.config import services
 from headwater.errors import ConfigError, CorruptData, HeadwaterError
-from headwater.loader import load_app
 
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
@@ -34,25 +41,12 @@ _COMPARE_TIMEOUT = timedelta(seconds=3)
 _VERIFY_CACHE_BYTES = 128 << 20
 _RESTORE_CACHE_BYTES = 256 << 20
 _MAX_LISTED = 10
+_EMPTY = (
+    "the backup is EMPTY: it has no agents. Only compacted changes are copied: let "
+    "`headwater compact` catch up, then back up again"
+)
 
-_to_option = click.option(
-    "--to", "url", metavar="URL", help="Location of the backup. Default: HEADWATER_BACKUP."
-)
-_replica_option = click.option(
-    "--replica",
-    metavar="URL",
-    help="Also keep each agent's newest full snapshot here. Default: HEADWATER_REPLICA.",
-)
-_hold_option = duration_option(
-    "--hold", "3d", "How long retention keeps records for the backup after it has stopped."
-)
-_segment_bytes_option = click.option(
-    "--segment-bytes",
-    type=click.IntRange(1 << 10, 32 << 20),
-    default=16 << 20,
-    metavar="N",
-    help="Largest segment, before compression.",
-)
+_to_option = service_option(services.BACKUP_TO, "url")
 
 
 @click.group()
@@ -61,45 +55,37 @@ def backup() -> None:
 
 
 @backup.command()
-@_to_option
-@_replica_option
-@duration_option("--interval", "10s", "Time between two copies.")
-@_hold_option
-@_segment_bytes_option
-@click.option("--json-stats", is_flag=True, help="Print statistics as JSON at the end.")
-def run(url: str | None, replica: str | None, **options: Any) -> None:
+@service_options(services.BACKUP)
+def run(to: str | None, replica: str | None, **options: Any) -> None:
     """Back up continuously.
 
     Any number of instances share the partitions. SIGTERM and Ctrl-C stop it after a last copy.
     """
     config = load_config()
-    app = load_app("consumers.backup.app")
-    app.run(config, _location(config, url), replica=replica or config.replica, **options)
+    app = apps.backup_app
+    app.run(config, _location(config, to), replica=replica or config.replica, **options)
 
 
 @backup.command()
-@_to_option
-@_replica_option
-@_hold_option
-@_segment_bytes_option
+@service_options(services.BACKUP_ONCE)
 @json_option
 def once(
-    url: str | None, replica: str | None, hold: timedelta, segment_bytes: int, as_json: bool
+    to: str | None, replica: str | None, hold: timedelta, segment_bytes: int, as_json: bool
 ) -> None:
     """Copy what the backup does not have yet, then exit; for a scheduler."""
     from headwater.tiers import open_tier
 
     silence_client_logs()
     config = load_config()
-    app = load_app("consumers.backup")
+    app = apps.backup
     second = replica or config.replica
     with ExitStack() as stack:
         copied = app.run_once(
             config,
-            stack.enter_context(open_tier(_location(config, url))),
+            stack.enter_context(open_tier(_location(config, to), config)),
             segment_bytes=segment_bytes,
             hold=hold,
-            replica=stack.enter_context(open_tier(second)) if second else None,
+            replica=stack.enter_context(open_tier(second, config)) if second else None,
             advance=stack.enter_context(progress()),
         )
     total = app.Copies()
@@ -126,8 +112,8 @@ def status(url: str | None, as_json: bool) -> Exit:
 
     silence_client_logs()
     config = load_config()
-    with open_tier(_existing(config, url)) as tier:
-        found = load_app("consumers.backup").status(config, tier)
+    with open_tier(_existing(config, url), config) as tier:
+        found = apps.backup.status(config, tier)
     partitions = found.partitions
     segments, size_bytes = (
         sum(getattr(part, name) for part in partitions) for name in ("segments", "size_bytes")
@@ -144,7 +130,9 @@ def status(url: str | None, as_json: bool) -> Exit:
                 "size_bytes": size_bytes,
                 "lag_records": sum(part.lag_records for part in partitions) if known else None,
                 "lag_seconds": (
-                    max((part.lag_seconds for part in partitions), default=0.0) if known else None
+                    max((part.lag_seconds or 0.0 for part in partitions), default=0.0)
+                    if known
+                    else None
                 ),
                 "unreachable": found.unreachable,
             }
@@ -181,18 +169,22 @@ def verify(url: str | None, as_json: bool) -> Exit:
     """Read the whole backup, and verify every agent in it.
 
     Needs no Kafka. If the cluster answers, also reports how many versions each agent in the backup
-    is behind. Exits with 1 if a segment is damaged or missing, or an agent cannot be verified.
+    is behind. Exits with 1 if a segment is damaged or missing, an agent cannot be verified, or
+    the backup is empty and the cluster is not known to be.
     """
     from headwater.backup.archive import Archive
     from headwater.backup.hosted import load_hosted
     from headwater.backup.prove import prove
-    from headwater.tiers import open_tier
+    from headwater.upgrade.backups import open_backup
 
     silence_client_logs()
     config = _config_without_kafka()
     agents: list[Proved] = []
-    damaged: list[str] = []
-    with open_tier(_existing(config, url)) as tier, progress() as advance:
+    with (
+        progress() as advance,
+        open_backup(_existing(config, url), config, partial=True, advance=advance) as opened,
+    ):
+        tier, damaged = opened
         archive = Archive(tier, _VERIFY_CACHE_BYTES)
         archive.manifest()
         # Read first: what agents write during the verification is not missing.
@@ -223,12 +215,13 @@ def verify(url: str | None, as_json: bool) -> Exit:
     for each in failed:
         say(f"{each.agent_id} FAILED: {each.problem}")
     result = f"{len(failed)} FAILED" if failed else "all ok"
-    say(f"{counted(len(agents), 'agent')} verified: {result}")
+    say(f"{counted(len(agents), 'agent')} verified: {result}" if agents else _EMPTY)
     if not_compared is None:
         _print_lag({each.agent_id: each.version for each in agents}, versions)
     else:
         say(f"cannot compare with the cluster: {not_compared}")
-    return Exit.FAILED if failed or damaged else Exit.OK
+    lacks_agents = not agents and (bool(versions) or not_compared is not None)
+    return Exit.FAILED if failed or damaged or lacks_agents else Exit.OK
 
 
 def _cluster_versions(config: Config, archive: Archive) -> tuple[dict[str, int], str | None]:
@@ -237,7 +230,7 @@ def _cluster_versions(config: Config, archive: Archive) -> tuple[dict[str, int],
         return {}, "no Kafka is configured"
     config = config.with_(read_timeout=min(config.read_timeout, _COMPARE_TIMEOUT))
     try:
-        return load_app("consumers.backup").cluster_versions(config, archive), None
+        return apps.backup.cluster_versions(config, archive), None
     except HeadwaterError as error:
         return {}, str(error)
 
@@ -280,14 +273,14 @@ def release(yes: bool) -> None:
     if confirm(
         f"let retention delete records of {config.prefix}* that no backup has", yes=yes, final=True
     ):
-        partitions = load_app("consumers.backup").release(config)
+        partitions = apps.backup.release(config)
         say(f"done, for {counted(partitions, 'partition')}")
 
 
 def _location(config: Config, url: str | None) -> str:
     found = url or config.backup
     if found is None:
-        raise click.UsageError("no backup location: pass --to URL, or set HEADWATER_BACKUP")
+        raise click.UsageError(services.NO_BACKUP)
     return found
 
 
@@ -326,14 +319,18 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
     version. After an interruption, run it again. Start the compactor and nodes only afterwards.
     """
     from headwater.backup.archive import Archive
-    from headwater.backup.restore import plan_restore, restore
-    from headwater.tiers import open_tier
+    from headwater.backup.restore import check_target, plan_restore, restore
+    from headwater.upgrade.backups import open_backup
 
     silence_client_logs()
     config = load_config()
-    with open_tier(url) as tier, progress() as advance:
+    with (
+        progress() as advance,
+        open_backup(url, config, partial=partial, advance=advance) as (tier, damaged),
+    ):
         archive = Archive(tier, _RESTORE_CACHE_BYTES)
         plan = plan_restore(archive, partial=partial, advance=advance)
+        plan.damaged += damaged
         found = plan.contents()
         result: dict[str, Any] = record_json(found)
         for each in found.damaged:
@@ -343,6 +340,8 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
             f"{counted(found.partitions, 'partition')}) into {config.prefix}* "
             f"at {config.bootstrap_servers}"
         )
+        if dry_run:
+            check_target(config, plan)
         if confirm(what, yes=yes, dry_run=dry_run, final=True):
             done = restore(archive, config, plan, partial=partial, advance=advance)
             result = record_json(done)

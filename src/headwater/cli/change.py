@@ -1,13 +1,15 @@
-"""Commands that change agents: ``restore``, ``fork`` and ``checkpoint``."""
+"""Commands that change agents: ``restore``, ``delete``, ``fork`` and ``checkpoint``."""
 
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater._compat import former_json
 from headwater.cli.connection import (
     NO_SERVER,
     connected,
@@ -22,6 +24,7 @@ from headwater.cli.options import (
     agent_argument,
     change_options,
     dry_run_option,
+    duration_option,
     json_option,
     reason_option,
     yes_option,
@@ -39,13 +42,13 @@ from headwater.cli.output import (
     say_invalid,
     size,
 )
-from headwater.durations import format_duration
+from headwater.config.durations import format_duration
 from headwater.errors import AgentNotFound, AgentOwned, CorruptData, HeadwaterError, RetryableError
 
 if TYPE_CHECKING:
     from headwater.agent.session import Restored
-    from headwater.checkpoint_policy import CheckpointPolicy
     from headwater.client import Client
+    from headwater.config.checkpoint_policy import CheckpointPolicy
     from headwater.log.checkpoints import Checkpoint, CheckpointState
     from headwater.recovery import Recovered, Recovery
     from headwater.state.compare import Difference
@@ -98,7 +101,8 @@ def restore(
                 "version": done.version if done else None,
                 "changed": done.changed if done else False,
                 "checkpoint_id": done.checkpoint_id if done else None,
-                "size_bytes": done.size_bytes if done else None,
+                **former_json({"size_bytes": done.size_bytes if done else None}),
+                "by_reference": False if done else None,
                 "state_hash": done.target.state_hash.hex() if done else None,
                 "invalid": _failed_check(done.target if done else None),
                 "description": difference.description,
@@ -111,6 +115,40 @@ def restore(
         say_invalid(done.target.invalid)
     elif done is not None:
         say("nothing to do: the agent already has that state")
+
+
+@click.command()
+@agent_argument()
+@click.option("--erase", is_flag=True, help="Stop it, and remove its past from all storage.")
+@duration_option("--timeout", "30s", "How long to wait for each owner.")
+@change_options
+def delete(
+    agent_id: str,
+    erase: bool,
+    timeout: timedelta,
+    reason: str,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Delete or erase an agent with its children.
+
+    Without --erase, a running agent needs `headwater stop` first, and `headwater restore` can bring
+    it back while retention keeps its past.
+    """
+    verb, action = ("erase", "agent.erased") if erase else ("delete", "agent.deleted")
+    what = f"{verb} agent {agent_id!r} with its children, messages and labels"
+    with connected() as client:
+        if dry_run or not yes:
+            client.checkpoints(agent_id)  # raises for an unknown id
+        if done := confirm(what, yes=yes, dry_run=dry_run, final=erase):
+            client.delete(agent_id, erase=erase, timeout=timeout)
+            record_in_audit(client.config, action, f"agent:{agent_id}", what, reason)
+    if as_json:
+        outcome = {"deleted": done, "erased": done and erase, "dry_run": dry_run}
+        emit_json({"agent_id": agent_id, **outcome})
+    elif done:
+        say(f"done: the agent is {verb}d")
 
 
 def _failed_check(found: Recovered | None) -> str | None:
@@ -222,15 +260,25 @@ def list_(agent_id: str, as_json: bool) -> None:
 
 @checkpoint.command()
 @agent_argument(required=False)
+@click.option("--own", is_flag=True, help="Include the agent's own settings, read from Kafka.")
 @json_option
-def policy(agent_id: str | None, as_json: bool) -> None:
+def policy(agent_id: str | None, own: bool, as_json: bool) -> None:
     """Show when agents get checkpoints, and how long these are kept.
 
     Shows the configured policies by patterns of agent ids: the first one that matches applies. With
-    an ID, shows the policy of that agent.
+    an ID, shows the one that matches it.
     """
     policies = load_config(bootstrap_servers=NO_SERVER).checkpoints
     found = policies.all if agent_id is None else ((agent_id, policies.of(_checked(agent_id))),)
+    if own:
+        from headwater.recovery.checkpoints import policy_of
+
+        if agent_id is None:
+            raise click.UsageError("--own requires an agent's ID")
+        with reading() as recovery:
+            found = ((agent_id, policy_of(recovery, agent_id)),)
+    elif agent_id is not None and not as_json:
+        say("this is the configured policy; --own adds the agent's own settings")
     if as_json:
         emit_json([{"agents": agents} | _policy_json(each) for agents, each in found])
     else:
@@ -276,7 +324,9 @@ def show(agent_id: str, checkpoint_id: str, as_json: bool) -> Exit:
     if as_json:
         names = "offset codec created_at"
         sizes = {"size_bytes": "original_size", "stored_bytes": "compressed_size"}
-        held = None if stored is None else record_json(stored, names, **sizes)
+        held = (
+            None if stored is None else record_json(stored, names, bytes="original_size", **sizes)
+        )
         emit_json({**_checkpoint_json(found), "state": state_hash, "error": error, "held": held})
     else:
         emit_fields(_checkpoint_fields(found, stored))
@@ -334,7 +384,7 @@ def create(
 
 
 def _parse_metadata(text: str) -> dict[str, Any]:
-    from headwater.cli.tagged import from_tagged
+    from headwater.state.tagged import from_tagged
 
     try:
         value = from_tagged(json.loads(text))
@@ -345,13 +395,15 @@ def _parse_metadata(text: str) -> dict[str, Any]:
     return value
 
 
-@checkpoint.command()
+@checkpoint.command("delete")
 @agent_argument()
 @_checkpoint_argument
 @dry_run_option
 @yes_option
 @reason_option
-def delete(agent_id: str, checkpoint_id: str, dry_run: bool, yes: bool, reason: str) -> None:
+def delete_checkpoint(
+    agent_id: str, checkpoint_id: str, dry_run: bool, yes: bool, reason: str
+) -> None:
     """Delete a checkpoint.
 
     Retention may then delete the events and snapshots that only this checkpoint needed. The agent
@@ -398,7 +450,7 @@ def export(
         data = client.export_checkpoint(_checked(agent_id), checkpoint_id, codec=codec)
     _write_atomically(file, data)
     if as_json:
-        emit_json({"file": str(file), "size_bytes": len(data)})
+        emit_json(former_json({"file": str(file), "size_bytes": len(data)}))
     else:
         say(f"wrote {size(len(data))} to {file}")
 
@@ -406,6 +458,7 @@ def export(
 def _write_atomically(file: Path, data: bytes) -> None:
     part = file.with_name(file.name + ".part")
     try:
+        part.touch(mode=0o600)
         part.write_bytes(data)
         part.replace(file)
     except OSError as error:
@@ -423,13 +476,13 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
 
     Verifies the file first; if it is damaged, nothing is written.
     """
-    from headwater.log.exports import decode_export
     from headwater.state.model import state_hash
+    from headwater.upgrade.exports import read_export
 
     if file.stat().st_size > _MAX_EXPORT_BYTES:
         raise CorruptData(f"{file} is larger than any exported checkpoint", "size")
     data = file.read_bytes()
-    found, document = decode_export(data)
+    found, document = read_export(data)
     version, digest = 0, state_hash(_checked(new_id), document)
     recovered: Recovered | None = None
     if not dry_run:
@@ -455,7 +508,7 @@ def _checked(agent_id: str) -> str:
 
 
 def _checkpoint_json(found: Checkpoint) -> dict[str, Any]:
-    from headwater.cli.tagged import to_tagged
+    from headwater.state.tagged import to_tagged
 
     names = "checkpoint_id agent_id type label version sequence hash state_hash"
     return {

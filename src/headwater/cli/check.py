@@ -22,6 +22,8 @@ from headwater.checking import (
 from headwater.cli.errors import Exit
 from headwater.cli.options import duration_option, json_option
 from headwater.cli.output import echo, emit_json, emit_text, record_json, say
+from headwater.config.convert import as_size
+from headwater.errors import InvalidHistory
 
 if TYPE_CHECKING:
     from headwater.checking import Operation
@@ -31,10 +33,15 @@ _EXITS = {Answer.YES: Exit.OK, Answer.NO: Exit.FAILED, Answer.UNKNOWN: Exit.TIME
 
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--model", type=click.Choice(list(MODELS)), required=True, help="The kind of store.")
+@click.option(
+    "--model",
+    type=click.Choice(list(MODELS), case_sensitive=False),
+    required=True,
+    help="The kind of store.",
+)
 @click.option(
     "--level",
-    type=click.Choice([level.value for level in Consistency]),
+    type=click.Choice([level.value for level in Consistency], case_sensitive=False),
     default=Consistency.LINEARIZABLE.value,
     help="The consistency level to check for.",
 )
@@ -44,17 +51,24 @@ _EXITS = {Answer.YES: Exit.OK, Answer.NO: Exit.FAILED, Answer.UNKNOWN: Exit.TIME
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
     help="Draw the counterexample, if there is one, to this file.",
 )
+@click.option("--max-size", default="128 MiB", metavar="SIZE", help="Refuse a larger FILE.")
 @json_option
 def check(
-    file: Path, model: str, level: str, timeout: timedelta, svg: Path | None, as_json: bool
+    file: Path,
+    model: str,
+    level: str,
+    timeout: timedelta,
+    svg: Path | None,
+    max_size: str,
+    as_json: bool,
 ) -> Exit:
     """Check a recorded history for a consistency level.
 
     FILE has one JSON object a line for each invocation and completion. Exits with 0 if the history
-    has the level, with 1 if it does not, with 2 if FILE is malformed, and with 5 if the answer is
-    unknown.
+    has the level, with 1 if it does not, with 2 if FILE is empty, malformed or too large, and with
+    5 if the answer is unknown.
     """
-    history = read_history(file)
+    history = _read(file, as_size(max_size, "--max-size"))
     verdict = check_history(history, model=MODELS[model], level=Consistency(level), timeout=timeout)
     found = verdict.counterexample
     if svg is not None and found is not None:
@@ -73,6 +87,19 @@ def check(
             else "Some of these operations may be unnecessary: raise --timeout to find out."
         )
     return _EXITS[verdict.answer]
+
+
+def _read(file: Path, max_bytes: int) -> list[Operation]:
+    """The history. Every failure is an :class:`InvalidHistory`: exit code 1 would be a verdict."""
+    try:
+        if history := read_history(file, max_bytes=max_bytes):
+            return history
+        cause = "it has no operations"
+    except OSError as error:
+        cause = str(error.strerror)
+    except MemoryError:
+        cause = "it does not fit into memory; split it by key"
+    raise InvalidHistory(f"cannot check {file}: {cause}")
 
 
 def _verdict_json(verdict: ConsistencyVerdict, **about: Any) -> dict[str, Any]:

@@ -14,15 +14,22 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli.errors import AuthenticationFailed, NoTopics, is_access_error
+from headwater.cli.errors import NoTopics
 from headwater.cli.output import say
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError, TopicMismatch, Unavailable
+from headwater.config.sources import EMPTY
+from headwater.errors import (
+    AuthenticationFailed,
+    HeadwaterError,
+    RetryableError,
+    TopicMismatch,
+    Unavailable,
+)
 
 if TYPE_CHECKING:
     from headwater.client import Client
+    from headwater.kafka.topics import TopicSpec
     from headwater.recovery import Recovery
-    from headwater.topics import TopicSpec
 
 _CLIENT_LOGS = ("headwater.kafka", "headwater.recovery")
 _DIAGNOSIS_S = 2.0
@@ -31,15 +38,19 @@ NO_SERVER = "localhost:1"
 """An address for settings whose Kafka is never used."""
 
 
+VARIABLES = "headwater.variables"
+"""The key, in the context's ``meta``, of variables that a command's options stand for."""
+
+
 def environment(ctx: click.Context | None = None) -> dict[str, str]:
     """The environment, with the global options as ``HEADWATER_...`` variables: for
     :meth:`Config.load` and for child processes.
     """
-    options = (ctx or click.get_current_context()).find_root().params
-    environ = dict(os.environ)
+    root = (ctx or click.get_current_context()).find_root()
+    options, environ = root.params, {**os.environ, **root.meta.get(VARIABLES, {})}
     for name in ("bootstrap_servers", "config", "profile", "prefix"):
         if options.get(name) is not None:
-            environ[f"HEADWATER_{name.upper()}"] = options[name]
+            environ[f"HEADWATER_{name.upper()}"] = options[name] or EMPTY
     return environ
 
 
@@ -50,7 +61,7 @@ def load_config(ctx: click.Context | None = None, **settings: Any) -> Config:
 
 def child_command(*arguments: str) -> list[str]:
     """The command line of a ``headwater`` child process, as verbose as this one."""
-    from headwater.supervise import headwater_command
+    from headwater.process.supervise import headwater_command
 
     verbose = click.get_current_context().find_root().params.get("verbose", 0)
     return headwater_command(*["-v"] * verbose, *arguments)
@@ -71,7 +82,7 @@ def check_topics(config: Config) -> int:
 
     Raises :class:`NoTopics` if the cluster has no Headwater topics.
     """
-    from headwater.topics import ALL, FLEET, connect_topics
+    from headwater.kafka.topics import ALL, FLEET, connect_topics
 
     silence_client_logs()
     try:
@@ -92,7 +103,7 @@ def fleet_config(ctx: click.Context | None = None, **settings: Any) -> Config:
 
     Raises :class:`NoTopics` if no node, detector or strategy ever ran there.
     """
-    from headwater.topics import FLEET, connect_fleet
+    from headwater.kafka.topics import FLEET, connect_fleet
 
     config = load_config(ctx, **settings)
     check_topics(config)
@@ -135,15 +146,16 @@ def connected(config: Config | None = None) -> Iterator[Client]:
 def explained(config: Config, error: Unavailable) -> HeadwaterError:
     """``error`` with its cause: connects once more and collects the client's own errors."""
     from headwater.kafka.clients import admin
+    from headwater.kafka.errors import is_refused_login
 
     errors: list[Any] = []
     client = admin(config.with_(kafka={**config.kafka, "error_cb": errors.append}))
     deadline = time.monotonic() + _DIAGNOSIS_S
-    while time.monotonic() < deadline and not any(map(is_access_error, errors)):
+    while time.monotonic() < deadline and not any(map(is_refused_login, errors)):
         client.poll(0.1)
         if errors and time.monotonic() > deadline - _DIAGNOSIS_S / 2:
             break
-    for each in filter(is_access_error, errors):
+    for each in filter(is_refused_login, errors):
         return AuthenticationFailed(
             f"{config.bootstrap_servers} rejects the connection: {each.str()}; check "
             "security.protocol, the credentials and the access rights"
@@ -182,7 +194,7 @@ def record_in_audit(
     """
     from headwater.fleet.audit import audit
     from headwater.fleet.feed import Sender
-    from headwater.topics import connect_topics
+    from headwater.kafka.topics import connect_topics
 
     connect_topics(config)
     sender = Sender(config)

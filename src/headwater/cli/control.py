@@ -27,8 +27,10 @@ from headwater.cli.connection import (
     load_config,
     user,
 )
-from headwater.cli.errors import Exit
-from headwater.cli.nodes import complete_node_ids, read_nodes
+from headwater.cli.errors import Exit, NoTopics
+from headwater.cli.life import label_option
+from headwater.cli.messages import parse_value
+from headwater.cli.nodes import complete_node_ids
 from headwater.cli.options import (
     agents_argument,
     change_options,
@@ -36,12 +38,16 @@ from headwater.cli.options import (
     number_option,
 )
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say
-from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
+from headwater.errors import AgentExists, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
+from headwater.fleet.processes import read_nodes
+from headwater.text import install_hint
 
 if TYPE_CHECKING:
     from datetime import timedelta
 
+    from headwater.client import Client
     from headwater.config import Config
+    from headwater.fleet.processes import ProcessView
     from headwater.fleet.records import Command, Route
 
 log = logging.getLogger("headwater.node")
@@ -73,17 +79,39 @@ def _send_options(command: Callable[..., Any]) -> Any:
     help="The node to run them on. Default: the one with the fewest agents.",
 )
 @click.option("--force", is_flag=True, help="Start quarantined agents too.")
+@click.option("--task", metavar="VALUE", help="The task of new agents: JSON or plain text.")
+@label_option("A label of new agents; repeat for more.")
 @_send_options
 def start(
     agent_ids: AgentIds, kind: str | None, node_id: str | None, force: bool, **options: Any
 ) -> Exit:
     """Start agents on nodes.
 
-    New agents need --kind. Stopped agents resume with the state that they had.
+    New agents need --kind. Stopped agents resume with the state that they had. With --task or
+    --label, or while no node runs, the start is kept until a node of this kind takes it.
     """
-    config = fleet_config()
+    task, labels = options.pop("task"), options.pop("labels")
+    kept, nodes = task is not None or bool(labels), []
+    if kept and (node_id or force):
+        raise click.UsageError("--task and --label cannot be combined with --node or --force")
+    task = task and parse_value(task, "--task", "write it as a JSON string")
+    try:
+        config = fleet_config()
+        if not (kept or node_id):
+            nodes = [node for node in read_nodes(config).values() if node.mode == "RUNNING"]
+    except NoTopics:
+        if node_id or force or not kind:
+            raise
+        config = load_config()
     kinds = dict.fromkeys(agent_ids, kind) if kind else _known_kinds(config, agent_ids)
-    placement = {node_id: list(kinds.items())} if node_id else _place(config, kinds)
+    if not (nodes or node_id or force):
+        return _without_nodes(
+            f"start {_names(list(kinds))} as soon as a node runs their kind",
+            kinds,
+            lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
+            options,
+        )
+    placement = {node_id: list(kinds.items())} if node_id else _place(nodes, kinds)
     arguments = {"timeout_s": options["timeout"].total_seconds()}
     return _send(
         config, "start", placement, arguments | ({"force": True} if force else {}), **options
@@ -143,10 +171,49 @@ def _send_to_owners(
     config = fleet_config()
     routes = _routes(config, agent_ids)
     _check_known(agent_ids, routes)
+    if unplaced := [agent_id for agent_id, route in routes.items() if not route.node_id]:
+        if kind != "stop":
+            raise HeadwaterError(f"no node has {_names(unplaced)}; see `headwater locate`")
+        return _without_nodes(
+            f"stop {_names(list(routes))}",
+            routes,
+            lambda hw, name: hw.stop(name, reason=options["reason"], timeout=options["timeout"]),
+            options,
+        )
     placement = defaultdict(list)
     for agent_id, route in routes.items():
         placement[route.node_id].append((agent_id, route.kind))
-    return _send(config, kind, placement, arguments or {}, **options)
+    return _send(config, kind, placement, arguments or {}, routes=routes, **options)
+
+
+def _without_nodes(
+    what: str,
+    agent_ids: Iterable[str],
+    call: Callable[[Client, str], object],
+    options: Mapping[str, Any],
+) -> Exit:
+    """Make a call of the client for each agent, and print the results."""
+    import headwater
+    from headwater.fleet.audit import audit_record
+    from headwater.fleet.components import agent_component
+
+    if not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
+        return Exit.OK
+    results, action = [], f"agent.{what.split(maxsplit=1)[0]}_requested"
+    with headwater.connect(load_config(), follow_index=True) as client:
+        for agent_id in agent_ids:
+            error = None
+            try:
+                call(client, agent_id)
+            except (AgentExists, AgentOwned) as problem:
+                error = str(problem)
+            else:
+                about = agent_component(agent_id)
+                client._publisher.audit(
+                    audit_record(user(), action, about, reason=options["reason"])
+                )
+            results.append(CommandResult(agent_id=agent_id, node_id="", ok=not error, error=error))
+    return print_results(results, options["as_json"])
 
 
 def _routes(config: Config, agent_ids: Iterable[str]) -> dict[str, Route]:
@@ -173,9 +240,8 @@ def _known_kinds(config: Config, agent_ids: AgentIds) -> dict[str, str]:
     return {agent_id: route.kind for agent_id, route in routes.items()}
 
 
-def _place(config: Config, kinds: Mapping[str, str]) -> Placement:
+def _place(nodes: list[ProcessView], kinds: Mapping[str, str]) -> Placement:
     """Place each agent on the node that has its class and the fewest agents."""
-    nodes = [node for node in read_nodes(config).values() if node.mode == "RUNNING"]
     load = Counter({node.node_id: len(node.agents()) for node in nodes})
     placement = defaultdict(list)
     for agent_id, kind in kinds.items():
@@ -213,6 +279,7 @@ def _send(
     arguments: Mapping[str, Any],
     what: str = "",
     *,
+    routes: Mapping[str, Route] | None = None,
     reason: str,
     timeout: timedelta,
     dry_run: bool,
@@ -220,9 +287,10 @@ def _send(
     as_json: bool,
 ) -> Exit:
     """Send a command to each node for its agents (none: all of them), and print the results.
-    ``what`` describes it to the user.
+    ``what`` describes it to the user. With the agents' ``routes``, it follows those that move.
     """
     from headwater.fleet.commands import CommandClient
+    from headwater.fleet.following import follow
     from headwater.fleet.records import CommandKind
 
     target = f" to node {arguments['target']!r}" if "target" in arguments else ""
@@ -248,7 +316,10 @@ def _send(
             )
         ]
         control.send(*commands)
-        replies = control.wait(commands, seconds)
+        if routes is None:
+            replies = control.wait(commands, seconds)
+        else:
+            commands, replies = follow(config, control, commands, routes, seconds)
     finally:
         control.close()
     results = [r for each in commands for r in command_results(each, replies[each.command_id])]
@@ -305,7 +376,13 @@ def print_results(results: list[CommandResult], as_json: bool) -> Exit:
         )
     elif results:
         rows = [
-            [r.agent_id or "-", r.node_id, r.epoch or "-", r.version, "ok" if r.ok else r.error]
+            [
+                r.agent_id or "-",
+                r.node_id or "-",
+                r.epoch or "-",
+                r.version,
+                "ok" if r.ok else r.error,
+            ]
             for r in results
         ]
         emit_table(["ID", "NODE", "EPOCH", "VERSION", "OUTCOME"], rows, "EPOCH VERSION")
@@ -432,8 +509,8 @@ def run(
     nodes, and it exits with 0, at most 22 s after --grace. A second signal stops it immediately.
     """
     from headwater.node import SHUTDOWN_S
-    from headwater.program import settled
-    from headwater.supervise import connect_to_supervisor
+    from headwater.process.program import settled
+    from headwater.process.supervise import connect_to_supervisor
 
     alive = connect_to_supervisor()
     if supervise and alive is None:
@@ -441,12 +518,13 @@ def run(
         return _supervise(classes, node_id, grace.total_seconds(), options)
     try:
         from headwater.node.hosted import load_kinds
-        from headwater.node.node import Node, NodeSettings
+        from headwater.node.node import NodeSettings, connect_node
         from headwater.node.node import run as run_node
+        from headwater.process.endpoint import Monitor
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] == "headwater":
             raise
-        raise ConfigError(f"a node needs {error.name}: pip install 'headwater[node]'") from error
+        raise ConfigError(f"a node needs {error.name}: {install_hint('node')}") from error
     # Long-running programs log at INFO by default.
     logging.getLogger("headwater").setLevel(min(logging.INFO, log.getEffectiveLevel()))
     kinds = load_kinds(classes)
@@ -457,8 +535,12 @@ def run(
         grace_s=grace.total_seconds(),
         **options,
     )
-    with settled(), _stop_event(settings.grace_s + SHUTDOWN_S) as stopping:
-        code = run_node(Node(config, kinds, settings, alive), stopping)
+    monitor = Monitor(config, "node")
+    with settled(), monitor.serving(), _stop_event(settings.grace_s + SHUTDOWN_S) as stopping:
+        made = connect_node(config, kinds, settings, alive, stopping)
+        if made is not None:
+            made.report_to(monitor)
+        code = 0 if made is None else run_node(made, stopping)
     # Threads of steps that never return must not keep the process alive.
     return _exit(code)
 
@@ -468,7 +550,7 @@ def _supervise(
 ) -> int:
     """Run this command in a supervised child process, and return its exit code."""
     from headwater.node import SHUTDOWN_S
-    from headwater.supervise import Patience, run_supervised
+    from headwater.process.supervise import Patience, run_supervised
 
     # The default name contains the process id: a restarted node must keep the first one.
     words = ["node", "run", *classes, "--node-id", node_id, "--grace", f"{grace_s}s"]
@@ -491,7 +573,7 @@ def _stop_event(limit_s: float) -> Iterator[threading.Event]:
     """An event that the first signal sets. The process ends at the second signal, or ``limit_s``
     after the first.
     """
-    from headwater.program import exit_after
+    from headwater.process.program import exit_after
 
     stopping = threading.Event()
 

@@ -11,24 +11,35 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater.cli import apps
 from headwater.cli.connection import explained, load_config, reading, silence_client_logs
-from headwater.cli.errors import AuthenticationFailed, Exit
-from headwater.cli.failures import INCIDENT_TOPICS, WAITING, read_incidents
+from headwater.cli.errors import Exit
 from headwater.cli.kafka_tools import KafkaTools
 from headwater.cli.options import json_option
 from headwater.cli.output import age, counted, echo, emit_json, record_json, say, size
 from headwater.cli.topics import ROLE
 from headwater.clock import wall_ms
-from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord, UnsupportedFormat
-from headwater.loader import load_app
+from headwater.errors import (
+    AuthenticationFailed,
+    HeadwaterError,
+    Unavailable,
+    UndecodableRecord,
+)
+from headwater.fleet.incidents import INCIDENT_TOPICS, WAITING, read_incidents
+from headwater.fleet.records import ProcessRole
+from headwater.text import printable
 
 if TYPE_CHECKING:
     from confluent_kafka.admin import AdminClient, ClusterMetadata
 
-    from headwater.access import Role
     from headwater.config import Config
-    from headwater.kafka.reader import Reader
-    from headwater.topics import TopicSpec
+    from headwater.fleet.alerts import Alert
+    from headwater.fleet.incidents import Incident
+    from headwater.fleet.processes import ProcessView
+    from headwater.kafka.access import Role
+    from headwater.kafka.capabilities import ClusterKind
+    from headwater.kafka.topics import TopicProblem, TopicSpec
+    from headwater.recovery.partition_states import PartitionState
 
 _ANSWER_TIMEOUT = timedelta(seconds=5)
 _PROGRESS_S = (2.0, 3.0, 5.0)
@@ -37,8 +48,6 @@ its commits are up to 5 s apart.
 """
 _HANDLING_MS = 30_000
 """How long a failure may wait for a strategy."""
-_STALE = 3
-"""A backup is reported after this part of the time that retention waits for it: a third."""
 _OPEN_MS = 15_000
 """How long a transaction may take; usually it is a fraction of a second."""
 _LIBRARIES = ("headwater", "confluent-kafka", "fastavro", "msgspec")
@@ -73,7 +82,7 @@ def _problem(check: str, message: str, advice: str, **details: Any) -> CheckResu
 
 
 @click.command()
-@click.option("--fix", is_flag=True, help="Create missing topics.")
+@click.option("--fix", is_flag=True, help="Create missing topics, and correct topic settings.")
 @click.option(
     "--role",
     type=ROLE,
@@ -84,16 +93,16 @@ def _problem(check: str, message: str, advice: str, **details: Any) -> CheckResu
 def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
     """Check the installation and say how to fix problems.
 
-    Checks versions, Kafka, access rights, topics and their settings, hanging transactions,
-    replication, the compactor and its lag, which services run, blocked partitions, refused
-    records, dead letters, the backup, and failures that were not repaired. Exits with 1 if there is
-    a problem; warnings do not count.
+    Checks versions, Kafka and whether it is supported, access rights, topics and their settings,
+    hanging transactions, replication, the compactor and its lag, which services run, blocked
+    partitions, refused records, dead letters, the backup, failures that were not repaired, and
+    alerts. Exits with 1 if there is a problem; warnings do not count.
     """
     silence_client_logs()
     config = load_config()
     config = config.with_(read_timeout=min(config.read_timeout, _ANSWER_TIMEOUT))
     if fix:
-        _create_topics(config)
+        _fix_topics(config)
     findings = list(diagnose(config, role))
     healthy = all(finding.level != "problem" for finding in findings)
     if as_json:
@@ -107,8 +116,8 @@ def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
     return Exit.OK if healthy else Exit.FAILED
 
 
-def _create_topics(config: Config) -> None:
-    from headwater.topics import connect_fleet
+def _fix_topics(config: Config) -> None:
+    from headwater.kafka.topics import connect_fleet, find_problems
 
     try:
         if missing := missing_topics(config):
@@ -116,71 +125,128 @@ def _create_topics(config: Config) -> None:
             connect_fleet(config.with_(create_topics=True))
         else:
             say("No topics are missing.")
+        fix_settings(config, find_problems(config))
     except HeadwaterError as error:
         say(str(error))  # the checks explain it
+
+
+def fix_settings(config: Config, problems: list[TopicProblem]) -> None:
+    """Correct the settings of topics, and say what was changed and what was refused."""
+    from headwater.kafka.topics import correct_settings
+
+    topics: dict[str, list[str]] = {}
+    for problem, refusal in correct_settings(config, problems).items():
+        outcome = "Set" if refusal is None else "The brokers refuse"
+        topics.setdefault(f"{outcome} {problem.setting}={problem.needed}", []).append(problem.topic)
+    for outcome, names in topics.items():
+        say(f"{outcome} for {', '.join(names)}.")
 
 
 def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
     """Run all checks; stops at the first problem that makes further ones impossible. For another
     role than the operator's, only those whose answer it may read.
     """
-    from headwater.kafka.clients import admin
+    from headwater.kafka.capabilities import Support, api_versions, classify
+    from headwater.kafka.clients import admin, metadata
 
     yield _versions()
     try:
         client = admin(config)
-        cluster = _cluster(config, client)
+        cluster = metadata(client, config)
+        apis = api_versions(config)
     except HeadwaterError as error:
         yield _unreachable(config, error)
+        if (kind := classify([config.bootstrap_servers], None, {})).support is not Support.UNKNOWN:
+            yield _support(kind)
         return
     yield _brokers(config, cluster)
+    hosts = [config.bootstrap_servers, *(str(each.host) for each in cluster.brokers.values())]
+    yield _support(classify(hosts, cluster.cluster_id, apis))
     try:
         if lacking := list(_lacking_rights(config, role)):
             yield from lacking
             return
         yield _ok("rights", f"the role {role.name} has all the rights that it needs")
         if missing := _missing(config, cluster):
+            _check_format(config, cluster)
             yield _missing_topics(config, cluster, missing)
+            yield from _restorable(config, cluster)
             return
-        yield from _topics(config)
+        yield from _topics(config, cluster)
         if role.name != "operator":
             return
         yield from _transactions(config)
         yield _replication(config, client, cluster)
         yield from _compactor(config, client, cluster)
-        yield _backup(config, len(cluster.topics[config.topic("checkpoints")].partitions))
-        yield _processes(config)
-        if all(config.topic(name) in cluster.topics for name in INCIDENT_TOPICS):
-            yield _failures(config)
+        yield from _fleet(config, cluster)
     except HeadwaterError as error:
         yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
 
 
+def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
+    from headwater.fleet.alerts import condition_name, current_alerts
+    from headwater.fleet.processes import read_processes
+
+    processes = read_processes(config)
+    has_fleet = all(config.topic(name) in cluster.topics for name in INCIDENT_TOPICS)
+    incidents = read_incidents(config) if has_fleet else []
+    live = [each.process for each in processes if each.is_live and each.process]
+    escalations = [each.escalation for each in incidents if each.escalation]
+    failures = [each.failure for each in incidents if each.failure and each.status == WAITING]
+    alerts = current_alerts(config, escalations, failures, live)
+    if failing := [each for each in alerts if each.name == "BackupFailing"]:
+        yield _problem("backup", failing[0].message, "")
+    else:
+        runs = any(each.beat.role is ProcessRole.BACKUP for each in live)
+        yield _backup(
+            config, len(cluster.topics[config.topic("checkpoints")].partitions), runs=runs
+        )
+    yield from _restorable(config, cluster)
+    yield _processes(processes)
+    if has_fleet:
+        yield _failures(
+            [i for i in incidents if not (i.escalation and condition_name(i.escalation))]
+        )
+    yield from _alerts(alerts)
+
+
+def _alerts(alerts: list[Alert]) -> Iterator[CheckResult]:
+    if not alerts:
+        yield _ok("alerts", "none")
+    for each in alerts:
+        report = _warning if each.acknowledged else _problem
+        message = f"{each.name}{' (acknowledged)' * each.acknowledged}: {each.message}"
+        details = record_json(each, "failure_id severity component command", alert="name")
+        yield report("alerts", message, f"{each.advice}\n{printable(each.command)}", **details)
+
+
 def missing_topics(config: Config) -> list[str]:
     """The names of Headwater topics that do not exist yet."""
-    from headwater.kafka.clients import admin
-    from headwater.topics import ALL, FLEET
+    from headwater.kafka.clients import admin, metadata
+    from headwater.kafka.topics import ALL, FLEET
 
-    existing = _cluster(config, admin(config)).topics
+    cluster = metadata(admin(config), config)
+    _check_format(config, cluster)
+    existing = cluster.topics
     return [name for spec in ALL + FLEET if (name := config.topic(spec.name)) not in existing]
 
 
-def _cluster(config: Config, client: AdminClient) -> ClusterMetadata:
-    from headwater.kafka.errors import mapped
+def _check_format(config: Config, cluster: ClusterMetadata) -> None:
+    """Topics of an older format need an upgrade, not the missing ones."""
+    from headwater.kafka.layout import check_format
 
-    with mapped(f"listing the topics at {config.bootstrap_servers}"):
-        return client.list_topics(timeout=config.read_timeout.total_seconds())
+    check_format(config, {name: len(each.partitions) for name, each in cluster.topics.items()})
 
 
-def _topic_names(config: Config) -> list[str]:
-    from headwater.topics import ALL
+def _topic_names(config: Config, cluster: ClusterMetadata) -> list[str]:
+    from headwater.kafka.topics import ALL, FLEET
 
-    return [config.topic(spec.name) for spec in ALL]
+    return [name for spec in ALL + FLEET if (name := config.topic(spec.name)) in cluster.topics]
 
 
 def _missing(config: Config, cluster: ClusterMetadata) -> list[TopicSpec]:
     """The missing topics. Those of nodes and services must exist once one of them does."""
-    from headwater.topics import ALL, FLEET
+    from headwater.kafka.topics import ALL, FLEET
 
     needed = ALL + FLEET if any(config.topic(s.name) in cluster.topics for s in FLEET) else ALL
     return [spec for spec in needed if config.topic(spec.name) not in cluster.topics]
@@ -189,7 +255,7 @@ def _missing(config: Config, cluster: ClusterMetadata) -> list[TopicSpec]:
 def _missing_topics(
     config: Config, cluster: ClusterMetadata, missing: list[TopicSpec]
 ) -> CheckResult:
-    from headwater.topics import new_topics, replicas
+    from headwater.kafka.topics import new_topics, replicas
 
     advice = "run `headwater doctor --fix`, or `headwater up`"
     if events := cluster.topics.get(config.topic("events")):
@@ -207,7 +273,7 @@ def _tools(config: Config) -> KafkaTools:
 
 
 def _lacking_rights(config: Config, role: Role) -> Iterator[CheckResult]:
-    from headwater.access import missing_rights
+    from headwater.kafka.access import missing_rights
     from headwater.recovery.derive import source_topics
 
     principal = f"User:{config.kafka.get('sasl.username', 'NAME')}"
@@ -243,7 +309,7 @@ def _unreachable(config: Config, error: HeadwaterError) -> CheckResult:
     )
     if isinstance(reason, AuthenticationFailed):
         advice = "check the credentials and security.protocol"
-    return _problem("kafka", str(reason), advice)
+    return _problem("kafka", str(reason), advice, alert="BrokersUnreachable")
 
 
 def _brokers(config: Config, cluster: ClusterMetadata) -> CheckResult:
@@ -265,27 +331,80 @@ def _brokers(config: Config, cluster: ClusterMetadata) -> CheckResult:
 
 def _local_release(config: Config) -> str | None:
     """The Kafka release if it is a local one: the protocol does not report it."""
-    from headwater.local import SIZES, LocalKafka, data_dir
+    from headwater.local.cluster import running_clusters
 
-    for brokers in SIZES:
-        found = LocalKafka.find(data_dir(brokers))
-        if found is not None and found.bootstrap_servers == config.bootstrap_servers:
+    for found in running_clusters():
+        if found.bootstrap_servers == config.bootstrap_servers:
             return f"Apache Kafka {found.status.kafka} (local)"
     return None
 
 
-def _topics(config: Config) -> Iterator[CheckResult]:
-    from headwater.topics import find_problems
+def _support(kind: ClusterKind) -> CheckResult:
+    from headwater.kafka.capabilities import Support
+
+    message = f"{kind.name}: {kind.support}" + (f" ({kind.note})" if kind.note else "")
+    details = {"cluster": kind.name, "verdict": kind.support.value}
+    if kind.support in (Support.RUN, Support.IMITATED):
+        return _ok("support", message, **details)
+    report = _problem if kind.support is Support.UNSUPPORTED else _warning
+    return report("support", message, "docs/deployment.md lists the supported clusters", **details)
+
+
+def _topics(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
+    from headwater.kafka.topics import find_problems
 
     problems = find_problems(config)
-    for problem in problems:
-        yield _problem("topics", str(problem), _tools(config).correct(problem))
+    yield from (_topic_problem(config, alike) for alike in _grouped(problems))
     if not problems:
-        yield _ok("topics", f"all {len(_topic_names(config))} exist with correct settings")
+        yield _ok("topics", f"all {len(_topic_names(config, cluster))} exist with correct settings")
+    if config.topics:
+        yield from _weakened(config, {(each.topic, each.setting) for each in problems})
+
+
+def _weakened(config: Config, reported: set[tuple[str, str | None]]) -> Iterator[CheckResult]:
+    """Settings that endanger data, and pass only because the configuration overrides them."""
+    from headwater.kafka.topic_settings import Need
+    from headwater.kafka.topics import find_problems
+
+    unsafe = [
+        each for each in find_problems(config.with_(topics={})) if each.need >= Need.SAFEGUARD
+    ]
+    for alike in _grouped([each for each in unsafe if (each.topic, each.setting) not in reported]):
+        advice = "the setting `topics` allows this; remove the override to restore the guarantee"
+        yield replace(_topic_problem(config, alike), level="warning", advice=advice)
+
+
+def _grouped(problems: list[TopicProblem]) -> list[list[TopicProblem]]:
+    """Problems that differ only in their topics; the most serious first."""
+    groups: dict[TopicProblem, list[TopicProblem]] = {}
+    for problem in sorted(problems, key=lambda each: -each.need):
+        groups.setdefault(replace(problem, topic=""), []).append(problem)
+    return list(groups.values())
+
+
+def _topic_problem(config: Config, alike: list[TopicProblem]) -> CheckResult:
+    from headwater.kafka.topic_settings import Need, risk_of
+
+    first, names = alike[0], [each.topic for each in alike]
+    message = str(first) if len(alike) == 1 else f"each of {', '.join(names)} {first.summary}"
+    if risk := risk_of(first.setting or ""):
+        message += f", or {risk}"
+    details = {"topics": names, **record_json(first, "setting found needed")}
+    commands = "\n".join(map(_tools(config).correct, alike))
+    waive = "an empty value for it in the setting `topics` ends this check"
+    if first.found is None:
+        report = _problem if first.need is Need.REQUIRED else _warning
+        return report("topics", message, f"ask the administrator what applies; {waive}", **details)
+    if first.need is Need.REQUIRED:
+        return _problem("topics", message, commands, **details)
+    fix = "run `headwater doctor --fix`"
+    if first.need is Need.SAFEGUARD:
+        return _problem("topics", message, f"{fix}; or an administrator:\n{commands}", **details)
+    return _warning("topics", message, f"{fix}; if the brokers refuse, {waive}", **details)
 
 
 def _transactions(config: Config) -> Iterator[CheckResult]:
-    from headwater.transactions import open_transactions
+    from headwater.kafka.hanging import open_transactions
 
     hanging = [each for each in open_transactions(config) if each.age_ms > _OPEN_MS]
     for each in hanging:
@@ -305,12 +424,12 @@ def _transactions(config: Config) -> Iterator[CheckResult]:
 def _replication(config: Config, client: AdminClient, cluster: ClusterMetadata) -> CheckResult:
     partitions = {
         f"{name}[{each.id}]": each
-        for name in _topic_names(config)
+        for name in _topic_names(config, cluster)
         for each in cluster.topics[name].partitions.values()
     }
     replicas = min(len(each.replicas) for each in partitions.values())
     behind = [name for name, each in partitions.items() if len(each.isrs) < len(each.replicas)]
-    min_isr = _min_insync_replicas(config, client)
+    min_isr = _min_insync_replicas(config, client, _topic_names(config, cluster))
     details = {
         "replication": replicas,
         "min_insync_replicas": min_isr,
@@ -324,41 +443,40 @@ def _replication(config: Config, client: AdminClient, cluster: ClusterMetadata) 
             "restart the missing broker, or wait until it has caught up",
             **details,
         )
-    message = f"{counted(replicas, 'replica')}, min.insync.replicas {min_isr}"
+    message = f"{counted(replicas, 'replica')}, min.insync.replicas {min_isr or 'unknown'}"
     if len(cluster.brokers) >= 3 and replicas < 3:
         advice = "raise the replication to 3 with kafka-reassign-partitions.sh"
-    elif replicas >= 3 and min_isr < 2:
-        advice = "set min.insync.replicas=2 with kafka-configs.sh; one broker alone can acknowledge"
-    else:
-        return _ok("replication", message, **details)
-    return _warning("replication", message, advice, **details)
+        return _warning("replication", message, advice, **details)
+    return _ok("replication", message, **details)
 
 
-def _min_insync_replicas(config: Config, client: AdminClient) -> int:
+def _min_insync_replicas(config: Config, client: AdminClient, names: list[str]) -> int | None:
     from confluent_kafka.admin import ConfigResource, ResourceType
 
     from headwater.kafka.errors import mapped
 
-    resources = [ConfigResource(ResourceType.TOPIC, name) for name in _topic_names(config)]
+    resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     with mapped("reading the topics' settings"):
         timeout_s = config.read_timeout.total_seconds()
         described = client.describe_configs(resources, request_timeout=timeout_s).values()
-        settings = [future.result() for future in described]
-    return min(int(each["min.insync.replicas"].value) for each in settings)
+        settings = [future.result().get("min.insync.replicas") for future in described]
+    return min((int(each.value) for each in settings if each and each.value), default=None)
 
 
 def _compactor(
     config: Config, client: AdminClient, cluster: ClusterMetadata
 ) -> Iterator[CheckResult]:
+    from headwater.recovery.partition_states import partition_states
+
     instances = _compactor_instances(config, client)
     count = min(len(cluster.topics[config.topic(each)].partitions) for each in ("events", "index"))
-    states = _partition_states(config, count)
+    states = partition_states(config, count)
     behind = [each for each in states if each.lag and each.blocked_by is None]
     for pause_s in _PROGRESS_S if instances else ():
         if not behind:
             break
         time.sleep(pause_s)
-        now = _partition_states(config, count)
+        now = partition_states(config, count)
         behind = [
             each
             for each in behind
@@ -421,12 +539,12 @@ def _compactor_health(
     return _ok("compactor", f"{running}, lag {counted(lag, 'event')}", **details)
 
 
-def _processes(config: Config) -> CheckResult:
+def _processes(processes: list[ProcessView]) -> CheckResult:
     """The live processes of each role, and the services that do not run."""
-    from headwater.cli.nodes import live_by_role, read_processes
     from headwater.fleet.components import SERVICES
+    from headwater.fleet.processes import live_by_role
 
-    live = live_by_role(read_processes(config))
+    live = live_by_role(processes)
     details = {role.lower(): names for role, names in live.items()}
     running = [f"{role} {', '.join(names)}" for role, names in details.items() if names]
     message = "; ".join(running) or "none live"
@@ -459,7 +577,9 @@ def _compactor_instances(config: Config, client: AdminClient) -> int | None:
 
 
 def _refused_records(states: list[PartitionState]) -> Iterator[CheckResult]:
-    counts = {name: sum(getattr(each, name) for each in states) for name in _COUNTS}
+    from headwater.recovery.partition_states import COUNTS
+
+    counts = {name: sum(getattr(each, name) for each in states) for name in COUNTS}
     message = (
         f"{counts['repeats']} duplicate, {counts['stale']} late and {counts['conflicts']} "
         "conflicting records so far, all ignored"
@@ -474,10 +594,33 @@ def _refused_records(states: list[PartitionState]) -> Iterator[CheckResult]:
         yield _ok("dead letters", "none")
 
 
-def _backup(config: Config, partitions: int) -> CheckResult:
+def _restorable(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
+    from headwater.backup.discover import restore_advice
+
+    events = cluster.topics.get(config.topic("events"))
+    if advice := restore_advice(config, len(events.partitions) if events else 0):
+        yield _warning("backup", "not restored", advice)
+
+
+def _why_unreadable(config: Config, address: str) -> str:
+    """Why this process finds no backup at an address; empty if it does."""
+    from headwater.backup.archive import Archive
+    from headwater.tiers import open_tier
+
+    try:
+        with open_tier(address, config, must_exist=True) as tier:
+            Archive(tier).manifest()
+    except HeadwaterError as error:
+        return str(error)
+    return ""
+
+
+def _backup(config: Config, partitions: int, *, runs: bool) -> CheckResult:
     """Whether the backup is complete. If not, retention keeps records for it for a limited time."""
     from headwater.backup.pin import read_pins
 
+    if conflict := apps.backup.location_conflict(config, partitions):
+        return _problem("backup", conflict, "change HEADWATER_BACKUP, then start the backup")
     pins = read_pins(config, range(partitions))
     if not pins:
         advice = "run `headwater up`, or `headwater backup run --to URL`"
@@ -486,14 +629,20 @@ def _backup(config: Config, partitions: int) -> CheckResult:
     now_ms = wall_ms()
     age_ms, hold_ms = now_ms - oldest.complete_at, oldest.expires_at - oldest.complete_at
     details = {"address": oldest.address, "complete_at": oldest.complete_at}
-    if age_ms < hold_ms / _STALE:
+    if not oldest.is_stale(now_ms):
+        # A service that runs checks its location itself.
+        address = oldest.address or config.backup
+        if address and not runs and (why := _why_unreadable(config, address)):
+            message = f"complete {age(age_ms)} ago, but not readable now: {why}"
+            advice = "unless that is on another machine: mount it, or run `headwater backup run`"
+            return _warning("backup", message, advice, **details)
         return _ok("backup", f"complete {age(age_ms)} ago", **details)
     message = f"not complete for {age(age_ms)}"
     advice = "start it; if it will not run again, `headwater backup release`"
     if age_ms >= hold_ms:
         message += "; retention now deletes records that it has not copied"
         return _problem("backup", message, advice, **details)
-    retention = load_app("consumers.retention").Retention(config, partitions)
+    retention = apps.retention.Retention(config, partitions)
     try:
         held = retention.held_bytes(now_ms)
     finally:
@@ -502,8 +651,8 @@ def _backup(config: Config, partitions: int) -> CheckResult:
     return _warning("backup", message, advice, **details, held_bytes=held)
 
 
-def _failures(config: Config) -> CheckResult:
-    found = [each for each in read_incidents(config) if each.open]
+def _failures(incidents: list[Incident]) -> CheckResult:
+    found = [each for each in incidents if each.open]
     escalated = [each for each in found if each.needs_person]
     unhandled = [
         each
@@ -518,9 +667,8 @@ def _failures(config: Config) -> CheckResult:
     if escalated:
         return _problem(
             "failures",
-            f"{counted(len(escalated), 'failure')} escalated, automatic recovery failed; newest: "
-            f"{escalated[0].description}",
-            "see `headwater failures`; once repaired, `headwater resolve ID`",
+            f"{counted(len(escalated), 'failure')} escalated; newest: {escalated[0].description}",
+            f"{escalated[0].advice}; `headwater failures` lists the ids",
             **details,
         )
     if unhandled:
@@ -534,97 +682,3 @@ def _failures(config: Config) -> CheckResult:
     handled = sum(each.status != WAITING for each in found)
     message = f"{len(found)} open, {handled} in automatic recovery" if found else "none open"
     return _ok("failures", message, **details)
-
-
-_COUNTS = ("repeats", "stale", "conflicts", "dead_letters")
-_NEW_TOPICS = (
-    "their changes are lost. Stop all agents, run `headwater backup once --to URL`, set another "
-    "prefix, run `headwater restore-cluster --from URL`, and start the agents there"
-)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionState:
-    """How far the compactor is in one partition of events: its ``position``, the ``lag`` in
-    records, and how many records of each kind it refused. ``blocked_by`` is the problem that stops
-    the compactor there, if there is one, and ``advice`` what to do about it.
-    """
-
-    partition: int
-    position: int
-    lag: int
-    blocked_by: str | None = None
-    advice: str = ""
-    repeats: int = 0
-    stale: int = 0
-    conflicts: int = 0
-    dead_letters: int = 0
-
-
-def _partition_states(config: Config, partitions: int) -> list[PartitionState]:
-    from headwater.kafka.clients import POINT_READS, SCANS
-    from headwater.kafka.reader import Reader
-
-    scans, points = Reader(config, SCANS), Reader(config, POINT_READS)
-    try:
-        return [_partition_state(config, scans, points, number) for number in range(partitions)]
-    finally:
-        scans.close()
-        points.close()
-
-
-def _partition_state(config: Config, scans: Reader, points: Reader, number: int) -> PartitionState:
-    stored, skips = _read_position(config, scans, number)
-    first, end = points.range(config.topic("events"), number)
-    position = stored.get("next_offset", 0)
-    lag = max(0, end - position)
-    problem, advice = None, ""
-    if position < first:
-        problem = f"events up to offset {first - 1} were deleted before the compactor read them"
-        advice = _NEW_TOPICS
-    elif lag and (problem := _problem_of(config, points, number, position, skips)) is not None:
-        advice = (
-            "upgrade the compactor; if no release can read that record: "
-            f"`headwater skip-record {number}@{position} --reason TEXT`"
-        )
-    return PartitionState(
-        partition=number,
-        position=position,
-        lag=lag,
-        blocked_by=problem,
-        advice=advice,
-        **{name: stored.get(name, 0) for name in _COUNTS},
-    )
-
-
-def _read_position(
-    config: Config, reader: Reader, number: int
-) -> tuple[dict[str, Any], set[bytes]]:
-    """The compactor's position record, and the digests of skipped records."""
-    from headwater.log.skips import SKIP_KEY, decode_skip
-    from headwater.log.snapshots import POSITION_KEY
-    from headwater.recovery.index import read_newest
-    from headwater.wire import codec
-
-    found = read_newest(config, reader, number)
-    position = found.pop(POSITION_KEY, None)
-    skips = {decode_skip(v).digest for k, v in found.items() if k.startswith(SKIP_KEY) and v}
-    return {} if position is None else codec("Position").decode(position), skips
-
-
-def _problem_of(
-    config: Config, reader: Reader, number: int, offset: int, skips: set[bytes]
-) -> str | None:
-    """Why no compactor of this release can read a record; None if one can."""
-    from headwater.log.records import parse
-
-    message = reader.get(config.topic("events"), number, offset)
-    if message is None:
-        return None
-    try:
-        parse(message.key(), message.value(), skips)
-    except UnsupportedFormat as error:
-        return str(error)
-    except UndecodableRecord:
-        return None  # the compactor sets it aside
-    return None

@@ -164,7 +164,7 @@ def _on_node(
 
 def _repeat(run_once: Callable[[], bool], schedule: timedelta) -> bool:
     """Repeat a drill until a signal; whether it always met its targets."""
-    from headwater.program import stop_on_signal
+    from headwater.process.program import stop_on_signal
 
     passed = True
     with stop_on_signal() as stop:

@@ -11,20 +11,18 @@ import click
 
 from headwater.cli.connection import connected, fleet_config, reading, record_in_audit
 from headwater.cli.errors import Exit, NoTopics
-from headwater.cli.failures import read_incidents
 from headwater.cli.options import agent_argument, change_options, complete_agent_ids, json_option
 from headwater.cli.output import confirm as ask
 from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
 from headwater.clock import wall_ms
 from headwater.errors import AgentOwned, Conflict, PointNotFound
+from headwater.fleet.incidents import read_incidents
 
 if TYPE_CHECKING:
+    from headwater.agent.effects import EffectLedger
     from headwater.agent.session import Session
     from headwater.client import Client
-    from headwater.effects import EffectLedger, RecordedEffect
-    from headwater.log.fold import Head
-
-UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
+    from headwater.state.ledger import RecordedEffect
 
 
 @click.group(invoke_without_command=True)
@@ -47,9 +45,10 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     """
     if ctx.invoked_subcommand is not None:
         return Exit.OK
-    from headwater.effects import recorded_effects
+    from headwater.fleet.effects import UNKNOWN, effect_status
     from headwater.recovery import Failed
     from headwater.recovery.bulk import recover_many
+    from headwater.state.ledger import recorded_effects
 
     found, code = [], Exit.OK
     with reading() as recovery:
@@ -59,7 +58,7 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
                 code = Exit.FAILED
                 continue
             found += [
-                (each.agent_id, effect, _status(effect, each.head))
+                (each.agent_id, effect, effect_status(effect, each.head))
                 for effect in recorded_effects(each.agent.document["tool_contexts"], finished=all_)
             ]
     if as_json:
@@ -73,20 +72,14 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     return code
 
 
-def _status(effect: RecordedEffect, head: Head) -> str:
-    if effect.finished:
-        return FINISHED
-    return STARTED if head.owned and head.epoch == effect.epoch else UNKNOWN
-
-
 def _to_json(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, Any]:
-    from headwater.cli.tagged import to_tagged
+    from headwater.state.tagged import to_tagged
 
     return {
         "agent_id": agent_id,
         **record_json(effect, "key name"),
         "status": status,
-        **record_json(effect, "epoch version began_at ended_at"),
+        **record_json(effect, "epoch version began_at ended_at lost"),
         "result": to_tagged(effect.result),
     }
 
@@ -118,7 +111,7 @@ def confirm(agent_id: str, key: str, result: str, **options: Any) -> None:
     It is not repeated: the agent continues with the result that you pass. The agent must be
     stopped.
     """
-    from headwater.cli.tagged import from_tagged
+    from headwater.state.tagged import from_tagged
 
     try:
         value = from_tagged(json.loads(result))
@@ -154,10 +147,13 @@ def _decide(
         effect = _find(client, agent_id, key)
         began = local_time(effect.began_at)
         what = f"{verb} effect {key!r} of agent {agent_id!r} ({effect.name}, begun {began})"
+        if effect.finished:
+            what += ", which is recorded as made"
         left: int | None = None
         if ask(what, yes=yes, dry_run=dry_run):
             with _owned(client, agent_id) as session:
-                if effect.token not in {each.token for each in session.effect.pending()}:
+                now = session.effect.find(key)
+                if now is None or (now.token, now.ended_at) != (effect.token, effect.ended_at):
                     raise Conflict(
                         f"effect {key!r} of agent {agent_id!r} has changed in the meantime; see "
                         f"`headwater effects --agent {agent_id}`"
@@ -178,11 +174,11 @@ def _decide(
 
 
 def _find(client: Client, agent_id: str, key: str) -> RecordedEffect:
-    from headwater.effects import recorded_effects
+    from headwater.state.ledger import recorded_effects
 
     contexts = client.recover(agent_id, upgrade=False).agent.document["tool_contexts"]
-    for effect in recorded_effects(contexts, finished=False):
-        if effect.key == key:
+    for effect in recorded_effects(contexts):
+        if effect.key == key and effect.decidable:
             return effect
     raise PointNotFound(f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown")
 

@@ -6,10 +6,12 @@ from enum import IntEnum
 
 from headwater.errors import (
     AgentNotFound,
+    AuthenticationFailed,
     ConfigError,
     HeadwaterError,
     InvalidHistory,
     PointNotFound,
+    ResultTimeout,
     TopicMismatch,
     Unavailable,
 )
@@ -29,10 +31,6 @@ class Exit(IntEnum):
 
 class NoTopics(TopicMismatch):
     """The cluster has no Headwater topics: no agent, or no node, ever ran there."""
-
-
-class AuthenticationFailed(ConfigError):
-    """The brokers reject the credentials, the security protocol or the access rights."""
 
 
 _ACCESS_ERRORS = frozenset(
@@ -67,6 +65,6 @@ def exit_code(error: HeadwaterError) -> Exit:
         return Exit.NOT_FOUND
     if isinstance(error, ConfigError | InvalidHistory):
         return Exit.USAGE
-    if isinstance(error, Unavailable):
+    if isinstance(error, Unavailable | ResultTimeout):
         return Exit.TIMEOUT
     return Exit.FAILED

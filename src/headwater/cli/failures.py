@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater._compat import former_recovery_json
 from headwater.cli.connection import (
     check_topics,
     fleet_config,
@@ -38,175 +38,35 @@ from headwater.cli.output import (
 )
 from headwater.clock import wall_ms
 from headwater.errors import PointNotFound
-from headwater.fleet.records import EscalationStatus, FailureType, RecoveryStatus
+from headwater.fleet.incidents import FINISHED, Incident, find, read_incidents, timeline
+from headwater.fleet.records import EscalationStatus, FailureType
 
 if TYPE_CHECKING:
     from headwater.config import Config
-    from headwater.fleet.records import AuditRecord, Escalation, FailureEvent, RecoveryResult
+    from headwater.fleet.records import Escalation, RecoveryResult
 
-T = TypeVar("T")
-
-WAITING = "WAITING"
-"""Status of a failure that no strategy has handled yet."""
-CLEARED = "CLEARED"
-"""Status of a failure that ended before a strategy handled it."""
-
-INCIDENT_TOPICS = ("recovery", "outcomes", "escalations")
 _AGENTS_NAMED = 5
 """How many recovered agents an incident lists; ``--json`` has more."""
-_FINISHED = frozenset({RecoveryStatus.SUCCEEDED, RecoveryStatus.SKIPPED})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Incident:
-    """A failure with its recovery and escalation. ``failure`` or ``outcome`` may be missing: each
-    is read from its own topic, which may have expired.
-    """
-
-    failure_id: str
-    failure: FailureEvent | None = None
-    outcome: RecoveryResult | None = None
-    escalation: Escalation | None = None
-
-    @property
-    def _known(self) -> FailureEvent | RecoveryResult:
-        known = self.failure or self.outcome
-        assert known is not None
-        return known
-
-    @property
-    def type(self) -> str:
-        """The failure type."""
-        return self._known.type.value
-
-    @property
-    def severity(self) -> str:
-        """The severity."""
-        return self._known.severity.value
-
-    @property
-    def component(self) -> str:
-        """The component that failed, such as ``node:a``."""
-        return self._known.component
-
-    @property
-    def description(self) -> str:
-        """One sentence."""
-        if self.failure is not None:
-            return self.failure.description
-        return self.outcome.message if self.outcome is not None else ""
-
-    @property
-    def first_symptom_at(self) -> int:
-        """When the failure began, in milliseconds since 1970."""
-        if self.failure is not None:
-            return self.failure.first_symptom_at
-        return 0 if self.outcome is None else self.outcome.started_at
-
-    @property
-    def detected_at(self) -> int:
-        """When the failure was detected, in milliseconds since 1970."""
-        if self.failure is not None:
-            return self.failure.detected_at
-        return 0 if self.outcome is None else self.outcome.started_at
-
-    @property
-    def cleared(self) -> bool:
-        """Whether the detectors no longer see the failure."""
-        return self.failure is not None and self.failure.resolved
-
-    @property
-    def status(self) -> str:
-        """The status of the recovery."""
-        if self.outcome is not None:
-            return self.outcome.status.value
-        return CLEARED if self.cleared else WAITING
-
-    @property
-    def needs_person(self) -> bool:
-        """Whether it is escalated and not acknowledged."""
-        return self.escalation is not None and self.escalation.status is EscalationStatus.OPEN
-
-    @property
-    def stage(self) -> str:
-        """The status for the operator: of the escalation if it is open, else of the recovery."""
-        if self.needs_person:
-            return "ESCALATED"
-        if self.escalation is not None and self.escalation.status is EscalationStatus.ACKNOWLEDGED:
-            return "ACKNOWLEDGED"
-        return self.status
-
-    @property
-    def open(self) -> bool:
-        """Whether automation or a person still has to act."""
-        if self.escalation is not None and self.escalation.status is not EscalationStatus.RESOLVED:
-            return True
-        return self.status != CLEARED and self.status not in _FINISHED
-
-    def to_json(self) -> dict[str, Any]:
-        """Every field, as `headwater incident --json` prints it."""
-        names = "failure_id type severity component description first_symptom_at detected_at"
-        recovery = "strategy attempt message error steps items metrics started_at finished_at"
-        return {
-            **record_json(self, f"{names} cleared status open"),
-            "detected_by": self.failure.detected_by if self.failure else "",
-            "context": self.failure.context if self.failure else {},
-            "recovery": self.outcome and record_json(self.outcome, f"{recovery} handled_by"),
-            "escalation": self.escalation and escalation_json(self.escalation),
-        }
+def incident_json(found: Incident) -> dict[str, Any]:
+    """Every field, as `headwater incident --json` prints it."""
+    names = "failure_id type severity component description first_symptom_at detected_at"
+    recovery = "strategy attempt message error steps items metrics started_at finished_at"
+    outcome = record_json(found.outcome, f"{recovery} handled_by") if found.outcome else None
+    return {
+        **record_json(found, f"{names} cleared status open"),
+        "detected_by": found.failure.detected_by if found.failure else "",
+        "context": found.failure.context if found.failure else {},
+        "recovery": outcome,
+        **former_recovery_json(outcome),
+        "escalation": found.escalation and escalation_json(found.escalation),
+    }
 
 
 def escalation_json(escalation: Escalation) -> dict[str, Any]:
     """An escalation as JSON."""
     return record_json(escalation, "status message by note opened_at updated_at tried")
-
-
-def read_incidents(config: Config) -> list[Incident]:
-    """All incidents in the log, newest first."""
-    from headwater.fleet.records import Escalation, FailureEvent, RecoveryResult
-
-    failures, outcomes, escalations = (
-        {record.failure_id: record for record in _read(config, topic, cls)}
-        for topic, cls in zip(
-            INCIDENT_TOPICS, (FailureEvent, RecoveryResult, Escalation), strict=True
-        )
-    )
-    found = [
-        Incident(
-            failure_id=each,
-            failure=failures.get(each),
-            outcome=outcomes.get(each),
-            escalation=escalations.get(each),
-        )
-        for each in failures.keys() | outcomes.keys()
-    ]
-    return sorted(found, key=lambda i: (i.detected_at, i.failure_id), reverse=True)
-
-
-def _read(config: Config, topic: str, cls: Callable[..., T]) -> Iterator[T]:
-    from headwater.fleet.feed import Feed, decoded
-
-    feed = Feed(config, topic)
-    try:
-        for message in feed.read_all():
-            record: T | None = decoded(cls, message)
-            if record is not None:
-                yield record
-    finally:
-        feed.close()
-
-
-def find(incidents: Iterable[Incident], prefix: str) -> Incident:
-    """The incident whose id starts with ``prefix``. Raises :class:`PointNotFound` if there is none,
-    or more than one.
-    """
-    found = [each for each in incidents if each.failure_id.startswith(prefix)]
-    if not found:
-        raise PointNotFound(f"no failure has an id that starts with {prefix!r}")
-    if len(found) > 1:
-        ids = ", ".join(each.failure_id[:16] for each in found[:5])
-        raise PointNotFound(f"{len(found)} failures have ids that start with {prefix!r}: {ids}")
-    return found[0]
 
 
 @click.command()
@@ -227,7 +87,7 @@ def failures(
     """List the open failures.
 
     STATUS is WAITING (no strategy has handled it yet), RUNNING (recovery is in progress), ESCALATED
-    (automatic recovery failed; a person must act) or ACKNOWLEDGED (a person is working on it).
+    (a person must repair or review it) or ACKNOWLEDGED (a person is working on it).
     """
     try:
         found = read_incidents(fleet_config())
@@ -242,13 +102,11 @@ def failures(
         and component in (None, each.component)
     ]
     if as_json:
-        emit_json([each.to_json() for each in wanted])
+        emit_json([incident_json(each) for each in wanted])
     elif wanted:
         emit_columns(_LONG if long else _SHORT, map(_cells, wanted), "ATTEMPTS")
-        if any(each.needs_person for each in wanted):
-            say(
-                "ESCALATED: automatic recovery failed; `headwater incident ID` shows what was tried"
-            )
+        for advice in dict.fromkeys(each.advice for each in wanted if each.needs_person):
+            say(f"ESCALATED: {advice}")
     else:
         say("no failures" if all_ else "no open failures; --all lists past ones too")
 
@@ -273,54 +131,6 @@ def _cells(each: Incident) -> dict[str, object]:
     }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TimelineEntry:
-    """One line of an incident's timeline; ``after_ms`` counts from the first symptom."""
-
-    at: int
-    after_ms: int
-    actor: str
-    action: str
-    message: str
-    detail: dict[str, Any]
-    reason: str = ""
-
-
-def timeline(incident: Incident, records: Iterable[AuditRecord]) -> list[TimelineEntry]:
-    """The first symptom, and the audit records of the failure in log order.
-
-    Duplicates are left out: a strategy that restarts may write a record again.
-    """
-    start = incident.first_symptom_at
-    found = [
-        TimelineEntry(
-            at=start,
-            after_ms=0,
-            actor="",
-            action="first.symptom",
-            message="",  # the record of its detection has the description
-            detail={} if incident.failure is None else incident.failure.context,
-        )
-    ]
-    seen: set[tuple[str, int, str, str]] = set()
-    for each in records:
-        key = (each.actor, each.at, each.action, each.message)
-        if each.failure_id == incident.failure_id and key not in seen:
-            seen.add(key)
-            found.append(
-                TimelineEntry(
-                    at=each.at,
-                    after_ms=each.at - start,
-                    actor=each.actor,
-                    action=each.action,
-                    message=each.message,
-                    detail=each.detail,
-                    reason=each.reason,
-                )
-            )
-    return found
-
-
 @click.command()
 @click.argument("failure_id", metavar="ID")
 @json_option
@@ -336,7 +146,7 @@ def incident(failure_id: str, as_json: bool) -> None:
     found = find(read_incidents(config), failure_id)
     entries = timeline(found, read_audit(config))
     if as_json:
-        emit_json({**found.to_json(), "timeline": [record_json(each) for each in entries]})
+        emit_json({**incident_json(found), "timeline": [record_json(each) for each in entries]})
         return
     emit_fields(_incident_fields(found))
     if found.failure is not None and "counterexample" in found.failure.context:
@@ -367,9 +177,16 @@ def _recovered(outcome: RecoveryResult) -> Iterator[str]:
         yield "..."
 
 
+def _name(found: Incident) -> str:
+    """The name of its alert, if it is that of a condition; else the failure's type."""
+    from headwater.fleet.alerts import condition_name
+
+    return (condition_name(found.escalation) if found.escalation else "") or found.type
+
+
 def _incident_fields(found: Incident) -> Iterator[tuple[str, object]]:
     yield "failure", found.failure_id
-    yield "type", f"{found.type}, {found.severity}"
+    yield "type", f"{_name(found)}, {found.severity}"
     yield "component", found.component
     yield "what", found.description
     yield "began", local_time(found.first_symptom_at)
@@ -384,6 +201,10 @@ def _incident_fields(found: Incident) -> Iterator[tuple[str, object]]:
             yield "agents", ", ".join([done, *_recovered(outcome)])
     if (escalation := found.escalation) is not None:
         yield "escalation", f"{escalation.status.value}: {escalation.message}"
+        if found.needs_person and found.status in FINISHED:
+            yield "next", f"review it, then `headwater acknowledge {found.failure_id[:8]}`"
+        elif found.needs_person and _name(found) != found.type:
+            yield "next", found.advice
         if escalation.by:
             yield "changed by", escalation.by
         if escalation.note:
@@ -438,7 +259,8 @@ def audit(
         else:
             reason = f" (reason: {each.reason})" if each.reason else ""
             lead = f"{local_time(each.at)}  {each.action:<18}  {each.component}"
-            echo(f"  {each.message}{reason}, by {each.actor}", lead=lead)
+            what = f"{each.message}{reason}".strip()
+            echo(f"  {what}, by {each.actor}" if what else f"  by {each.actor}", lead=lead)
 
 
 @click.command()
@@ -479,7 +301,9 @@ def _update(
     escalation = found.escalation
     if escalation is None:
         raise PointNotFound(f"failure {found.failure_id} is not escalated: it is {found.status}")
-    what = f"{verb} {found.type} of {found.component}: {escalation.message}"
+    if found.status in FINISHED:  # it only waited for a person to take notice
+        status = EscalationStatus.RESOLVED
+    what = f"{verb} {_name(found)} of {found.component}: {escalation.message}"
     if escalation.status is status:
         say(f"already {status.value}, by {escalation.by}")
     elif confirm(what, yes=yes, dry_run=dry_run):

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from confluent_kafka.admin import NewTopic
 
-    from headwater.access import AccessRight
-    from headwater.topics import TopicProblem
-    from headwater.transactions import OpenTransaction
+    from headwater.kafka.access import AccessRight
+    from headwater.kafka.hanging import OpenTransaction
+    from headwater.kafka.topics import TopicProblem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import sys
 import time
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater.cli import apps
 from headwater.cli.connection import (
     NO_SERVER,
     child_command,
@@ -24,6 +26,7 @@ from headwater.cli.connection import (
     load_config,
     silence_client_logs,
 )
+from headwater.cli.console import LISTEN_VARIABLE, add_console
 from headwater.cli.errors import Exit
 from headwater.cli.options import json_option
 from headwater.cli.output import (
@@ -35,20 +38,21 @@ from headwater.cli.output import (
     record_json,
     say,
 )
-from headwater.cli.services import check_strategy
+from headwater.cli.services import check_strategy, check_webhooks
 from headwater.config import Config, named_servers, without_password
+from headwater.config.sources import EMPTY
+from headwater.console.access import DEFAULT_ADDRESS
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.components import SERVICES
 from headwater.fleet.records import ProcessRole
-from headwater.loader import load_app
-from headwater.printing import printable
+from headwater.text import install_hint, printable
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
     from headwater.demo.run import Result
     from headwater.local import LocalKafka, Status
-    from headwater.supervise import Supervisor
+    from headwater.process.supervise import Supervisor
 
 _BROKERS = click.Choice(["1", "3"])
 _CHECK_INTERVAL_S = 0.2
@@ -80,12 +84,19 @@ _PACKAGES = {"backup": ("fsspec", "tiers"), "insights": ("faust", "streams")}
     metavar="URL",
     help="Location of the backup. Default: HEADWATER_BACKUP, else a directory on this machine.",
 )
+@click.option(
+    "--console",
+    metavar="HOST:PORT|off",
+    envvar=LISTEN_VARIABLE,
+    help=f"Address of the console. Default: {DEFAULT_ADDRESS}, or a free port.",
+)
 @click.option("--temporary", is_flag=True, help="Delete the data on exit.")
 def up(
     brokers: str | None,
     partitions: int | None,
     compactors: int,
     backup: str | None,
+    console: str | None,
     temporary: bool,
 ) -> Exit:
     """Start a local Kafka and all services.
@@ -98,10 +109,12 @@ def up(
     Runs until Ctrl-C (exit code 130) or SIGTERM (0), and then stops everything that it started;
     even after a SIGKILL nothing keeps running. The data is kept for the next time.
     """
-    from headwater.supervise import Supervisor
+    from headwater.backup.discover import restore_advice
+    from headwater.process.supervise import Supervisor
 
     load_config(bootstrap_servers=NO_SERVER)  # reports wrong settings before anything starts
     check_strategy()
+    check_webhooks()
     size = None if brokers is None else int(brokers)
     with stop_signals(), _kafka(existing_kafka(size, temporary), size or 1, temporary) as kafka:
         config = load_config(
@@ -111,15 +124,21 @@ def up(
             backup=backup,
         )
         partitions = _create_topics(config)
+        if not temporary and (advice := restore_advice(config, partitions)):
+            say(f"Warning: {advice}")
         place = backup_address(config, partitions, kafka.started if temporary else None)
         config = config.with_(backup=place)
         missing = missing_services(config) if compactors else dict.fromkeys(_SERVICES, "")
+        if "backup" not in missing and (why := apps.backup.location_conflict(config, partitions)):
+            missing["backup"] = f"change --backup or HEADWATER_BACKUP; {why}"
         with Supervisor(say) as supervisor:
             for number in range(1, compactors + 1):
                 _add_service(supervisor, config, f"compactor {number}", "compact")
             for name, command in _SERVICES.items():
                 if name not in missing:
                     _add_service(supervisor, config, name, command)
+            if (compactors or console) and (console or "").lower() != "off":
+                add_console(supervisor, console, _service_environment(config, "console"))
             _announce(config, compactors, missing)
             try:
                 _supervise(supervisor, kafka.started)
@@ -182,7 +201,7 @@ def backup_address(config: Config, partitions: int, temporary: LocalKafka | None
         return str(temporary.status.data_dir / "backup")
     servers = config.bootstrap_servers.split(",")
     if all(each.rpartition(":")[0] in (LOOPBACK, "localhost") for each in servers):
-        return str(load_app("consumers.backup").local_place(config, partitions))
+        return str(apps.backup.local_place(config, partitions))
     return None
 
 
@@ -196,7 +215,7 @@ def _is_installed(package: str) -> bool:
 def missing_services(config: Config) -> dict[str, str]:
     """The services that cannot be started, with what is missing."""
     missing = {
-        name: f"pip install 'headwater[{extra}]'"
+        name: install_hint(extra)
         for name, (package, extra) in _PACKAGES.items()
         if not _is_installed(package)
     }
@@ -207,7 +226,7 @@ def missing_services(config: Config) -> dict[str, str]:
 
 def _create_topics(config: Config) -> int:
     from headwater.cli.doctor import missing_topics
-    from headwater.topics import connect_fleet
+    from headwater.kafka.topics import connect_fleet
 
     silence_client_logs()
     try:
@@ -217,10 +236,26 @@ def _create_topics(config: Config) -> int:
     except Unavailable as error:
         raise explained(config, error) from error
     say(f"Topics {config.prefix}* are ready, with {counted(partitions, 'partition')} for agents.")
+    _add_missing_settings(config)
     return partitions
 
 
+def _add_missing_settings(config: Config) -> None:
+    """Topics that an earlier release made lack some. What a topic sets itself is left as it is."""
+    from headwater.cli.doctor import fix_settings
+    from headwater.kafka.topics import find_problems
+
+    try:
+        fix_settings(config, [each for each in find_problems(config) if each.inherited])
+    except HeadwaterError as error:
+        say(f"Topic settings were not updated: {error}")
+
+
 def _add_service(supervisor: Supervisor, config: Config, name: str, command: str) -> None:
+    supervisor.add(name, child_command(*command.split()), _service_environment(config, name))
+
+
+def _service_environment(config: Config, name: str) -> dict[str, str]:
     environ = environment() | {
         "HEADWATER_BOOTSTRAP_SERVERS": config.bootstrap_servers,
         # Node ids must be unique among processes.
@@ -228,7 +263,7 @@ def _add_service(supervisor: Supervisor, config: Config, name: str, command: str
     }
     if config.backup is not None:
         environ["HEADWATER_BACKUP"] = config.backup
-    supervisor.add(name, child_command(*command.split()), environ)
+    return environ
 
 
 def _announce(config: Config, compactors: int, missing: Mapping[str, str]) -> None:
@@ -244,7 +279,7 @@ def _announce(config: Config, compactors: int, missing: Mapping[str, str]) -> No
     say("")
     echo(f"export HEADWATER_BOOTSTRAP_SERVERS={config.bootstrap_servers}")
     if config.prefix != "headwater.":
-        echo(f"export HEADWATER_PREFIX={config.prefix}")
+        echo(f"export HEADWATER_PREFIX={shlex.quote(config.prefix or EMPTY)}")
     say("")
     say("and try:  headwater demo   |   headwater agents   |   headwater doctor")
 
@@ -314,6 +349,15 @@ _data_dir_option = click.option(
 )
 
 
+def _offered_version(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    from headwater.local.releases import choose_version
+
+    try:
+        return choose_version(value) if value else None
+    except HeadwaterError as error:
+        raise click.BadParameter(str(error)) from error
+
+
 @kafka.command("start")
 @click.option("--brokers", type=_BROKERS, default="1", help="Number of brokers.")
 @_data_dir_option
@@ -322,7 +366,13 @@ _data_dir_option = click.option(
     type=click.IntRange(1024, 65_000),
     help="The first broker's port. Default: 9092, or a free one if that is taken.",
 )
-def start_kafka(brokers: str, data_dir: Path | None, port: int | None) -> None:
+@click.option(
+    "--version",
+    metavar="VERSION",
+    callback=_offered_version,
+    help="Kafka's release: 4.3, 3.9 or 3.5. Default: that of the existing data, else the newest.",
+)
+def start_kafka(brokers: str, data_dir: Path | None, port: int | None, version: str | None) -> None:
     """Start Kafka with its existing data, and print its address.
 
     Three brokers replicate, and fail over within two seconds; one broker uses less memory.
@@ -330,18 +380,25 @@ def start_kafka(brokers: str, data_dir: Path | None, port: int | None) -> None:
     from headwater.local import LocalKafka
     from headwater.local import data_dir as default
 
-    directory = data_dir or default(int(brokers))
+    directory = data_dir or default(int(brokers), version)
     cluster = LocalKafka.find(directory)
-    if cluster is not None and cluster.status.running and len(cluster.nodes) == int(brokers):
+    if (
+        cluster is not None
+        and cluster.status.running
+        and len(cluster.nodes) == int(brokers)
+        and version in (None, cluster.status.kafka)
+    ):
         say("Kafka is already running.")
     else:
-        cluster = LocalKafka(int(brokers), data_dir=directory, detached=True, port=port).start()
+        cluster = LocalKafka(
+            int(brokers), data_dir=directory, detached=True, port=port, version=version
+        ).start()
         status = cluster.status
         count = counted(len(status.nodes), "broker")
         say(f"Kafka {status.kafka} is running ({count}, data in {directory}).")
         option = "" if data_dir is None else f" --data-dir {directory}"
         say(f"Stop it with: headwater kafka stop{option}")
-    _warn_if_unused()
+    _warn_if_unused([cluster.status])
     echo(cluster.bootstrap_servers)
 
 
@@ -377,21 +434,27 @@ def kafka_status(data_dir: Path | None, as_json: bool) -> None:
             echo(f"  broker {node.id}  port {node.port}  {process}")
     if not found:
         say("No local Kafka is running; start one with: headwater kafka start")
-    _warn_if_unused()
+    _warn_if_unused(found)
 
 
 def _running(data_dir: Path | None) -> list[LocalKafka]:
-    from headwater.local import SIZES, LocalKafka
-    from headwater.local import data_dir as default
+    from headwater.local.cluster import LocalKafka, running_clusters
 
-    directories = [data_dir] if data_dir else [default(size) for size in SIZES]
-    found = (LocalKafka.find(directory) for directory in directories)
-    return [cluster for cluster in found if cluster is not None]
+    if data_dir is None:
+        return running_clusters()
+    found = LocalKafka.find(data_dir)
+    return [found] if found else []
 
 
-def _warn_if_unused() -> None:
+def _warn_if_unused(shown: list[Status]) -> None:
     if address := os.environ.get("HEADWATER_BOOTSTRAP_SERVERS"):
-        say(f"HEADWATER_BOOTSTRAP_SERVERS is set: other commands use {address}, not this Kafka.")
+        named = {each.strip().replace("localhost:", "127.0.0.1:") for each in address.split(",")}
+        if all(named.isdisjoint(each.bootstrap_servers.split(",")) for each in shown):
+            say(
+                f"HEADWATER_BOOTSTRAP_SERVERS is set: other commands use {address}, not this Kafka."
+            )
+    elif len(_running(None)) > 1 and (address := existing_kafka(None, temporary=False)):
+        say(f"Several local clusters are running: other commands use {address}.")
 
 
 @click.command()

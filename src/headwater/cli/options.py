@@ -9,10 +9,13 @@ from typing import Any
 
 import click
 
-from headwater.cli.connection import load_config, reading
-from headwater.durations import parse_duration
+from headwater._compat import former_settings
+from headwater.cli.connection import VARIABLES, load_config, reading
+from headwater.config.convert import is_duration, parse_moment
+from headwater.config.durations import parse_duration
+from headwater.config.services import OptionTable, OptionType, ServiceOption
 from headwater.errors import ConfigError, HeadwaterError
-from headwater.printing import printable
+from headwater.text import printable
 
 COMPLETION_TIMEOUT = timedelta(seconds=3)
 
@@ -35,35 +38,6 @@ class Duration(click.ParamType):
         if duration <= timedelta(0):
             self.fail(f"{value!r} is not positive", param, ctx)
         return duration
-
-
-_VERSION = re.compile(r"v?(\d+)")
-_DURATION = re.compile(r"\d+(\.\d+)?\s*(ms|s|m|h|d)")
-_AGO = re.compile(r"-(?P<minus>[\d.]+\s*\w*)|(?P<ago>[\d.]+\s*\w*)\s+ago")
-
-
-def parse_moment(text: str, now: Callable[[], datetime]) -> int | datetime | str:
-    """A moment in an agent's history: ``42`` or ``v42`` is a version, ``10m ago`` or ``-10m`` a
-    time before ``now()``, ISO text a time (local without a zone), anything else the id of a
-    checkpoint or snapshot.
-
-    Raises :class:`ConfigError` for a wrong duration, or one without "ago".
-    """
-    text = text.strip()
-    if match := _VERSION.fullmatch(text):
-        return int(match[1])
-    if match := _AGO.fullmatch(text):
-        try:
-            return now() - parse_duration(match["minus"] or match["ago"])
-        except OverflowError as error:
-            raise ConfigError(f"{text!r} is too long ago") from error
-    if _DURATION.fullmatch(text):
-        raise ConfigError(f"{text!r} is a duration; for a time in the past write '{text} ago'")
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        return text
-    return moment.astimezone() if moment.tzinfo is None else moment
 
 
 class Moment(click.ParamType):
@@ -94,7 +68,7 @@ class Since(click.ParamType):
             return value
         text = value.strip()
         moment = parse_moment(
-            f"{text} ago" if _DURATION.fullmatch(text) else text, lambda: datetime.now(UTC)
+            f"{text} ago" if is_duration(text) else text, lambda: datetime.now(UTC)
         )
         if not isinstance(moment, datetime):
             self.fail(f"{value!r} is not a time; write 1h, or 2026-03-01T09:00", param, ctx)
@@ -157,6 +131,62 @@ def number_option(
     return click.option(
         name, type=click.IntRange(least, most), default=default, metavar="N", help=text
     )
+
+
+class _TableType(click.ParamType):
+    def __init__(self, kind: OptionType) -> None:
+        self.name, self._kind = kind.metavar.lower(), kind
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            parsed = self._kind.parse(value) if isinstance(value, str) else value
+        except ConfigError as error:
+            self.fail(str(error), param, ctx)
+        if not self._kind.allows(parsed):
+            self.fail(f"{value!r} is not {self._kind.expected}", param, ctx)
+        return parsed
+
+
+def service_option(option: ServiceOption, name: str | None = None) -> Callable[[Any], Any]:
+    """An option of a service's table, if need be under another argument's ``name``."""
+    if option.type is None:
+        return click.option(option.flag, name or option.name, is_flag=True, help=option.help)
+    return click.option(
+        option.flag,
+        name or option.name,
+        type=_TableType(option.type),
+        default=option.default,
+        envvar=option.variable,
+        multiple=option.plural is not None,
+        help=option.help,
+        hidden=option.help is None,
+    )
+
+
+def service_options(table: OptionTable) -> Callable[[Any], Any]:
+    """All options of a service."""
+
+    def decorate(command: Any) -> Any:
+        for option in reversed(table.options):
+            command = service_option(option)(command)
+        return former_options(*table.former)(command)
+
+    return decorate
+
+
+def former_options(*flags: str) -> Callable[[Any], Any]:
+    """Options that settings have replaced; the help does not list them."""
+
+    def decorate(command: Any) -> Any:
+        for flag in flags:
+            command = click.option(flag, hidden=True, expose_value=False, callback=_keep)(command)
+        return command
+
+    return decorate
+
+
+def _keep(ctx: click.Context, option: click.Parameter, value: str | None) -> None:
+    ctx.meta.setdefault(VARIABLES, {}).update(former_settings({str(option.name): value}))
 
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")

@@ -1,6 +1,6 @@
 """Output of commands: JSON, tables, lines, progress, and questions.
 
-Stored text is safe to print through these functions: :func:`~headwater.printing.printable`, or
+Stored text is safe to print through these functions: :func:`~headwater.text.printable`, or
 JSON's own escapes, neutralise what could control a terminal.
 """
 
@@ -13,16 +13,19 @@ import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import datetime
 from enum import Enum
 from typing import Any, Protocol
 
 import click
 
 from headwater.errors import InvalidState
-from headwater.printing import printable
+from headwater.text import age as age
+from headwater.text import counted as counted
+from headwater.text import printable
+from headwater.text import size as size
+from headwater.text import utc as utc
 
-_MEGABYTE = 1_000_000
 _GAP = "  "
 _MIN_TEXT_WIDTH = 16
 """The last column is never narrower than this."""
@@ -254,44 +257,12 @@ def emit_fields(pairs: Iterable[tuple[str, object]]) -> None:
         echo(f" {printable(value)}", lead=name.ljust(11), bold=True)
 
 
-def utc(milliseconds: int) -> str | None:
-    """Milliseconds since 1970 as ISO text in UTC; None if out of range."""
-    try:
-        moment = datetime.fromtimestamp(milliseconds / 1000, UTC)
-    except (OverflowError, ValueError, OSError):
-        return None
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
 def local_time(milliseconds: int) -> str:
     """Milliseconds since 1970 as local time, to the second."""
     text = utc(milliseconds)
     if text is None:
         return str(milliseconds)
     return f"{datetime.fromisoformat(text).astimezone():%Y-%m-%d %H:%M:%S}"
-
-
-def age(milliseconds: int) -> str:
-    """A duration in its largest unit: ``42s``, ``3m``, ``2h``, ``5d``."""
-    seconds = max(0, milliseconds) // 1000
-    for unit, length_s in (("d", 86_400), ("h", 3600), ("m", 60)):
-        if seconds >= length_s:
-            return f"{seconds // length_s}{unit}"
-    return f"{seconds}s"
-
-
-def size(size_bytes: int) -> str:
-    """A size in bytes, readable: ``1.5 kB``."""
-    if size_bytes < 1000:
-        return f"{size_bytes} B"
-    if size_bytes < _MEGABYTE:
-        return f"{size_bytes / 1000:.1f} kB"
-    return f"{size_bytes / _MEGABYTE:.1f} MB"
-
-
-def counted(number: int, what: str) -> str:
-    """``1 agent``, ``2 agents``."""
-    return f"{number} {what}" if number == 1 else f"{number} {what}s"
 
 
 class Advance(Protocol):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater.cli import apps
 from headwater.cli.agents import difference_lines, places_json
 from headwater.cli.connection import (
     check_topics,
@@ -55,15 +56,14 @@ from headwater.errors import (
     PointNotFound,
     Unavailable,
 )
-from headwater.loader import load_app
 
 if TYPE_CHECKING:
+    from headwater.client.repair import Repaired
     from headwater.config import Config
     from headwater.log.deadletters import DeadLetter
     from headwater.recovery import Failed, Recovered, Recovery
     from headwater.recovery.rehearse import Rehearsed
     from headwater.recovery.verify import Verified
-    from headwater.repair import Repaired
 
 _MAX_PLACES = 10
 _MAX_RECORDS = 20
@@ -167,7 +167,7 @@ def _recovered_json(found: Recovered | Failed) -> dict[str, Any]:
         return {**record_json(found), "kind": type(found.error).__name__}
     names = "agent_id version records size_bytes snapshots tail_records inapplicable state_hash"
     return {
-        **record_json(found, f"{names} warnings tried"),
+        **record_json(found, f"{names} warnings tried", bytes="size_bytes"),
         "ms": round(found.seconds * 1000, 3),
         "head_hash": found.head.hash.hex(),
         "invalid": found.invalid.check if found.invalid else None,
@@ -212,6 +212,15 @@ def verify(agent_ids: AgentIds, as_json: bool) -> Exit:
             say(f"{each.agent_id}: {warning}")
         say_invalid(getattr(each, "invalid", None))
     result = f"{len(failures)} FAILED" if failures else "all ok"
+    replayed, left = (
+        sum(getattr(e, name, 0) for e in found) for name in ("replayed", "unreplayed")
+    )
+    say(f"{counted(replayed, 'event')} replayed" + (f", {left:,} skipped" if left else ""))
+    if left and not failures:
+        say(
+            "nothing is lost: the replay starts from a stored state that includes the skipped "
+            "events, as is normal after retention or restore-cluster"
+        )
     say(f"{counted(len(found), 'agent')} verified: {result}")
     return _exit_code(failures)
 
@@ -233,7 +242,12 @@ def _verified_json(found: Verified | Failed) -> dict[str, Any]:
     if isinstance(found, Failed):
         return {"agent_id": found.agent_id, "ok": False, "problems": [str(found.error)]}
     failed_check = found.invalid.check if found.invalid else None
-    return {**record_json(found), "ok": found.ok, "invalid": failed_check}
+    return {
+        **record_json(found),
+        "ok": found.ok,
+        "replayed": found.replayed,
+        "invalid": failed_check,
+    }
 
 
 def _verified_row(found: Verified | Failed) -> list[object]:
@@ -248,7 +262,7 @@ def _verified_row(found: Verified | Failed) -> list[object]:
         "ok" if found.ok else "FAILED",
         found.version,
         found.from_version or "first",
-        sum(outcomes.values()),
+        found.replayed,
         refused,
         found.snapshots,
         found.state_hash.hex()[:12],
@@ -338,8 +352,15 @@ def _replayed_json(found: Rehearsed | Failed) -> dict[str, Any]:
         **record_json(found, names),
         "different_at": found.different_at,  # a version
         "outcome": "same" if found.same else "failed" if found.error else "different",
-        "difference": places_json(found.difference) if found.difference else None,
+        "difference": _replayed_places(found),
     }
+
+
+def _replayed_places(found: Rehearsed) -> list[dict[str, Any]] | None:
+    if not found.difference:
+        return None
+    pairs = zip(places_json(found.difference), found.difference.places, strict=True)
+    return [row | {"place": place.name, "recorded": row["old"]} for row, place in pairs]
 
 
 def _print_difference(found: Rehearsed | Failed) -> None:
@@ -381,20 +402,26 @@ def repair(agent_id: str, reason: str, dry_run: bool, yes: bool, as_json: bool) 
             if not as_json:
                 _print_repair(found)
             what = _repair_action(found)
+            if found.copies:
+                what = f"write the copy on node {' or '.join(found.copies)}; without one, {what}"
             if confirm(what, yes=yes, dry_run=dry_run, final=True):
                 found = client.repair(agent_id, reason=reason)
                 done = True
-                detail = record_json(found, "version head dropped derived_from")
+                detail = record_json(found, "version head dropped derived_from copies")
                 component = f"agent:{agent_id}"
                 record_in_audit(config, "agent.repaired", component, what, reason, detail)
     if as_json:
         repaired = record_json(
-            found, "agent_id broken version dropped derived_from tried", head_version="head"
+            found, "agent_id broken version dropped derived_from copies tried", head_version="head"
         )
+        for row, event in zip(repaired["dropped"], found.dropped, strict=True):
+            row.update(bytes=event.size_bytes, created_at_ms=event.created_at)
         actions = {"repaired": done, "index_entry_replaced": bool(replaced), "dry_run": dry_run}
         emit_json({**repaired, **actions})
     elif done:
         say(f"done: {agent_id!r} has the state of version {found.version}")
+        if found.version < found.head:
+            say(f"if a backup appears later: `headwater restore {agent_id} {found.head}`")
     elif not found.broken:
         say(f"nothing to repair: {agent_id!r} is intact at version {found.version}")
 
@@ -403,7 +430,7 @@ def _replace_index_entry(
     config: Config, agent_id: str, reason: str, *, dry_run: bool, yes: bool
 ) -> bool | None:
     """Whether an unreadable index entry was replaced; None if the entry can be read."""
-    app = load_app("streams.snapshots.reindex")
+    app = apps.snapshots_reindex
     unreadable = app.find_unreadable_entry(config, check_topics(config), agent_id)
     if unreadable is None:
         return None
@@ -510,18 +537,10 @@ def show(position: tuple[int, int], as_json: bool) -> None:
 
 
 def _read_letters() -> Iterator[DeadLetter]:
-    from headwater.kafka.clients import SCANS
-    from headwater.kafka.reader import Reader
-    from headwater.log.deadletters import decode_letter
+    from headwater.recovery.replaced import read_letters
 
-    config = load_config()
-    check_topics(config)
-    reader = Reader(config, SCANS)
-    try:
-        for batch in reader.scan(config.topic("dead-letters"), 0, None):
-            yield from (decode_letter(message.value() or b"") for message in batch)
-    finally:
-        reader.close()
+    with reading() as recovery:
+        yield from read_letters(recovery)
 
 
 def _text(data: bytes | None) -> str:
@@ -580,7 +599,7 @@ def skip_record(
     silence_client_logs("headwater.compactor")
     config = load_config()
     check_topics(config)
-    app = load_app("streams.snapshots.skip")
+    app = apps.snapshots_skip
     unreadable = app.unreadable_records(config, partition, offset)
     records = list(unreadable if following else islice(unreadable, 1))
     if not records or records[0].offset != offset:

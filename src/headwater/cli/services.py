@@ -9,58 +9,24 @@ from typing import Any
 
 import click
 
+from headwater._compat import RETENTION_FLAGS
+from headwater.cli import apps
 from headwater.cli.connection import check_topics, environment, load_config, user
 from headwater.cli.errors import Exit
-from headwater.cli.options import change_options, duration_option, number_option
+from headwater.cli.options import (
+    change_options,
+    duration_option,
+    former_options,
+    service_options,
+)
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say, size
 from headwater.clock import wall_ms
-from headwater.loader import load_app
+from headwater.config import services
+from headwater.errors import ConfigError
 
 
 @click.command()
-@click.option(
-    "--commit-interval-ms",
-    type=click.IntRange(1, 60_000),
-    default=250,
-    help="Longest time between commits of a partition that has new events.",
-)
-@click.option(
-    "--strategy",
-    metavar="NAME",
-    default="outweigh",
-    envvar="HEADWATER_SNAPSHOT_STRATEGY",
-    help="How to choose between full snapshots, increments and merging them: outweigh, "
-    "chain-length, budget, or the name of an installed one.",
-)
-@click.option(
-    "--rto-ms",
-    type=click.FloatRange(0, min_open=True),
-    metavar="N",
-    envvar="HEADWATER_RTO_MS",
-    help="For --strategy budget: the longest recovery time.",
-)
-@click.option(
-    "--chain-longest",
-    type=click.IntRange(min=0),
-    metavar="N",
-    envvar="HEADWATER_CHAIN_LONGEST",
-    help="For --strategy chain-length: the most increments per full snapshot, 10 by default.",
-)
-@click.option(
-    "--chain-share",
-    type=click.FloatRange(0, 1),
-    metavar="SHARE",
-    envvar="HEADWATER_CHAIN_SHARE",
-    help="For chain-length: the largest share of fields changed on average, 0.5 by default.",
-)
-@click.option(
-    "--chain-counted",
-    type=click.IntRange(min=1),
-    metavar="N",
-    envvar="HEADWATER_CHAIN_COUNTED",
-    help="For chain-length: how many increments to average over, 5 by default.",
-)
-@click.option("--json-stats", is_flag=True, help="Print statistics as JSON at the end.")
+@service_options(services.COMPACTOR)
 def compact(**options: Any) -> None:
     """Run the compactor, which writes snapshots.
 
@@ -69,35 +35,40 @@ def compact(**options: Any) -> None:
     the others take over its partitions.
     """
     chosen = _take_strategy(options)
-    load_app("streams.snapshots.app").run(load_config(), **chosen, **options)
+    apps.snapshots_app.run(load_config(), **chosen, **options)
 
 
 def _take_strategy(options: dict[str, Any]) -> dict[str, Any]:
-    """Remove the snapshot strategy from the options of `compact`; returns it as `run` expects."""
-    strategy, rto_ms = options.pop("strategy"), options.pop("rto_ms")
-    if (strategy == "budget") != (rto_ms is not None):
-        raise click.UsageError("--strategy budget and --rto-ms require each other")
-    chain = {name: options.pop(f"chain_{name}") for name in ("longest", "share", "counted")}
-    return {"strategy": strategy, "rto_ms": rto_ms, "chain": chain}
+    try:
+        return services.take_strategy(options)
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
 
 
 def check_strategy() -> None:
     """Raise an error if the environment has a snapshot strategy that `compact` would refuse."""
     options = compact.make_context("compact", [], parent=click.get_current_context()).params
     chosen = _take_strategy(options)
-    load_app("streams.snapshots.strategy").make_strategy(chosen.pop("strategy"), **chosen)
+    apps.snapshots_strategy.make_strategy(chosen.pop("strategy"), **chosen)
+
+
+def check_webhooks() -> None:
+    """Raise an error if the environment has options that `heal` would refuse."""
+    options = heal.make_context("heal", [], parent=click.get_current_context()).params
+    for url in (*options["webhooks"], *options["slack_webhooks"]):
+        apps.strategies_notifiers.WebhookNotifier(url)
 
 
 @click.command()
-@duration_option("--interval", "5m", "Time between two passes.")
-def retain(interval: timedelta) -> None:
+@service_options(services.RETENTION)
+def retain(**options: Any) -> None:
     """Run retention, which prunes regularly.
 
     The settings `snapshots_keep` and `checkpoints` say what is kept. One instance is enough for a
     cluster; of several, one is active at a time. It can be stopped at any moment: the next pass
     completes an interrupted one.
     """
-    load_app("consumers.retention.app").run(load_config(), interval=interval)
+    apps.retention_app.run(load_config(), **options)
 
 
 @click.command()
@@ -107,6 +78,7 @@ def retain(interval: timedelta) -> None:
     "How long every version of an agent can be recovered; by default as configured, else 24h.",
 )
 @change_options
+@former_options(*RETENTION_FLAGS)
 def prune(
     snapshots_keep: timedelta | None, dry_run: bool, yes: bool, reason: str, as_json: bool
 ) -> Exit:
@@ -118,7 +90,7 @@ def prune(
     for another pass.
     """
     config = load_config(snapshots_keep=snapshots_keep)
-    retention = load_app("consumers.retention").Retention(config, check_topics(config))
+    retention = apps.retention.Retention(config, check_topics(config))
     try:
         now_ms = wall_ms()
         plan = _plan_json(retention.plan(now_ms))
@@ -132,7 +104,7 @@ def prune(
                 say("nothing to delete")
             return Exit.OK
         done = retention.run(now_ms, measure=True)
-        load_app("consumers.retention.app").record_pass(config, done, user(), reason)
+        apps.retention_app.record_pass(config, done, user(), reason)
     finally:
         retention.close()
     result = {
@@ -226,42 +198,19 @@ def _print_result(result: dict[str, Any]) -> None:
 
 
 @click.command()
-@duration_option("--audit-after", "10s", "When to check the agents' states for the first time.")
-def detect(audit_after: timedelta) -> None:
+@service_options(services.DETECTORS)
+def detect(**options: Any) -> None:
     """Run a detector, which reports failures.
 
     It detects failures of nodes, agents and states. Any number of detectors share the work: each
-    failure is reported once, and if a detector stops, the others take over.
+    failure is reported once, and if a detector stops, the others take over. It sends one alert
+    itself: that `headwater heal`, which sends all others, has died.
     """
-    load_app("consumers.detectors.app").run(load_config(), audit_after=audit_after)
+    apps.detectors_app.run(load_config(), **options)
 
 
 @click.command()
-@click.option(
-    "--webhook",
-    "webhooks",
-    metavar="URL",
-    multiple=True,
-    envvar="HEADWATER_WEBHOOK",
-    help="Post escalations to this URL, in Alertmanager's format; repeat for more.",
-)
-@click.option(
-    "--notify-command",
-    "commands",
-    metavar="COMMAND",
-    multiple=True,
-    help="Run this command for each escalation, with its JSON on stdin; repeat for more.",
-)
-@number_option("--attempts", 3, "Attempts before a failure is escalated.")
-@number_option(
-    "--quarantine-after", 3, "Quarantine an agent that crashed N nodes in a row; 0: never.", least=0
-)
-@duration_option(
-    "--partition-patience",
-    "30s",
-    "Move agents from nodes that the others cannot reach for this long.",
-    envvar="HEADWATER_PARTITION_PATIENCE",
-)
+@service_options(services.STRATEGIES)
 def heal(**options: Any) -> None:
     """Run the recovery strategies, which repair failures.
 
@@ -269,13 +218,12 @@ def heal(**options: Any) -> None:
     repair. Any number of instances share the work; if one stops during a recovery, another one
     completes it.
     """
-    load_app("consumers.strategies.app").run(load_config(), **options)
+    apps.strategies_app.run(load_config(), **options)
 
 
 @click.command()
-@duration_option("--window", "5s", "Length of the tumbling windows.")
-@duration_option("--sliding", "1m", "Length of the sliding windows; one starts with each window.")
-def insights(window: timedelta, sliding: timedelta) -> None:
+@service_options(services.INSIGHTS)
+def insights(**options: Any) -> None:
     """Publish metrics of nodes and agents.
 
     Counts agents, steps and errors, and measures how long steps take: for each node, each class of
@@ -283,11 +231,8 @@ def insights(window: timedelta, sliding: timedelta) -> None:
     is slower than usual. One instance is active; if it stops, another one with the same windows
     takes over.
     """
-    window_ms, sliding_ms = (round(each.total_seconds() * 1000) for each in (window, sliding))
     try:
-        windows = load_app("streams.insights.board").Windows(
-            pane_ms=window_ms, sliding_ms=sliding_ms, keep_ms=max(300_000, 3 * sliding_ms)
-        )
+        windows = apps.insights_board.Windows.from_options(**options)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    load_app("streams.insights.supervisor").run(load_config(), environment(), windows)
+    apps.insights_supervisor.run(load_config(), environment(), windows)

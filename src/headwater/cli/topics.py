@@ -14,7 +14,7 @@ from headwater.cli.output import echo, emit_exactly, emit_json, emit_table, reco
 if TYPE_CHECKING:
     from confluent_kafka.admin import NewTopic
 
-    from headwater.access import AccessRight, Role
+    from headwater.kafka.access import AccessRight, Role
 
 _REPLICATION = 3
 
@@ -26,7 +26,7 @@ class RoleType(click.ParamType):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Role:
         """The role itself."""
-        from headwater.access import ROLES
+        from headwater.kafka.access import ROLES
 
         found = value if not isinstance(value, str) else ROLES.get(value)
         if found is None:
@@ -69,9 +69,9 @@ def plan(
     For a Kafka where Headwater may not create topics, or that checks rights. Connects to no broker.
     The number of partitions and replicas are those of the settings, else 12 and 3.
     """
-    from headwater.access import ROLES
+    from headwater.kafka.access import ROLES
+    from headwater.kafka.topics import ALL, FLEET, new_topics
     from headwater.recovery.derive import source_topics
-    from headwater.topics import ALL, FLEET, new_topics
 
     config = load_config()
     wanted = new_topics(config, (*ALL, *FLEET), config.replication or _REPLICATION)

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from headwater.demo.plan import AgentPlan, FileEntry, Step, normalised
+from headwater.demo.plan import AgentPlan, FileEntry, Step, metadata_of, normalised
 from headwater.state.draft import StateView
 from headwater.state.model import AgentState
 
@@ -48,18 +48,18 @@ def perform(step: Step, installed: Mapping[str, str]) -> Finding:
 
 
 def _look_at_metadata(distribution: metadata.Distribution) -> Finding:
-    fields = distribution.metadata
+    fields = metadata_of(distribution)
     licence = (
-        (fields["License-Expression"] or "")
+        (fields.get("License-Expression") or "")
         or _classified(fields.get_all("Classifier") or [])
-        or (fields["License"] or "").partition("\n")[0][:60]
+        or (fields.get("License") or "").partition("\n")[0][:60]
     )
     scripts = [entry for entry in distribution.entry_points if entry.group == "console_scripts"]
     problems = [] if licence else ["names no licence"]
-    if not fields["Requires-Python"]:
+    if not fields.get("Requires-Python"):
         problems.append("does not say which Python it needs")
     return {
-        "version": distribution.version,
+        "version": fields.get("Version"),
         "licence": licence or "unknown",
         "entry_points": len(distribution.entry_points),
         "scripts": sorted(entry.name for entry in scripts),

@@ -9,6 +9,8 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from email.message import Message
+from email.parser import HeaderParser
 from importlib import metadata
 from pathlib import Path
 from typing import Literal
@@ -150,18 +152,25 @@ def _groups(files: Sequence[FileEntry], groups: int) -> Iterator[list[FileEntry]
         yield group
 
 
+def metadata_of(distribution: metadata.Distribution) -> Message:
+    """A distribution's fields. Its own ``metadata`` raises for missing ones from Python 3.15."""
+    texts = map(distribution.read_text, ("METADATA", "PKG-INFO", ""))
+    return HeaderParser().parsestr(next(filter(None, texts), ""))
+
+
 def installed_packages() -> list[Package]:
     """Every distribution that Python finds here; where one shadows another, the one that counts."""
     found: dict[str, Package] = {}
     for distribution in metadata.distributions():
-        title = distribution.metadata["Name"]
+        fields = metadata_of(distribution)
+        title = fields.get("Name")
         if not title or normalised(title) in found:
             continue
         name = normalised(title)
         folder = Path(str(distribution.locate_file(""))).resolve()
         found[name] = Package(
             name=name,
-            version=distribution.version or "",
+            version=fields.get("Version", ""),
             folder=str(folder),
             files=tuple(_record(distribution.read_text("RECORD") or "", folder)),
         )

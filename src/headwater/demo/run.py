@@ -19,8 +19,8 @@ import confluent_kafka
 import msgspec
 
 from headwater.client import Client
+from headwater.client.connection import connect
 from headwater.config import Config
-from headwater.connection import connect
 from headwater.demo.audit import uninterrupted
 from headwater.demo.direct import DemoFailed, DemoLedger, Director
 from headwater.demo.gauge import Gauge
@@ -30,10 +30,10 @@ from headwater.demo.stage import Stage
 from headwater.demo.verdict import Verdict, judge
 from headwater.errors import AgentNotFound
 from headwater.kafka import clients
+from headwater.kafka.topics import ALL
 from headwater.local import VERSION, ExistingKafka, LocalKafka, kafka_or_existing
 from headwater.recovery import Recovered
 from headwater.state.model import AgentState
-from headwater.topics import ALL
 
 PARTITIONS = 4
 _READY_S = 30.0

@@ -16,7 +16,7 @@ from headwater.config import Config
 from headwater.demo import record
 from headwater.demo.record import Seen, WorkerEvent
 from headwater.local.process import Child
-from headwater.supervise import ChildProcesses, child_environment
+from headwater.process.supervise import ChildProcesses, child_environment
 
 _STOP_TIMEOUT_S = 5.0
 

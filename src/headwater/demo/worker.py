@@ -9,9 +9,7 @@ wait until that owner's lease has run out.
 from __future__ import annotations
 
 import functools
-import itertools
 import logging
-import os
 import sys
 import threading
 import warnings
@@ -20,21 +18,15 @@ from pathlib import Path
 
 from headwater.agent.session import Session
 from headwater.client import Client
-from headwater.connection import connect
+from headwater.client.connection import connect
 from headwater.demo import audit, record
 from headwater.demo.plan import AgentPlan, Plan
 from headwater.demo.record import WorkerEvent
 from headwater.errors import ChangesDropped, Fenced, InDoubt, RetryableError
-from headwater.printing import log_to_stderr
+from headwater.text import log_to_stderr
 
 log = logging.getLogger("headwater.demo.worker")
 
-SABOTAGE = "HEADWATER_TEST_DEMO_SABOTAGE"
-"""Set only by a test that checks that the demo detects broken guarantees: for step 2 of each agent,
-in turn, one of these, with commas between them. "drop" acknowledges a change that was never made,
-"double" makes one twice, "alter" makes a wrong one."""
-
-_SABOTAGED_STEP = 2
 Tell = Callable[[WorkerEvent], None]
 
 
@@ -42,18 +34,12 @@ class Auditor:
     """Does one agent's steps, from wherever its state says that they were left."""
 
     def __init__(
-        self,
-        client: Client,
-        plan: AgentPlan,
-        installed: dict[str, str],
-        tell: Tell,
-        sabotage: str = "",
+        self, client: Client, plan: AgentPlan, installed: dict[str, str], tell: Tell
     ) -> None:
         self._client = client
         self._plan = plan
         self._installed = installed
         self._tell = tell
-        self._sabotage = sabotage
 
     def run(self) -> None:
         """Own the agent until its last step is done; errors that may pass are tried again."""
@@ -91,17 +77,6 @@ class Auditor:
             number = agent.state.step
 
     def _commit(self, agent: Session, number: int, finding: audit.Finding) -> None:
-        if self._sabotage and number == _SABOTAGED_STEP:
-            log.critical("a step is sabotaged for a test: %s", self._sabotage)
-            if self._sabotage == "drop":
-                return
-            if self._sabotage == "double":
-                self._change(agent, number, finding)
-            elif self._sabotage == "alter":
-                finding = {**finding, "problems": ["sabotaged"]}
-        self._change(agent, number, finding)
-
-    def _change(self, agent: Session, number: int, finding: audit.Finding) -> None:
         with agent.change() as state:
             audit.apply(state, self._plan, number, finding)
 
@@ -131,7 +106,6 @@ def main(plan_path: str) -> None:
     warnings.simplefilter("ignore", SyntaxWarning)  # in the code that is audited
     plan = Plan.read(Path(plan_path))
     plans = {each.agent_id: each for each in plan.agents}
-    sabotages = dict(zip(plans, itertools.cycle(os.environ.get(SABOTAGE, "").split(","))))
     tell = functools.partial(record.write, sys.stdout.fileno())
     threading.excepthook = functools.partial(_report, tell)
     with connect() as client:
@@ -139,7 +113,7 @@ def main(plan_path: str) -> None:
         threads = []
         for line in sys.stdin:
             agent_id = line.strip()
-            auditor = Auditor(client, plans[agent_id], plan.installed, tell, sabotages[agent_id])
+            auditor = Auditor(client, plans[agent_id], plan.installed, tell)
             thread = threading.Thread(target=auditor.run, name=agent_id, daemon=True)
             thread.start()
             threads.append(thread)

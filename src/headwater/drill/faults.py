@@ -166,6 +166,10 @@ class CorruptState(DrillFault):
         """Once the recovery has ended and the agents have resumed."""
         return _at_work_after(sandbox, failure_id)
 
+    def check(self, sandbox: DrillSandbox, failure_id: str) -> list[str]:
+        """A person must have been notified."""
+        return [] if sandbox.acknowledge(failure_id) else ["the failure was not escalated"]
+
 
 class LoseLayers(DrillFault):
     """An agent has to be recovered from each layer in turn, as if those before it were lost.

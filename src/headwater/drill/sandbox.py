@@ -15,6 +15,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import msgspec
+
 from headwater.client import Client
 from headwater.clock import wall_ms
 from headwater.drill.observer import FleetObserver
@@ -31,13 +33,13 @@ from headwater.drill.step_log import DONE, StepRecord, read_step_log
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import AgentNotFound, DrillNotHeld, HeadwaterError
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Sender
-from headwater.fleet.records import CommandKind, FailureEvent
+from headwater.fleet.feed import Feed, Sender, decoded
+from headwater.fleet.records import CommandKind, Escalation, EscalationStatus, FailureEvent
 from headwater.local.ports import choose_nodes
 from headwater.local.process import Child, Identity
+from headwater.process.supervise import ChildProcesses
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import agent_heads
-from headwater.supervise import ChildProcesses
 
 log = logging.getLogger("headwater.drill")
 
@@ -132,9 +134,10 @@ class DrillSandbox:
     def copy(self, agents: Iterable[str]) -> None:
         """Fork real agents at their present version. Raises the errors of :meth:`Client.fork`."""
         for agent_id in agents:
-            version = self.client.recover(agent_id, upgrade=False).version
+            found = self.client.recover(agent_id, upgrade=False)
             name = shadow_id(self.drill_id, agent_id)
-            self.client.fork(agent_id, version, name)
+            if found.agent.document["session_id"]:  # without a state, its shadow starts empty, too
+                self.client.fork(agent_id, found.version, name)
             self.agents.append(name)
 
     def start_agents(self) -> None:
@@ -187,6 +190,22 @@ class DrillSandbox:
         """Report a failure as a detector does."""
         with closing(Sender(self.config)) as sender:
             sender.put("recovery", failure.failure_id, failure, by=failure.component)
+
+    def acknowledge(self, failure_id: str) -> bool:
+        """Close the escalation of a failure as a person does; returns whether there is one."""
+        with closing(Feed(self.config, "escalations")) as feed:
+            own = [m for m in feed.read_all() if m.key() == failure_id.encode()]
+        found = decoded(Escalation, own[-1]) if own else None
+        if found is not None:
+            closed = msgspec.structs.replace(
+                found,
+                status=EscalationStatus.RESOLVED,
+                by=f"user:drill-{self.drill_id}",
+                updated_at=wall_ms(),
+            )
+            with closing(Sender(self.config)) as sender:
+                sender.put("escalations", failure_id, closed)
+        return found is not None
 
     def wait_for(self, true: Callable[[], bool], what: str) -> None:
         """Wait for a condition that the drill needs. Raises :class:`DrillNotHeld`."""

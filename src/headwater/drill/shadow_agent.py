@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from headwater.agent.session import Session
-from headwater.drill.step_log import BEGUN, DONE, SPOILED, StepLog
+from headwater.drill.step_log import BEGUN, DONE, StepLog
 from headwater.node.hosted import HostedAgent
 
 DIRECTORY = "HEADWATER_DRILL_DIRECTORY"
@@ -77,7 +77,7 @@ class ShadowAgent(HostedAgent):
             ShadowAgent._notebook = StepLog(directory, os.environ["HEADWATER_NODE_ID"])
         what, book = _take_request(directory, agent.agent_id), ShadowAgent._notebook
         number = len(agent.state.data.get(FIELD, ())) + 1
-        book.note(SPOILED if what == SPOIL else BEGUN, agent.agent_id, number)
+        book.note(BEGUN, agent.agent_id, number)
         if what == FILL:
             _fill(directory, Path(os.environ[DISK]))
         with agent.change() as state:
@@ -85,8 +85,7 @@ class ShadowAgent(HostedAgent):
                 state.data[FIELD] = []
             state.data[FIELD].append(number)
             state.status = _SPOILT if what == SPOIL else _DRILLED
-        if what != SPOIL:
-            book.note(DONE, agent.agent_id, number)
+        book.note(DONE, agent.agent_id, number)
 
 
 def _take_request(directory: Path, agent_id: str) -> str:

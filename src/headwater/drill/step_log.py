@@ -12,8 +12,6 @@ from pathlib import Path
 
 BEGUN = "begun"
 DONE = "done"
-SPOILED = "spoilt"
-"""A step that made an invalid state on purpose: recovery may undo it and all later ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,24 +81,16 @@ def losses(notes: Sequence[StepRecord], states: Mapping[str, Sequence[int]]) -> 
     """Compare the log with the step numbers in the agents' states."""
     done: defaultdict[str, set[int]] = defaultdict(set)
     begun: Counter[tuple[str, int]] = Counter()
-    spoilt: dict[str, int] = {}
     for note in notes:
         if note.what == DONE:
             done[note.agent_id].add(note.number)
         elif note.what == BEGUN:
             begun[note.agent_id, note.number] += 1
-        elif note.what == SPOILED:
-            spoilt[note.agent_id] = min(note.number, spoilt.get(note.agent_id, note.number))
     lost = doubled = 0
     for agent_id, numbers in done.items():
         has = Counter(states.get(agent_id, ()))
-        end = spoilt.get(agent_id)
-        lost += sum(1 for n in numbers if n not in has and (end is None or n < end))
+        lost += sum(1 for n in numbers if n not in has)
         doubled += sum(count - 1 for count in has.values())
-    repeated = sum(
-        count - 1
-        for (agent_id, number), count in begun.items()
-        if agent_id not in spoilt or number < spoilt[agent_id]
-    )
+    repeated = sum(count - 1 for count in begun.values())
     changes = sum(map(len, done.values()))
     return LostChanges(changes=changes, lost=lost, doubled=doubled, repeated=repeated)

@@ -13,6 +13,7 @@ from headwater.config import Config
 from headwater.fleet.components import agent_component
 from headwater.fleet.feed import Feed, Sender, SentRecord, decoded
 from headwater.fleet.records import AuditRecord
+from headwater.kafka.rewritten import in_first_order, is_copy
 
 _POLL_S = 0.5
 
@@ -54,9 +55,9 @@ def read_audit(
     """
     feed = Feed(config, "audit", "beginning" if since_ms is None else since_ms)
     try:
-        for message in chain(feed.read_all(), _to_come(feed) if follow else ()):
+        for message in chain(in_first_order(feed.read_all()), _to_come(feed) if follow else ()):
             record = decoded(AuditRecord, message)
-            if record is not None:
+            if record is not None and not (is_copy(message) and record.at < (since_ms or 0)):
                 yield record
     finally:
         feed.close()
@@ -64,7 +65,7 @@ def read_audit(
 
 def _to_come(feed: Feed) -> Iterator[Message]:
     while True:
-        yield from feed.read(_POLL_S)
+        yield from (message for message in feed.read(_POLL_S) if not is_copy(message))
 
 
 def is_about_agent(record: AuditRecord, agent_id: str) -> bool:

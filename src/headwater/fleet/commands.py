@@ -12,6 +12,7 @@ from headwater.config import Config
 from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.records import Command, CommandAgent, CommandKind, CommandReply
 from headwater.fleet.sizes import pieces
+from headwater.kafka.shared_consumer import SharedConsumer
 
 Replies = dict[str, list[CommandReply]]
 
@@ -22,11 +23,17 @@ class CommandClient:
     A node executes a command id once; if it receives the command again, it repeats its reply.
     """
 
-    def __init__(self, config: Config, issued_by: str, sender: Sender | None = None) -> None:
+    def __init__(
+        self,
+        config: Config,
+        issued_by: str,
+        sender: Sender | None = None,
+        via: SharedConsumer | None = None,
+    ) -> None:
         self._sender = sender or Sender(config)
         self._owns_sender = sender is None
         self._issued_by = issued_by
-        self._feed = Feed(config, "replies", "end")
+        self._feed = Feed(config, "replies", "end", via)
 
     def command(
         self,

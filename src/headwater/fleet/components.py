@@ -82,6 +82,12 @@ def agent_with_effects(component: str) -> str | None:
     return agent_id if kind == "effects" else None
 
 
+def agent_named(component: str) -> str | None:
+    """The agent that a component names, or whose effects it does; None for any other."""
+    kind, _, agent_id = component.partition(":")
+    return agent_id if kind in ("agent", "effects") else None
+
+
 def nodes_of(component: str) -> list[str]:
     """The nodes that a component names; empty for one that is neither a node nor a partition."""
     kind, _, names = component.partition(":")

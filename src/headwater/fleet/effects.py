@@ -8,9 +8,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import sha256
 
-from headwater.effects import RecordedEffect
 from headwater.fleet.components import effects_component
 from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType
+from headwater.log.fold import Head
+from headwater.state.ledger import RecordedEffect
+
+UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
+
+
+def effect_status(effect: RecordedEffect, head: Head) -> str:
+    """FINISHED; STARTED while the owner that began it may be making the call; else UNKNOWN."""
+    if effect.finished:
+        return FINISHED
+    return STARTED if head.owned and head.epoch == effect.epoch else UNKNOWN
 
 
 def unknown_effects_failure(

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Literal, Protocol
 
-from confluent_kafka import KafkaError, Message, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import Unavailable, UndecodableRecord, UnsupportedFormat
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.reader import Reader, read_batch
+from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.log.chain import partition_of
-from headwater.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 
 log = logging.getLogger("headwater.fleet")
 
@@ -29,6 +31,7 @@ _TUNING = clients.FOLLOWING | {
     "fetch.wait.max.ms": 500,
     "queued.min.messages": 10_000,
     "queued.max.messages.kbytes": 16 * 1024,
+    "auto.offset.reset": "earliest",
 }
 _STEP_S = 0.01
 
@@ -51,15 +54,24 @@ class Encodable(Protocol):
         ...
 
 
+def shared_consumer(config: Config) -> SharedConsumer:
+    """A consumer for several feeds; the caller starts and closes it."""
+    return SharedConsumer(config, _TUNING)
+
+
 class Feed:
     """Reads all partitions of one topic. For one thread.
 
     ``start`` is "beginning", "end" (only records written after the constructor returned), or a time
-    in milliseconds since 1970.
+    in milliseconds since 1970. Without ``via`` it has a consumer of its own.
     """
 
     def __init__(
-        self, config: Config, topic: str, start: Literal["beginning", "end"] | int = "beginning"
+        self,
+        config: Config,
+        topic: str,
+        start: Literal["beginning", "end"] | int = "beginning",
+        via: SharedConsumer | None = None,
     ) -> None:
         self._topic = config.topic(topic)
         self._count = partitions_of(topic)
@@ -72,7 +84,13 @@ class Feed:
         finally:
             reader.close()
         self._ends = {p: end for p, (_, end) in ranges.items()}
-        self._consumer = clients.consumer(config, _TUNING, auto_offset_reset="earliest")
+        self._consumer: Consumer | None = None
+        self._fetch: Callable[[float], list[Message]]
+        if via is not None:
+            self._fetch = via.follow(self._topic, self.positions).read
+            return
+        self._consumer = clients.consumer(config, _TUNING)
+        self._fetch = partial(read_batch, self._consumer, doing=self._where)
         with mapped(self._where):
             self._consumer.assign(
                 [TopicPartition(self._topic, p, at) for p, at in self.positions.items()]
@@ -95,7 +113,7 @@ class Feed:
     def read(self, timeout_s: float) -> list[Message]:
         """New messages, in order for each partition; waits up to ``timeout_s`` for the first."""
         good: list[Message] = []
-        for message in read_batch(self._consumer, timeout_s, self._where):
+        for message in self._fetch(timeout_s):
             error = message.error()
             partition, offset = message.partition(), message.offset()
             if error is None:
@@ -121,8 +139,9 @@ class Feed:
                 raise Unavailable(f"{self._where}: no answer in {self._timeout_s:g} s; try again")
 
     def close(self) -> None:
-        """Close the consumer."""
-        self._consumer.close()
+        """Close its own consumer."""
+        if self._consumer is not None:
+            self._consumer.close()
 
 
 class Sender:
@@ -178,6 +197,10 @@ class Sender:
     def close(self) -> None:
         """Flush for a few seconds at most."""
         self._producer.flush(min(self._timeout_s, 5.0))
+
+    def disconnect(self) -> None:
+        """End the producer's threads and connections."""
+        self._producer.close()
 
 
 class SentRecord:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.fleet.conditions import Condition, conditions_in
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import (
     AgentMode,
@@ -24,8 +25,8 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
+from headwater.kafka.shared_consumer import SharedConsumer
 
-_POLL_S = 0.05
 _PRESENT_LEASES = 3.0
 _KEPT_S = 600.0
 """How long a client or a service that has gone silent is kept."""
@@ -52,6 +53,7 @@ class NodeProcess:
     peers: dict[str, PeerReport] = field(default_factory=dict)
     resources: Resources | None = None
     all_listed: bool = False
+    conditions: tuple[Condition, ...] | None = None
     _listed_through: str | None = None
 
     @property
@@ -68,6 +70,12 @@ class NodeProcess:
     def lease_s(self) -> float:
         """Length of its lease."""
         return self.beat.lease_ms / 1000
+
+    @property
+    def agent_count(self) -> int:
+        """The number of its agents, even before it has listed them all."""
+        counted = 0 if self.all_listed else sum(kind.agents for kind in self.kinds.values())
+        return max(len(self.agents), counted)
 
     def take(self, beat: Heartbeat, now_s: float) -> None:
         """Apply the process's next heartbeat, read at ``now_s``."""
@@ -93,6 +101,16 @@ class NodeProcess:
             return
         self._listed_through = beat.agents_through
         self.all_listed = self.all_listed or not beat.agents_through
+
+
+def command_time_ms(receiver: NodeProcess | None) -> int:
+    """The time for a command: by the receiver's clock if that is ahead of ours, or it would take
+    every command for expired.
+    """
+    if receiver is None:
+        return wall_ms()
+    since_ms = round((suspended_clock() - receiver.read_s) * 1000)
+    return max(wall_ms(), receiver.beat.sent_at + since_ms)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +148,7 @@ class FleetNode:
             silent_s=now_s - process.read_s,
             failed=failed,
             kinds=frozenset(process.kinds),
-            agents=len(process.agents),
+            agents=process.agent_count,
             resources=process.resources,
             failures=tuple(failures),
         )
@@ -156,6 +174,7 @@ class ReceivedHeartbeat:
     partition: int
     offset: int
     read_s: float
+    conditions: tuple[Condition, ...] | None = None
 
     def process(self) -> NodeProcess:
         """The process whose first heartbeat this is, before it is applied."""
@@ -230,6 +249,7 @@ class NodeTable:
             self.others[record.incarnation] = process
         else:
             process.take(record, beat.read_s)
+        process.conditions = beat.conditions
 
 
 class HeartbeatFeed(NodeTable):
@@ -240,13 +260,18 @@ class HeartbeatFeed(NodeTable):
     """
 
     def __init__(
-        self, config: Config, clock: Clock = suspended_clock, *, history_s: float = 0.0
+        self,
+        config: Config,
+        clock: Clock = suspended_clock,
+        *,
+        history_s: float = 0.0,
+        via: SharedConsumer | None = None,
     ) -> None:
         super().__init__()
         start = wall_ms() - round(history_s * 1000)
         self.live_since_s = math.inf
         self._clock = clock
-        self._feed = Feed(config, "heartbeats", start if history_s > 0 else "end")
+        self._feed = Feed(config, "heartbeats", start if history_s > 0 else "end", via)
 
     @property
     def positions(self) -> dict[int, int]:
@@ -257,11 +282,6 @@ class HeartbeatFeed(NodeTable):
     def caught_up(self) -> bool:
         """Whether everything was read that the topic held when this was created."""
         return self._feed.caught_up
-
-    def catch_up(self) -> None:
-        """Read everything that the topic held when this was created."""
-        while not self.caught_up:
-            self.read(_POLL_S)
 
     def read(self, timeout_s: float) -> list[ReceivedHeartbeat]:
         """New heartbeats and PROBEs; waits up to ``timeout_s`` for the first."""
@@ -275,6 +295,7 @@ class HeartbeatFeed(NodeTable):
                 partition=message.partition() or 0,
                 offset=message.offset() or 0,
                 read_s=self._clock(),
+                conditions=conditions_in(message.headers()),
             )
             self.take(beat)
             beats.append(beat)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from headwater.clock import back_off
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import NodeMode
 
@@ -37,6 +38,12 @@ def replica_node(agent_id: str, node_ids: Iterable[str]) -> str | None:
     return max(node_ids, key=weight, default=None)
 
 
+def starting_node(agent_id: str, kind: str, me: str, peers: Iterable[FleetNode]) -> str | None:
+    """The node that claims a new agent, as the node ``me`` sees it."""
+    able = [peer.node_id for peer in peers if kind in peer.kinds and not _refusal(peer, 1.0)]
+    return replica_node(agent_id, [me, *able])
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HoldOff:
     """How long a node that fails repeatedly gets no agents: ``first_s`` after its second failure
@@ -55,7 +62,7 @@ class HoldOff:
         recent = sorted(at for at in failures_ms if since < at <= now_ms)
         if len(recent) < 2:
             return 0.0
-        held_s = min(self.longest_s, self.first_s * 2.0 ** min(len(recent) - 2, 32))
+        held_s = back_off(len(recent) - 1, self.first_s, self.longest_s)
         return max(0.0, held_s - (now_ms - recent[-1]) / 1000)
 
 

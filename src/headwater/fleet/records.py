@@ -6,6 +6,7 @@ convert it to and from bytes. Fields that hold JSON text in the schema are dicti
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from enum import StrEnum
 from typing import Any, ClassVar, Self
@@ -85,6 +86,11 @@ class AgentMode(StrEnum):
     READ_ONLY = "READ_ONLY"
     DONE = "DONE"
     GONE = "GONE"
+    WAITING = "WAITING"
+    """Stored as BACKING_OFF without restarts or an error, which every release can read."""
+
+
+STORED_WAITING = {"state": AgentMode.BACKING_OFF.value, "restarts": 0, "last_error": ""}
 
 
 class CommandKind(StrEnum):
@@ -215,6 +221,10 @@ class AgentReport(_Part, frozen=True, kw_only=True):
     last_error: str = ""
     size_bytes: int = 0
 
+    def __post_init__(self) -> None:
+        if self.state is AgentMode.BACKING_OFF and not (self.restarts or self.last_error):
+            msgspec.structs.force_setattr(self, "state", AgentMode.WAITING)
+
 
 class LatencyBucket(_Part, frozen=True, kw_only=True):
     """A number of steps by duration; see :func:`headwater.fleet.latency.bucket_of`."""
@@ -311,6 +321,14 @@ class Heartbeat(_Record, frozen=True, kw_only=True):
             return super().decode(value)
         except UnsupportedFormat:
             return cls.from_record(codec("Heartbeat").decode_start(value, "address"))
+
+    def to_record(self) -> dict[str, Any]:
+        """The record as a dictionary for the Avro encoder."""
+        record = super().to_record()
+        for agent in record["agents"]:
+            if agent["state"] == AgentMode.WAITING:
+                agent.update(STORED_WAITING)
+        return record
 
     def lists(self, agent_id: str) -> bool:
         """Whether ``agents`` would include this agent if the node had it."""
@@ -458,6 +476,18 @@ class Route(_Record, frozen=True, kw_only=True):
     def needs_node(self) -> bool:
         """Whether some node must own the agent: also while it is paused."""
         return self.status in (RouteStatus.RUNNING, RouteStatus.PAUSED)
+
+    @property
+    def pending(self) -> bool:
+        """Whether the agent was started, and no node has claimed it yet."""
+        return not self.node_id and self.status is RouteStatus.RUNNING
+
+    @property
+    def given_up(self) -> bool:
+        """Whether the agent's failures keep it from running until a person intervenes."""
+        if self.status is RouteStatus.PAUSED:
+            return re.match(r"(a step|\d+ steps in a row) failed: ", self.reason) is not None
+        return self.status is RouteStatus.QUARANTINED
 
 
 class AuditRecord(_Record, frozen=True, kw_only=True):

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 from confluent_kafka import Message
 
 from headwater.config import Config
-from headwater.errors import AgentNotFound, Unavailable
-from headwater.fleet.feed import Feed, decoded, partition_for
+from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import Route
-from headwater.topics import connect_fleet
+from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.kafka.topics import connect_fleet
 
-if TYPE_CHECKING:
-    from headwater.recovery import Recovery
+LABELS = "!labels/"
+"""A route with this before an agent's id is none: its ``reason`` holds the labels, in JSON."""
 
 _POLL_S = 0.25
 
@@ -30,21 +28,41 @@ class RouteTable:
     back. Within an epoch, the last record counts.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_labels: bool = False) -> None:
+        self._with_labels = with_labels
+        self.labels: dict[str, Route] = {}
+        """The records of labels by their keys, if they were asked for."""
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
+        self._pending: dict[str, Route] = {}
 
     def take(self, agent_id: str, route: Route | None) -> Route | None:
         """Apply a record, or a tombstone for None; returns the route if it is the new one."""
+        if agent_id.startswith(LABELS):
+            self.labels.pop(agent_id, None)
+            if route is not None and self._with_labels:
+                self.labels[agent_id] = route
+            return None
         known = self._routes.get(agent_id)
         if route is not None and known is not None and route.epoch < known.epoch:
             return None
         if known is not None:
             self._by_node[known.node_id].discard(agent_id)
-            del self._routes[agent_id]
-        if route is not None:
+            self._pending.pop(agent_id, None)
+        if route is None:
+            self._routes.pop(agent_id, None)
+        else:
             self._routes[agent_id] = route
             self._by_node[route.node_id].add(agent_id)
+            if route.pending:
+                self._pending[agent_id] = route
+        return route
+
+    def take_message(self, message: Message) -> Route | None:
+        """Apply a message of the topic; returns its route, even if a newer one is known."""
+        route: Route | None = decoded(Route, message)
+        if route is not None or message.value() is None:
+            self.take((message.key() or b"").decode(errors="replace"), route)
         return route
 
     def get(self, agent_id: str) -> Route | None:
@@ -53,15 +71,23 @@ class RouteTable:
 
     def on(self, node_id: str) -> list[Route]:
         """The routes to a node, sorted by agent."""
-        return [self._routes[agent] for agent in sorted(self._by_node.get(node_id, ()))]
+        return self._of(self._by_node.get(node_id, ()))
 
     def all(self) -> list[Route]:
         """All routes, sorted by agent."""
-        return [self._routes[agent] for agent in sorted(self._routes)]
+        return self._of(self._routes)
+
+    def _of(self, agent_ids: Iterable[str]) -> list[Route]:
+        # The thread that reads the topic may remove a route meanwhile.
+        return list(filter(None, map(self._routes.get, sorted(agent_ids))))
+
+    def pending(self) -> list[Route]:
+        """The routes of started agents that no node has claimed yet, oldest first."""
+        return list(self._pending.values())
 
     def nodes(self) -> set[str]:
         """The nodes with at least one route."""
-        return {node for node, agents in self._by_node.items() if agents}
+        return {node for node, agents in list(self._by_node.items()) if node and agents}
 
     def __len__(self) -> int:
         return len(self._routes)
@@ -70,9 +96,9 @@ class RouteTable:
 class Routes(RouteTable):
     """The table, kept up to date from the routes topic. For one thread."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, via: SharedConsumer | None = None) -> None:
         super().__init__()
-        self._feed = Feed(config, "routes")
+        self._feed = Feed(config, "routes", via=via)
         self.outdated: list[str] = []
         """Agents of which an older route was read after a newer one."""
 
@@ -95,15 +121,11 @@ class Routes(RouteTable):
 
     def _take(self, messages: Iterable[Message]) -> list[Route]:
         changed = []
-        for message in messages:
-            key = (message.key() or b"").decode(errors="replace")
-            route = decoded(Route, message)
-            if route is None and message.value() is not None:
-                continue
-            if (now := self.take(key, route)) is not None:
-                changed.append(now)
-            elif route is not None:
-                self.outdated.append(key)
+        for route in filter(None, map(self.take_message, messages)):
+            if self.get(route.agent_id) is route:
+                changed.append(route)
+            elif not route.agent_id.startswith(LABELS):
+                self.outdated.append(route.agent_id)
         return changed
 
     def close(self) -> None:
@@ -111,58 +133,17 @@ class Routes(RouteTable):
         self._feed.close()
 
 
-class RouteLookup:
-    """Looks up single routes for a client. Reads the topic at the first call. Thread-safe."""
-
-    def __init__(self, config: Config, recovery: Recovery) -> None:
-        self._config = config
-        self._recovery = recovery
-        self._routes: Routes | None = None
-        self._lock = threading.Lock()
-
-    def locate(self, agent_id: str) -> Route:
-        """See ``Client.locate``."""
-        with self._lock:
-            route = self._table(agent_id).get(agent_id)
-        if route is None:
-            raise AgentNotFound(f"agent {agent_id!r}: no node has run it")
-        return route
-
-    def follow(self, *, follow: bool, timeout: timedelta | None) -> Iterator[Route]:
-        """See ``Client.routes``."""
-        table = self._connect()
-        try:
-            table.wait()
-            yield from table.all()
-            last = time.monotonic()
-            while follow and (timeout is None or time.monotonic() - last < timeout.total_seconds()):
-                for route in table.read(_POLL_S):
-                    last = time.monotonic()
-                    yield route
-        finally:
-            table.close()
-
-    def _connect(self) -> Routes:
-        connect_fleet(self._config)
-        return Routes(self._config)
-
-    def _table(self, agent_id: str) -> Routes:
-        """The table, up to date for one agent."""
-        if self._routes is None:
-            self._routes = self._connect()
-        table, partition = self._routes, partition_for("routes", agent_id)
-        with self._recovery.points.lend() as reader:
-            _, end = reader.range(self._config.topic("routes"), partition)
-        deadline = time.monotonic() + self._config.read_timeout.total_seconds()
-        while not table.has_read(partition, end):
-            table.read(_POLL_S)
-            if time.monotonic() > deadline:
-                raise Unavailable("Kafka did not return the routes in time; try again")
-        return table
-
-    def close(self) -> None:
-        """Close the consumer."""
-        with self._lock:
-            if self._routes is not None:
-                self._routes.close()
-                self._routes = None
+def follow_routes(config: Config, *, follow: bool, timeout: timedelta | None) -> Iterator[Route]:
+    """See ``Client.routes``."""
+    connect_fleet(config)
+    table = Routes(config)
+    try:
+        table.wait()
+        yield from table.all()
+        last = time.monotonic()
+        while follow and (timeout is None or time.monotonic() - last < timeout.total_seconds()):
+            for route in table.read(_POLL_S):
+                last = time.monotonic()
+                yield route
+    finally:
+        table.close()

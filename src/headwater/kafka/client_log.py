@@ -73,10 +73,13 @@ class ClientLog:
                 level, "%d more lines like this one: %s", repeated.count, repeated.last
             )
 
-    @property
-    def repeating(self) -> bool:
-        """Whether lines of a kind that was passed on lately would be counted now."""
-        return bool(self._kinds)
+    def flush(self) -> None:
+        """Summarise now, and keep no thread for a later summary."""
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.cancel()
+        self.summarise()
+        self._kinds = {}
 
     def _end_window(self) -> None:
         if threading.current_thread() is not self._timer:

@@ -7,39 +7,29 @@ import logging
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from headwater.config import Config
-from headwater.errors import ConfigError
+from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.client_log import ClientLog
-from headwater.kafka.errors import mapped
+from headwater.kafka.errors import is_refused_login, mapped
+from headwater.kafka.login.startup import with_tokens
+from headwater.kafka.login.tokens import token_source
+from headwater.kafka.properties import ClientKind, client_properties, security_protocol
+
+T = TypeVar("T")
 
 log = logging.getLogger("headwater.kafka")
 _client_log = ClientLog(log)
 atexit.register(_client_log.summarise)
-
-# Headwater's guarantees rest on these; a configuration cannot change them.
-RESERVED = frozenset(
-    {
-        "acks",
-        "auto.offset.reset",
-        "bootstrap.servers",
-        "enable.auto.commit",
-        "enable.auto.offset.store",
-        "enable.idempotence",
-        "enable.partition.eof",
-        "group.id",
-        "isolation.level",
-        "request.required.acks",
-        "transactional.id",
-    }
-)
+flush_log = _client_log.flush
 
 _SILENCE_S = 0.05
 # A controller needs up to a second to name a new leader, and each gap comes on top of that.
@@ -54,6 +44,10 @@ _LAST_REPORTS_S = 1.0
 _CONNECT_TIMEOUT_MS = 10_000
 # A fetch that takes longer fails, and is sent again: over a slow line a larger one never succeeds.
 _FETCH_BYTES = 2 << 20
+# Brokers limit the rate of logins. A client without any connection tries twice in each
+# `reconnect.backoff.ms`, whatever the maximum, because it bootstraps anew after each failure.
+_SECURED_BACK_OFF = {"reconnect.backoff.ms": 500, "reconnect.backoff.max.ms": 2000}
+_LOGIN_CHECK_S = 1.0
 
 # Small reads at known offsets: measured 0.3 ms against 500 ms (p99) with the defaults.
 POINT_READS = {
@@ -98,12 +92,7 @@ FOLLOWING = {
 FOLLOWING_UNDECIDED = FOLLOWING | {"isolation.level": "read_uncommitted"}
 
 
-def _properties(config: Config, *layers: dict[str, Any]) -> dict[str, Any]:
-    refused = RESERVED.intersection(config.kafka)
-    if refused:
-        raise ConfigError(
-            f"kafka property {', '.join(sorted(refused))} is Headwater's to set; leave it out"
-        )
+def _properties(config: Config, kind: ClientKind, *layers: dict[str, Any]) -> dict[str, Any]:
     merged: dict[str, Any] = {
         "bootstrap.servers": config.bootstrap_servers,
         "client.id": f"headwater-{config.node_id}",
@@ -119,9 +108,26 @@ def _properties(config: Config, *layers: dict[str, Any]) -> dict[str, Any]:
         "allow.auto.create.topics": False,
         "error_cb": _note_error,
     }
+    if _is_secured(config):
+        merged.update(_SECURED_BACK_OFF)
     for layer in layers:
         merged.update(layer)
-    return merged | dict(config.kafka)
+    return client_properties(config, kind, merged)
+
+
+def _is_secured(config: Config) -> bool:
+    return security_protocol(config.kafka) != "PLAINTEXT"
+
+
+def _create(kind: Callable[..., T], properties: dict[str, Any], logger: Any = _client_log) -> T:
+    source = token_source(properties)
+    if source is not None:
+        return cast("T", with_tokens(kind, properties, source, logger))
+    if "oauth_cb" in properties:
+        raise ConfigError(
+            "oauth_cb needs security.protocol=SASL_SSL and sasl.mechanism=OAUTHBEARER"
+        )
+    return kind(properties, logger=logger)
 
 
 def _note_error(error: KafkaError) -> None:
@@ -141,8 +147,23 @@ def producer(config: Config, **properties: Any) -> Producer:
         "queue.buffering.max.messages": 1_000_000,
         "message.max.bytes": 1_000_000,
     }
+    if config.retries is not None and "message.send.max.retries" not in config.kafka:
+        base["retries"] = max(1, config.retries)  # idempotence requires one
     with mapped("making a producer"):
-        return Producer(_properties(config, base, _dotted(properties)), logger=_client_log)
+        return _create(Producer, _properties(config, "producer", base, _dotted(properties)))
+
+
+class _ClosedProducer:
+    """In place of a producer that was closed, for threads that still call it."""
+
+    def produce(self, *_: object, **__: object) -> None:
+        raise KafkaException(KafkaError(KafkaError._STATE, "this connection was closed"))
+
+    def poll(self, *_: object) -> int:
+        return 0
+
+    list_topics = produce
+    flush = purge = __len__ = poll
 
 
 class LastingProducer:
@@ -206,6 +227,17 @@ class LastingProducer:
         """Drop what was not sent."""
         self.client.purge()
 
+    def close(self) -> None:
+        """Report what is in flight as failed, and disconnect as soon as no call uses the client.
+        Its own ``close`` would free it under such a call.
+        """
+        with self._lock:
+            client, self.client = self.client, cast("Producer", _ClosedProducer())
+        with suppress(KafkaException, SystemError):  # after a fatal error
+            if len(client):
+                client.purge()
+                client.poll(0)
+
     def list_topics(self, topic: str, timeout: float) -> Any:
         """As that of librdkafka's producer."""
         return self.client.list_topics(topic, timeout=timeout)
@@ -258,13 +290,66 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
     if "message.max.bytes" not in config.kafka:  # librdkafka refuses a smaller limit for fetches
         base["fetch.max.bytes"] = _FETCH_BYTES
     with mapped("making a consumer"):
-        return Consumer(_properties(config, base, tuning, _dotted(properties)), logger=_client_log)
+        return _create(Consumer, _properties(config, "consumer", base, tuning, _dotted(properties)))
 
 
-def admin(config: Config) -> AdminClient:
-    """An admin client."""
+class _ReportingAdmin(AdminClient):
+    """An admin client with the latest errors of its connections, which ``poll`` collects."""
+
+    errors: deque[KafkaError]
+
+
+def admin(config: Config, logger: Any = None, **properties: Any) -> AdminClient:
+    """An admin client. ``logger`` gets librdkafka's log lines in place of the process's log."""
+    merged = _properties(config, "admin", _dotted(properties))
+    errors: deque[KafkaError] = deque(maxlen=16)
+
+    def collect(error: KafkaError) -> None:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+            errors.append(error)
+        merged["error_cb"](error)
+
+    logger = _client_log if logger is None else logger
     with mapped("making an admin client"):
-        return AdminClient(_properties(config), logger=_client_log)
+        client = _create(_ReportingAdmin, merged | {"error_cb": collect}, logger)
+    client.errors = errors
+    return client
+
+
+def metadata(client: AdminClient, config: Config) -> ClusterMetadata:
+    """The cluster's brokers and topics, through a client from :func:`admin`.
+
+    Raises :class:`AuthenticationFailed` soon after a refused login, which librdkafka would retry
+    for ever, and :class:`Unavailable` after the read timeout.
+    """
+    timeout_s = config.read_timeout.total_seconds()
+    if not (_is_secured(config) and isinstance(client, _ReportingAdmin)):
+        return _list_topics(client, config, timeout_s)
+    began_s, waited_s = time.monotonic(), 0.0
+    while True:
+        try:  # each attempt is longer, so that a slow cluster can answer one
+            attempt_s = min(max(_LOGIN_CHECK_S, waited_s), timeout_s - waited_s)
+            return _list_topics(client, config, attempt_s)
+        except (Unavailable, ConfigError) as error:
+            _check_login(client, config)
+            waited_s = time.monotonic() - began_s
+            if isinstance(error, ConfigError) or waited_s >= timeout_s:
+                raise
+
+
+def _list_topics(client: AdminClient, config: Config, timeout_s: float) -> ClusterMetadata:
+    with mapped(f"asking {config.bootstrap_servers} for its topics"):
+        return client.list_topics(timeout=timeout_s)
+
+
+def _check_login(client: _ReportingAdmin, config: Config) -> None:
+    client.poll(0.01)
+    while client.errors:
+        if is_refused_login(error := client.errors.popleft()):
+            raise AuthenticationFailed(
+                f"authentication at {config.bootstrap_servers} failed: {error.str()}; check "
+                "security.protocol, the credentials and the certificates"
+            ) from None
 
 
 def _dotted(properties: dict[str, Any]) -> dict[str, Any]:

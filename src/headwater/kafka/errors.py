@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater.errors import (
+    AuthenticationFailed,
     ConfigError,
     Conflict,
     CorruptData,
@@ -45,14 +47,27 @@ _TOPIC = frozenset(
         KafkaError.TOPIC_EXCEPTION,
     }
 )
-_SETTINGS = frozenset(
+_LOGIN = frozenset(
     {
-        KafkaError._INVALID_ARG,
         KafkaError._AUTHENTICATION,
-        KafkaError._SSL,
         KafkaError.SASL_AUTHENTICATION_FAILED,
         KafkaError.UNSUPPORTED_SASL_MECHANISM,
         KafkaError.ILLEGAL_SASL_STATE,
+    }
+)
+# librdkafka has the same codes for a login that was refused and for one that was interrupted.
+_INTERRUPTED_LOGIN = re.compile(
+    "transport failure|timed out|disconnected|too many connects|acquire SASL|no token available",
+    re.IGNORECASE,
+)
+_REFUSED_TLS = re.compile(
+    "certificate verify failed|verify broker certificate|wrong version number"
+    "|alert (bad certificate|certificate|unknown ca|handshake failure|protocol version)"
+)
+_SETTINGS = frozenset(
+    {
+        KafkaError._INVALID_ARG,
+        KafkaError._SSL,
         KafkaError.INVALID_CONFIG,
         KafkaError.POLICY_VIOLATION,
         KafkaError.INVALID_REPLICATION_FACTOR,
@@ -117,6 +132,7 @@ _ADVICE: tuple[tuple[frozenset[int], type[HeadwaterError], str], ...] = (
         ConfigError,
         "`headwater topics plan` prints what an administrator has to create and allow",
     ),
+    (_LOGIN, AuthenticationFailed, "check the credentials"),
     (_SETTINGS, ConfigError, "check the setting that the error names"),
     (
         frozenset({KafkaError.MSG_SIZE_TOO_LARGE}),
@@ -135,6 +151,8 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """
     code = error.code()
     text = f"{doing}: {error.str()} [{error.name()}]"
+    if code in (*_LOGIN, KafkaError._SSL) and _INTERRUPTED_LOGIN.search(error.str()):
+        return Unavailable(f"{text}; the call can be made again")
     for codes, kind, advice in _ADVICE:
         if code in codes:
             return kind(f"{text}; {advice}")
@@ -152,6 +170,13 @@ def mapped(doing: str) -> Iterator[None]:
         yield
     except KafkaException as error:
         raise to_headwater(error.args[0], doing) from error
+
+
+def is_refused_login(error: KafkaError) -> bool:
+    """Whether a connection failed over credentials or certificates, and will fail again."""
+    if error.code() in _LOGIN:
+        return not _INTERRUPTED_LOGIN.search(error.str())
+    return bool(_REFUSED_TLS.search(error.str()))
 
 
 def is_retryable(error: KafkaError) -> bool:

@@ -3,17 +3,182 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from headwater.config import Config
+from headwater.errors import ConfigError, RetryableError, Unavailable
 from headwater.kafka import clients
-from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.capabilities import api_versions, has_new_groups
+from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.reader import read_batch
 
 log = logging.getLogger("headwater.kafka")
 
 Changed = Callable[[list[int]], object]
+Rebalanced = Callable[[Consumer, list[TopicPartition]], None]
+
+_CLASSIC = {
+    "partition_assignment_strategy": "cooperative-sticky",
+    # By default, brokers allow 6 s and more.
+    "session_timeout_ms": 10_000,
+    "heartbeat_interval_ms": 500,
+}
+_NEEDS_CLASSIC = (
+    # The brokers know the new protocol, but have not enabled it.
+    KafkaError.UNSUPPORTED_VERSION,
+    KafkaError._UNSUPPORTED_FEATURE,
+    # The group has classic members, and the brokers cannot convert it.
+    KafkaError.GROUP_ID_NOT_FOUND,
+)
+_HOPELESS = frozenset(
+    {
+        *_NEEDS_CLASSIC,
+        KafkaError._FATAL,
+        # The client would repeat these requests for ever.
+        KafkaError.GROUP_AUTHORIZATION_FAILED,
+        KafkaError.GROUP_MAX_SIZE_REACHED,
+        KafkaError.INCONSISTENT_GROUP_PROTOCOL,
+        KafkaError.INVALID_GROUP_ID,
+        KafkaError.INVALID_SESSION_TIMEOUT,
+        KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    }
+)
+_CHECK_S = 10.0
+_CHECKS = 6
+"""How many checks in a row may find brokers that answer, and this process outside of its group."""
+_ANSWER_S = 3.0
+
+
+class GroupMember:
+    """A consumer in a group, by the new protocol (KIP-848) where that works, else the classic.
+
+    For one thread, which must call :meth:`read`; the callbacks run in it. ``consumer`` is replaced
+    when the protocol changes, which it does only before the first assignment.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        group: str,
+        topic: str,
+        tuning: dict[str, Any],
+        *,
+        on_assign: Rebalanced,
+        on_revoke: Rebalanced,
+        on_lost: Rebalanced,
+    ) -> None:
+        self._config = config
+        self._group = group
+        self._topic = topic
+        self._tuning = tuning
+        self._assigned, self._revoked, self._lost = on_assign, on_revoke, on_lost
+        self.joined = False
+        self._join(config.kafka.get("group.protocol") or _offered_protocol(config))
+
+    def read(self, timeout_s: float, most: int) -> list[Message]:
+        """Stay in the group, and return up to ``most`` records, ends of partitions and errors.
+
+        Raises :class:`ConfigError` if it cannot join the group, or after a fatal error.
+        """
+        messages = read_batch(self.consumer, timeout_s, f"reading {self._topic}", most)
+        for message in messages:
+            error = message.error()
+            if error is not None and (error.code() in _HOPELESS or error.fatal()):
+                self._fail(_describe(error), try_classic=_needs_classic(error))
+                return []
+        if not self.joined and time.monotonic() >= self._check_at_s:
+            self._check_joined()
+        return messages
+
+    def close(self) -> None:
+        """Leave the group: the other members take over at once."""
+        with suppress(KafkaException):  # a consumer that has failed has left
+            self.consumer.close()
+
+    def _join(self, protocol: str) -> None:
+        log.info("joining the group %s with the %s protocol", self._group, protocol)
+        self.protocol = protocol
+        self._misses, self._check_at_s = 0, time.monotonic() + _CHECK_S
+        properties = _CLASSIC if protocol == "classic" else {}
+        self.consumer: Consumer = clients.consumer(
+            self._config, self._tuning, group_id=self._group, group_protocol=protocol, **properties
+        )
+        with mapped(f"joining the group {self._group}"):
+            self.consumer.subscribe(
+                [self._topic], on_assign=self._assign, on_revoke=self._revoked, on_lost=self._lost
+            )
+
+    def _assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
+        self.joined = True
+        self._assigned(consumer, places)
+
+    def _fail(self, reason: str, *, try_classic: bool) -> None:
+        may_change = not self.joined and "group.protocol" not in self._config.kafka
+        if not (try_classic and may_change and self.protocol != "classic"):
+            raise ConfigError(
+                f"cannot {'stay in' if self.joined else 'join'} the consumer group {self._group} "
+                f"with group.protocol={self.protocol}: {reason}"
+            )
+        log.warning("group %s: changing to the classic protocol: %s", self._group, reason)
+        self.close()
+        self._join("classic")
+
+    def _check_joined(self) -> None:
+        """Ask the brokers, since the client reports neither a coordinator that is missing or lacks
+        the protocol, nor that it has joined a group with no partition to spare.
+        """
+        try:
+            self.joined = self._is_listed()
+            self._misses += 1
+        except RetryableError:
+            self._misses = 0
+        self._check_at_s = time.monotonic() + _CHECK_S
+        if self.joined:
+            return
+        log.warning("group %s: not joined yet", self._group)
+        if self._misses >= _CHECKS:
+            reason = (
+                "the brokers answer, but no coordinator admits this process; check that they have "
+                "this protocol, and that the topic __consumer_offsets exists and has leaders"
+            )
+            self._fail(reason, try_classic=True)
+
+    def _is_listed(self) -> bool:
+        """Raises :class:`RetryableError` during an outage, also of only some brokers."""
+        admin = clients.admin(self._config)
+        with mapped(f"looking for the group {self._group}"):
+            topic = admin.list_topics(self._topic, timeout=_ANSWER_S).topics[self._topic]
+        asked = admin.describe_consumer_groups([self._group], request_timeout=_ANSWER_S)
+        with suppress(KafkaException):
+            members = asked[self._group].result().members
+            if self.consumer.memberid() in [member.member_id for member in members]:
+                return True
+        if any(p.leader < 0 or len(p.isrs) < len(p.replicas) for p in topic.partitions.values()):
+            raise Unavailable(f"some brokers of {self._topic} are down")
+        return False
+
+
+def _offered_protocol(config: Config) -> str:
+    try:
+        return "consumer" if has_new_groups(api_versions(config)) else "classic"
+    except RetryableError:
+        return "consumer"  # an outage; if this is wrong, the member changes it later
+
+
+def _needs_classic(error: KafkaError) -> bool:
+    # A fatal error has its cause only in its text.
+    return any(
+        error.code() == code or KafkaError(code).str() in error.str() for code in _NEEDS_CLASSIC
+    )
+
+
+def _describe(error: KafkaError) -> str:
+    return str(to_headwater(error, "the consumer failed"))
 
 
 class Membership:
@@ -36,28 +201,19 @@ class Membership:
         self._group = group
         self._assigned = assigned
         self._revoked = revoked
-        self._consumer: Consumer = clients.consumer(
+        self.member = GroupMember(
             config,
-            clients.FOLLOWING | {"queued.min.messages": 1},
-            group_id=group,
-            group_protocol="consumer",
-            auto_offset_reset="latest",
+            group,
+            config.topic(topic),
+            clients.FOLLOWING | {"queued.min.messages": 1, "auto.offset.reset": "latest"},
+            on_assign=self._on_assign,
+            on_revoke=self._on_revoke,
+            on_lost=self._on_revoke,
         )
-        with mapped(f"joining the group {group}"):
-            self._consumer.subscribe(
-                [config.topic(topic)],
-                on_assign=self._on_assign,
-                on_revoke=self._on_revoke,
-                on_lost=self._on_revoke,
-            )
 
     def poll(self, timeout_s: float = 0) -> None:
-        """Stay in the group, and take in what has changed."""
-        with mapped(f"staying in the group {self._group}"):
-            message = self._consumer.poll(timeout_s)
-        error = None if message is None else message.error()
-        if error is not None and error.fatal() and not is_retryable(error):
-            raise to_headwater(error, f"staying in the group {self._group}")
+        """Stay in the group, and take in what has changed. Raises as :meth:`GroupMember.read`."""
+        self.member.read(timeout_s, 1)
 
     def _on_assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
         starts = [TopicPartition(place.topic, place.partition, 0) for place in places]
@@ -79,4 +235,4 @@ class Membership:
 
     def close(self) -> None:
         """Leave the group: the other members take over at once."""
-        self._consumer.close()
+        self.member.close()

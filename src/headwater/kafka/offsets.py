@@ -16,6 +16,7 @@ from typing import Any
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
+from headwater.clock import back_offs
 from headwater.kafka.errors import is_retryable, mapped
 
 EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
@@ -79,13 +80,13 @@ def _of_leaders(
 ) -> tuple[dict[int, Any], KafkaException | None]:
     """Each partition's answer; and an error that is final, or the last, where one is missing."""
     began = time.monotonic()
-    attempt_s = _FIRST_S
+    timeouts = back_offs(_FIRST_S, timeout_s)
     found: dict[int, Any] = {}
     left = {place.partition: place for place in places}
     failed: KafkaException | None = None
     while left:
         # Never below 0, which would be for ever.
-        attempt_s = max(_AGAIN_S, min(attempt_s, began + timeout_s - time.monotonic()))
+        attempt_s = max(_AGAIN_S, min(next(timeouts), began + timeout_s - time.monotonic()))
         try:
             _learn_leaders(admin, places[0].topic, attempt_s)
             left_s = max(_AGAIN_S, min(attempt_s, began + timeout_s - time.monotonic()))
@@ -104,7 +105,6 @@ def _of_leaders(
             if not left or time.monotonic() + _AGAIN_S >= began + patience_s:
                 break
             time.sleep(_AGAIN_S)
-            attempt_s *= 2
     return found, failed if left else None
 
 

@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 import logging
+import math
 import queue
+import threading
 import time
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import groupby
 from typing import Any, NoReturn, TypeVar, cast
+from weakref import WeakSet
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import (
+    OFFSET_END,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    Message,
+    TopicPartition,
+)
 
+from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import RetryableError, TopicMismatch, Unavailable, Unprovable
-from headwater.kafka.clients import FOLLOWING, LeaderSearch, consumer
+from headwater.kafka.clients import LeaderSearch, consumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.threads import check_cancelled
 
 log = logging.getLogger("headwater.reader")
 
 T = TypeVar("T")
 
 _BATCH = 2000
-_POLL_S = 0.25
 _LOOK_S = 0.05
 _ASK_S = 0.5
 # A leader that answers does so within milliseconds; one that is gone is asked for so long first.
@@ -34,6 +45,9 @@ _BUSY_S = 1.0
 NEAR = 4
 # For so long after a topic was made there are brokers that have not heard of it.
 _NEW_TOPIC_S = 15.0
+_USUAL_READERS, _MOST_READERS = 3, 16
+_STALLED_S = 0.2
+_SPARE_IDLE_S, _LAST_IDLE_S = 2.0, 10.0
 
 
 MISSING = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
@@ -58,6 +72,7 @@ class Reader:
     def __init__(self, config: Config, tuning: dict[str, Any]) -> None:
         self._consumer: Consumer = consumer(config, tuning)
         self._timeout_s = config.read_timeout.total_seconds()
+        self._retries = math.inf if config.retries is None else config.retries
         self._starts: Mapping[int, int] = {}
         self._asked: set[str] = set()
         self._moved: set[str] = set()
@@ -69,7 +84,7 @@ class Reader:
 
     def scan(
         self, topic: str, partition: int, start: int | None, until: int | None = None
-    ) -> Iterator[list[Message]]:
+    ) -> Generator[list[Message], None, None]:
         """Batches of the records at ``start`` (None: the earliest) and after, in order.
 
         The first batch is empty: from then on the client fetches, whatever the caller does. Ends
@@ -262,12 +277,29 @@ class Reader:
             ),
         )
 
+    def end(self, topic: str, partition: int) -> int:
+        """The second offset of :meth:`range`, usually by one request instead of two."""
+        if topic in self._asked:
+            asked = TopicPartition(topic, partition, OFFSET_END)
+            with suppress(KafkaException):
+                (found,) = self._consumer.offsets_for_times([asked], timeout=_FIRST_ASK_S)
+                if found.error is None and found.offset >= 0:
+                    return found.offset
+        return self.range(topic, partition)[1]
+
+    def replicas(self, topic: str, partition: int) -> int | None:
+        """How many brokers have a copy of a partition; None if no broker says."""
+        with suppress(KafkaException, KeyError):
+            found = self._consumer.list_topics(topic, timeout=self._timeout_s).topics[topic]
+            return len(found.partitions[partition].replicas)
+        return None
+
     def _ask_leader(
         self, where: str, asked: TopicPartition, call: Callable[[float], T | None]
     ) -> T:
         """What ``call`` returns, given a timeout; made again while no leader answers."""
         deadline = time.monotonic() + self._timeout_s
-        patience_s = _FIRST_ASK_S
+        attempt, patience_s = 1, _FIRST_ASK_S
         while True:
             cause = KafkaError(KafkaError._TIMED_OUT)
             try:
@@ -284,10 +316,12 @@ class Reader:
                 # The client does not tell a partition without a leader from one that is unknown.
                 fault = Unavailable(f"{where}: the partition has no leader; try again")
             new = isinstance(fault, TopicMismatch) and self._timeout_s - left < _NEW_TOPIC_S
-            if left <= 0 or not (new or isinstance(fault, RetryableError)):
+            again = isinstance(fault, RetryableError) and attempt <= self._retries
+            if left <= 0 or not (new or again):
                 raise fault
             time.sleep(_AGAIN_S)
-            patience_s = min(2 * patience_s, left)
+            attempt += 1
+            patience_s = back_off(attempt, _FIRST_ASK_S, left)
 
     def _look_for_leaders(self, topic: str, partition: int = 0) -> bool:
         """Update what the client knows of leaders; whether a broker says that there is no such
@@ -348,6 +382,11 @@ def read_batch(
         return [first, *consumer.consume(most - 1, 0)] if most > 1 else [first]
 
 
+def offset_of(message: Message) -> int:
+    """A record's offset."""
+    return message.offset() or 0
+
+
 def runs(offsets: Iterable[int], gap: int) -> Iterator[list[int]]:
     """Offsets in order, in runs within which none is more than ``gap`` after the one before."""
     run: list[int] = []
@@ -360,34 +399,55 @@ def runs(offsets: Iterable[int], gap: int) -> Iterator[list[int]]:
         yield run
 
 
+class _PoolSlot:
+    """A place in a pool. One that an exception loses is free again, because it is held weakly."""
+
+    reader: Reader | None = None
+    borrower: int | None = None
+    doubts = 0
+    returned_s = 0.0
+
+    def close(self) -> None:
+        if self.reader is not None:
+            self.reader.close()
+
+
 class ReaderPool:
-    """Readers that are lent out, so that threads share connections without sharing a consumer."""
+    """Readers that are lent out, so that threads share connections without sharing a consumer.
+
+    Callers queue for three readers. While none comes back, as when their partitions have no leader,
+    more are made, up to 16. A thread that has one never queues for another. Idle readers are
+    closed, all but ``kept``.
+    """
 
     def __init__(self, config: Config, tuning: dict[str, Any]) -> None:
+        self.kept = 0
         self._config = config
         self._tuning = tuning
-        self._idle: queue.SimpleQueue[tuple[int, Reader]] = queue.SimpleQueue()
+        self._lock = threading.RLock()  # a generator's destructor may return a reader
+        self._slots: WeakSet[_PoolSlot] = WeakSet()
+        self._idle: deque[_PoolSlot] = deque()
+        self._waiting: deque[queue.SimpleQueue[_PoolSlot]] = deque()
+        self._moved_s = 0.0
         self._doubts = 0
-        self._closed = False
+        self._sweeper: threading.Thread | None = None
+        self._closed = threading.Event()
 
     @contextmanager
     def lend(self) -> Iterator[Reader]:
-        """A reader for the length of the block."""
-        doubts = self._doubts
+        """A reader for the length of the block. Raises :class:`Unavailable` if none is free
+        within ``Config.read_timeout``.
+        """
+        slot = self._take()
         try:
-            known, reader = self._idle.get_nowait()
-        except queue.Empty:
-            reader = Reader(self._config, self._tuning)
-        else:
-            if known < doubts:
-                reader.doubt_leaders()
-        try:
-            yield reader
+            known, slot.doubts, slot.borrower = slot.doubts, self._doubts, threading.get_ident()
+            if slot.reader is None:
+                slot.reader = Reader(self._config, self._tuning)
+            elif known < slot.doubts:
+                slot.reader.doubt_leaders()
+            yield slot.reader
         finally:
-            if self._closed:
-                reader.close()
-            else:
-                self._idle.put((doubts, reader))
+            self._give_back(slot)
 
     def doubt_leaders(self) -> None:
         """Have each reader ask for leaders before it reads again: they may have moved."""
@@ -395,75 +455,85 @@ class ReaderPool:
 
     def close(self) -> None:
         """Close the readers that are idle now, and the others as they come back."""
-        self._closed = True
+        with self._lock:
+            self._closed.set()
+            idle, self._idle, sweeper = self._idle, deque(), self._sweeper
+        for slot in idle:
+            slot.close()
+        if sweeper is not None and sweeper.is_alive():
+            sweeper.join()
+
+    def _take(self) -> _PoolSlot:
+        with self._lock:
+            if self._idle:
+                return self._idle.pop()  # the last one used, so that the others can be closed
+            me = threading.get_ident()
+            if len(self._slots) < _USUAL_READERS or any(s.borrower == me for s in self._slots):
+                return self._add()
+            turn: queue.SimpleQueue[_PoolSlot] = queue.SimpleQueue()
+            self._waiting.append(turn)
+        try:
+            return self._await(turn)
+        finally:
+            with self._lock, suppress(ValueError):
+                self._waiting.remove(turn)
+            if not turn.empty():
+                self._give_back(turn.get())
+
+    def _await(self, turn: queue.SimpleQueue[_PoolSlot]) -> _PoolSlot:
+        began_s, timeout_s = time.monotonic(), self._config.read_timeout.total_seconds()
         while True:
-            try:
-                self._idle.get_nowait()[1].close()
-            except queue.Empty:
+            with suppress(queue.Empty):
+                return turn.get(timeout=_STALLED_S)
+            check_cancelled()
+            with self._lock:
+                stalled_s = time.monotonic() - max(began_s, self._moved_s)
+                if stalled_s >= _STALLED_S and len(self._slots) < _MOST_READERS:
+                    return self._add()
+            if time.monotonic() - began_s > timeout_s:
+                raise Unavailable(
+                    f"all readers of this connection were busy for {timeout_s:g} s; try again"
+                )
+
+    def _add(self) -> _PoolSlot:
+        self._slots.add(slot := _PoolSlot())
+        self._moved_s = time.monotonic()
+        return slot
+
+    def _give_back(self, slot: _PoolSlot) -> None:
+        with self._lock:
+            slot.borrower = None
+            slot.returned_s = self._moved_s = time.monotonic()
+            if self._waiting:
+                self._waiting.popleft().put(slot)
                 return
+            if not self._closed.is_set():
+                self._idle.append(slot)
+                self._start_sweeper()
+                return
+        slot.close()
 
+    def _start_sweeper(self) -> None:
+        if len(self._slots) > self.kept and not (self._sweeper and self._sweeper.is_alive()):
+            self._sweeper = threading.Thread(target=self._sweep, name="headwater-pool", daemon=True)
+            with suppress(RuntimeError):  # the program is ending
+                self._sweeper.start()
 
-class Follower:
-    """Reads one partition onwards, ready for its next record. Not for use by two threads."""
+    def _sweep(self) -> None:
+        while not self._closed.wait(_SPARE_IDLE_S / 2):
+            while (slot := self._expired()) is not None:
+                slot.close()
+            with self._lock:
+                if len(self._slots) <= self.kept:
+                    self._sweeper = None
+                    return
 
-    def __init__(
-        self,
-        config: Config,
-        topic: str,
-        partition: int,
-        start: int,
-        tuning: dict[str, Any] = FOLLOWING,
-    ) -> None:
-        self._consumer: Consumer = consumer(config, tuning)
-        self._timeout_s = config.read_timeout.total_seconds()
-        self._topic, self._partition = topic, partition
-        self._where = f"following {topic}[{partition}]"
-        self.next_offset = start
-        with mapped(self._where):
-            self._consumer.assign([TopicPartition(topic, partition, start)])
-
-    def read_through(self, offset: int) -> list[Message]:
-        """Every record up to ``offset``, waiting for it; none is returned twice.
-
-        Raises :class:`Unavailable` if that takes longer than ``Config.read_timeout``.
-        """
-        found: list[Message] = []
-        deadline = time.monotonic() + self._timeout_s
-        while self.next_offset <= offset:
-            found += self.read(_POLL_S)
-            if time.monotonic() > deadline:
-                raise Unavailable(f"{self._where}: offset {offset} was not seen; try again")
-        return found
-
-    def read(self, timeout_s: float) -> list[Message]:
-        """What has come since, waiting up to ``timeout_s`` for something."""
-        good = []
-        for message in read_batch(self._consumer, timeout_s, self._where):
-            error = message.error()
-            if error is None:
-                good.append(message)
-                self.next_offset = (message.offset() or 0) + 1
-            elif error.code() == KafkaError._PARTITION_EOF:
-                self.next_offset = max(self.next_offset, message.offset() or 0)
-            elif error.code() in MISSING:
-                self._begin_again()
-            elif not is_retryable(error):
-                raise to_headwater(error, self._where)
-        return good
-
-    def _begin_again(self) -> None:
-        """The leader does not have the next record. Unless it was deleted, another one has it."""
-        place = TopicPartition(self._topic, self._partition, self.next_offset)
-        LeaderSearch(self._consumer).ask(self._topic)
-        known: Any = None
-        with suppress(KafkaException):
-            known = self._consumer.get_watermark_offsets(place, timeout=_ASK_S)
-        if known is not None and self.next_offset < known[0]:
-            raise Unprovable(f"{self._where}: records below offset {known[0]} were deleted")
-        with mapped(self._where):
-            self._consumer.assign([place])
-        time.sleep(_AGAIN_S)
-
-    def close(self) -> None:
-        """Stop following."""
-        self._consumer.close()
+    def _expired(self) -> _PoolSlot | None:
+        with self._lock:
+            if not self._idle or len(self._slots) <= self.kept:
+                return None
+            limit_s = _SPARE_IDLE_S if len(self._slots) > 1 else _LAST_IDLE_S
+            if time.monotonic() - self._idle[0].returned_s < limit_s:
+                return None
+            self._slots.discard(slot := self._idle.popleft())
+            return slot

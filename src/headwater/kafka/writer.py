@@ -13,6 +13,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer, Topic
 
 from headwater.errors import Fenced, Unavailable
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.headers import with_headers
 
 log = logging.getLogger("headwater.kafka")
 
@@ -60,13 +61,15 @@ class Writer:
         offset, at the latest by :meth:`settle`.
         """
         options: dict[str, Any] = {} if timestamp_ms is None else {"timestamp": timestamp_ms}
+        produce: Callable[..., object] = self.producer.produce
         if headers:
+            produce = partial(with_headers, produce)
             options["headers"] = headers
         if written is not None or self._reports_each:
             options["on_delivery"] = partial(self._delivered, written)
         while True:
             try:
-                self.producer.produce(topic, value, key, partition, **options)
+                produce(topic, value, key, partition, **options)
             except BufferError:
                 self.producer.poll(_FULL_S)
             except KafkaException as error:

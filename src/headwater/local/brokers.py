@@ -17,6 +17,7 @@ from headwater.local.java import Java, find_java
 from headwater.local.layout import Cluster
 from headwater.local.probe import live_brokers, warm_up
 from headwater.local.process import Child, Identity, spawn
+from headwater.local.releases import VERSION, choose_version
 
 _POLL_S = 0.01
 #: Kafka writes this file last when it has closed a data directory, and removes it on opening.
@@ -32,15 +33,18 @@ class Runtime:
     archive: Path | None
 
 
-def prepare() -> Runtime:
+def prepare(version: str | None = None) -> Runtime:
     """Finds Java and fetches all that a start needs; at once when that was done before.
 
     The first time it downloads 45 MB and trains a class archive, about 20 s, and says so on
     stderr. Raises :class:`LocalKafkaError` when something cannot be had, and says what to do.
     """
+    version = choose_version(version)
     java = find_java()
-    kafka = ensure_kafka()
-    return Runtime(java=java, kafka=kafka, archive=ensure_archive(java, kafka))
+    kafka = ensure_kafka(version)
+    # Older releases are started too rarely to repay the training.
+    archive = ensure_archive(java, kafka) if version == VERSION else None
+    return Runtime(java=java, kafka=kafka, archive=archive)
 
 
 class PortTaken(LocalKafkaError):

@@ -23,6 +23,7 @@ from headwater.local.diagnose import LOCKED
 from headwater.local.lock import file_lock, is_locked
 from headwater.local.ports import choose_nodes, require_free
 from headwater.local.process import Identity, Watchdog
+from headwater.local.releases import VERSIONS, choose_version
 from headwater.local.settings import LOOPBACK, SIZES
 
 logger = logging.getLogger(__name__)
@@ -72,6 +73,8 @@ class LocalKafka:
     ``heap_mb`` is each broker's heap in MB (``HEADWATER_KAFKA_HEAP_MB``, or 512). They listen on
     the loopback interface alone, unless ``host`` is another address of this machine. Brokers that
     clients reach through something else, a proxy say, have ``advertised``: for each, host:port.
+    ``version`` is Kafka's release, such as ``"3.9"``; by default that of the existing data, else
+    that of ``HEADWATER_LOCAL_KAFKA_VERSION``, else the newest. Only its owner can read the data.
 
     Raises :class:`LocalKafkaError`, with what to do about it, whenever the brokers cannot start.
     Linux and macOS.
@@ -89,6 +92,7 @@ class LocalKafka:
         host: str = LOOPBACK,
         advertised: Sequence[str] = (),
         timeout: timedelta = timedelta(seconds=60),
+        version: str | None = None,
     ) -> None:
         if brokers not in SIZES:
             raise LocalKafkaError(f"a local Kafka has 1 or 3 brokers, not {brokers}")
@@ -97,6 +101,7 @@ class LocalKafka:
                 "a detached Kafka needs a data_dir, so that it can be found again"
             )
         self._size = brokers
+        self._version = choose_version(version) if version else None
         self._data_dir = Path(data_dir) if data_dir is not None else None
         self._detached = detached
         self._port = port
@@ -141,13 +146,15 @@ class LocalKafka:
                 "a local Kafka runs on Linux and macOS; set HEADWATER_BOOTSTRAP_SERVERS to use "
                 "one that runs elsewhere"
             )
-        self._runtime = prepare()
+        known = layout.read_cluster(self._data_dir) if self._data_dir else None
+        version = choose_version(self._version, stored=known.kafka if known else None)
+        self._runtime = prepare(version)
         directory = self._directory()
         layout.make_directory(directory)
         with self._locked(directory):
             _refuse_second(directory)
             try:
-                self._start(directory)
+                self._start(directory, version)
             except BaseException:
                 self._end(directory, orderly=False)
                 raise
@@ -228,20 +235,21 @@ class LocalKafka:
         """Lets a paused broker go on (SIGCONT)."""
         self._identity(node).signal(signal.SIGCONT)
 
-    def start_node(self, *nodes: int) -> None:
+    def start_node(self, *nodes: int, node: int | None = None) -> None:
         """Starts brokers that were killed, on their old ports, and waits until they are back.
 
         One of three cannot come back alone.
         """
         brokers = self._started()
-        for node in nodes:
-            if self._live_pid(node) is not None:
-                raise LocalKafkaError(f"broker {node} is running already")
-            wanted = next((each for each in brokers.cluster.nodes if each.id == node), None)
+        nodes = nodes if node is None else (*nodes, node)
+        for number in nodes:
+            if self._live_pid(number) is not None:
+                raise LocalKafkaError(f"broker {number} is running already")
+            wanted = next((each for each in brokers.cluster.nodes if each.id == number), None)
             if wanted is None:
-                raise LocalKafkaError(f"there is no broker {node}, only {self.nodes}")
+                raise LocalKafkaError(f"there is no broker {number}, only {self.nodes}")
             require_free([wanted.port, wanted.controller_port], wanted.host)
-            self._launch(node, fresh_log=False)
+            self._launch(number, fresh_log=False)
         brokers.await_ready(nodes, frozenset(nodes), self._timeout_s)
         if self._detached:
             brokers.disown()
@@ -260,9 +268,9 @@ class LocalKafka:
             directory / ".lock", what=f"the Kafka in {directory}", timeout_s=self._timeout_s
         )
 
-    def _start(self, directory: Path) -> None:
+    def _start(self, directory: Path, version: str) -> None:
         for attempt in range(1, _ATTEMPTS + 1):
-            self._lay_out(directory)
+            self._lay_out(directory, version)
             if not self._detached and self._watchdog is None:
                 self._watchdog = Watchdog(None if self._data_dir else directory)
             try:
@@ -280,8 +288,8 @@ class LocalKafka:
         if self._detached:
             self._started().disown()
 
-    def _lay_out(self, directory: Path) -> None:
-        known = layout.open_directory(directory, self._size)
+    def _lay_out(self, directory: Path, version: str) -> None:
+        known = layout.open_directory(directory, self._size, version)
         nodes = choose_nodes(
             self._size,
             known=known.nodes if known else (),
@@ -300,7 +308,7 @@ class LocalKafka:
                 extra={"before": known.nodes[0].port, "now": nodes[0].port},
             )
         cluster = layout.Cluster(
-            cluster_id=known.cluster_id if known else layout.new_id(), nodes=nodes
+            cluster_id=known.cluster_id if known else layout.new_id(), nodes=nodes, kafka=version
         )
         try:
             layout.write_cluster(directory, cluster, self._properties)
@@ -309,7 +317,9 @@ class LocalKafka:
         self._brokers = Brokers(directory, cluster, keeps_logs=self._data_dir is not None)
 
     def _launch(self, node: int, *, fresh_log: bool) -> None:
-        self._runtime = self._runtime or prepare()
+        self._runtime = self._runtime or prepare(
+            choose_version(stored=self._started().cluster.kafka)
+        )
         self._started().launch(
             node,
             self._runtime,
@@ -363,15 +373,17 @@ def _configured_heap_mb() -> int:
     return int(text)
 
 
+def running_clusters(sizes: Iterable[int] = SIZES) -> list[LocalKafka]:
+    """The clusters with so many brokers that run on default data directories, wholly or partly."""
+    found = (LocalKafka.find(paths.data_dir(size, each)) for size in sizes for each in VERSIONS)
+    return [cluster for cluster in found if cluster is not None]
+
+
 def running_bootstrap_servers(sizes: Iterable[int] = SIZES) -> str | None:
     """The address of the user's own local Kafka, if one with so many brokers runs on its default
     data directory. A majority of its brokers is enough.
     """
-    for size in sizes:
-        found = LocalKafka.find(paths.data_dir(size))
-        if (
-            found is not None
-            and 2 * sum(node.pid is not None for node in found.status.nodes) > size
-        ):
+    for found in running_clusters(sizes):
+        if 2 * sum(node.pid is not None for node in found.status.nodes) > len(found.nodes):
             return found.bootstrap_servers
     return None

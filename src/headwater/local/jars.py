@@ -5,7 +5,8 @@ second root coordinate made the resolver pick an old kafka-clients), plus one ja
 slf4j-simple, without which a broker that cannot start dies in silence. Downloading goes by the
 lock, jar by jar, so the dependency tree is resolved when the lock is made and never again.
 
-``python -m headwater.local.jars`` prints a new lock, after a change of the version.
+Older releases have ``kafka-VERSION.lock``. ``python -m headwater.local.jars [VERSION]`` prints a
+new lock.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from headwater.local.java import INSTALL_HINT
 from headwater.local.lock import file_lock
 from headwater.local.paths import cache_dir
 from headwater.local.progress import Progress
+from headwater.local.releases import VERSION
 
-VERSION = "4.3.1"
-_ROOT = f"org.apache.kafka:kafka_2.13:{VERSION}"
+_KAFKA = "org.apache.kafka:kafka_2.13"
 _LOGGER = "org.slf4j:slf4j-simple:1.7.36"
 _ATTEMPTS = 3
 _CONNECTIONS = 8
@@ -64,13 +65,19 @@ class Distribution:
 
 
 @cache
-def locked_jars() -> tuple[Jar, ...]:
+def locked_jars(version: str = VERSION) -> tuple[Jar, ...]:
     """The lock that ships with the package."""
-    return parse_lock(_lock_text())
+    return parse_lock(_lock_text(version))
 
 
-def _lock_text() -> str:
-    return files("headwater.local").joinpath("kafka.lock").read_text(encoding="utf-8")
+def _lock_text(version: str) -> str:
+    name = "kafka.lock" if version == VERSION else f"kafka-{version}.lock"
+    return files("headwater.local").joinpath(name).read_text(encoding="utf-8")
+
+
+def _root(version: str) -> Path:
+    digest = hashlib.sha256(_lock_text(version).encode()).hexdigest()
+    return cache_dir() / f"kafka-{version}-{digest[:8]}"
 
 
 def parse_lock(text: str) -> tuple[Jar, ...]:
@@ -79,63 +86,64 @@ def parse_lock(text: str) -> tuple[Jar, ...]:
     return tuple(Jar(sha256=row[0], size_bytes=int(row[1]), coordinate=row[2]) for row in rows)
 
 
-def find_kafka() -> Distribution | None:
+def find_kafka(version: str = VERSION) -> Distribution | None:
     """Kafka as the cache has it, or None when it is not there or not whole.
 
     Only sizes are compared here: hashes were when the jars came in, and 45 MB of SHA-256 would be
     paid at each start.
     """
-    root = cache_dir() / f"kafka-{VERSION}-{hashlib.sha256(_lock_text().encode()).hexdigest()[:8]}"
-    jars = tuple(root / "jars" / jar.name for jar in locked_jars())
+    root = _root(version)
+    jars = tuple(root / "jars" / jar.name for jar in locked_jars(version))
     try:
         # An incomplete set does not fail: replication, say, silently stops working.
         whole = all(
             path.stat().st_size == jar.size_bytes
-            for path, jar in zip(jars, locked_jars(), strict=True)
+            for path, jar in zip(jars, locked_jars(version), strict=True)
         )
     except OSError:
         return None
     return Distribution(root=root, jars=jars) if whole else None
 
 
-def ensure_kafka() -> Distribution:
+def ensure_kafka(version: str = VERSION) -> Distribution:
     """Kafka from the cache, downloaded first where it is not there yet (45 MB, progress on stderr).
 
     Safe to call from several processes at once. Raises :class:`LocalKafkaError` when the cache
     cannot be written, the network is away, or a jar is not the one that was locked.
     """
-    if found := find_kafka():
+    if found := find_kafka(version):
         return found
     home = cache_dir()
     try:
         home.mkdir(parents=True, exist_ok=True)
         with file_lock(home / "download.lock", what="downloading Kafka", timeout_s=600):
-            return find_kafka() or _install(home)  # another process may have been first
+            # Another process may have been first.
+            return find_kafka(version) or _install(home, version)
     except OSError as error:
         raise LocalKafkaError(f"the cache {home} cannot be written: {error}") from error
 
 
-def _install(home: Path) -> Distribution:
-    root = home / f"kafka-{VERSION}-{hashlib.sha256(_lock_text().encode()).hexdigest()[:8]}"
+def _install(home: Path, version: str) -> Distribution:
+    root = _root(version)
     for abandoned in home.glob(".download-*"):  # by a process that was killed; we hold the lock
         shutil.rmtree(abandoned, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix=".download-", dir=home) as scratch:
         staged = Path(scratch) / "kafka"
         (staged / "jars").mkdir(parents=True)
-        _download(Path(scratch) / "repository", staged / "jars")
+        _download(Path(scratch) / "repository", staged / "jars", version)
         if root.exists():  # not whole, or we would not be here
             shutil.rmtree(root)
         staged.rename(root)
-    found = find_kafka()
+    found = find_kafka(version)
     if found is None:
         raise LocalKafkaError(f"{root} changed while Kafka was being put there; try again")
     return found
 
 
-def _download(repository: Path, target: Path) -> None:
-    total = sum(jar.size_bytes for jar in locked_jars())
+def _download(repository: Path, target: Path, version: str) -> None:
+    total = sum(jar.size_bytes for jar in locked_jars(version))
     with (
-        Progress(f"Downloading Apache Kafka {VERSION}", total) as progress,
+        Progress(f"Downloading Apache Kafka {version}", total) as progress,
         ThreadPoolExecutor(_CONNECTIONS) as pool,
     ):
 
@@ -145,7 +153,7 @@ def _download(repository: Path, target: Path) -> None:
             progress.advance(jar.size_bytes)
 
         try:
-            list(pool.map(fetch, locked_jars()))
+            list(pool.map(fetch, locked_jars(version)))
         except BaseException:
             pool.shutdown(cancel_futures=True)
             raise
@@ -181,7 +189,7 @@ def _cannot_download(jar: Jar, error: Exception) -> str:
     # urllib3 wraps what happened in what it was trying, several lines of it.
     reason = getattr(error.args[0], "reason", error) if error.args else error
     return (
-        f"Apache Kafka {VERSION} is not in the cache ({cache_dir()}) and {jar.coordinate} could "
+        f"Apache Kafka is not in the cache ({cache_dir()}) and {jar.coordinate} could "
         f"not be downloaded from Maven Central: {reason}; it is needed once, afterwards no network "
         "is; or set HEADWATER_BOOTSTRAP_SERVERS to use a Kafka that runs already"
     )
@@ -205,7 +213,7 @@ def _maven(repository: Path) -> Any:
     return MavenContext(repo_cache=repository, timeout=30)
 
 
-def make_lock(repository: Path) -> str:
+def make_lock(repository: Path, version: str = VERSION) -> str:
     """Resolves Kafka's one coordinate anew and returns the text of a lock for it."""
     from dataclasses import replace
 
@@ -216,19 +224,17 @@ def make_lock(repository: Path) -> str:
     def dependency(text: str) -> Any:
         return context.create_dependency(replace(Coordinate.parse(text), scope="compile"))
 
-    roots, below = context.resolver.resolve([dependency(_ROOT)])
+    roots, below = context.resolver.resolve([dependency(f"{_KAFKA}:{version}")])
     wanted = [*roots, *(each for each in below if each.scope in ("compile", "runtime"))]
     artifacts = [each.artifact for each in wanted] + [dependency(_LOGGER).artifact]
-    return _format_lock(
-        (f"{each.groupId}:{each.artifactId}:{each.version}", Path(each.resolve()))
-        for each in artifacts
-    )
+    jars = {f"{a.groupId}:{a.artifactId}:{a.version}": Path(a.resolve()) for a in artifacts}
+    return _format_lock(jars.items(), version)
 
 
-def _format_lock(jars: Iterable[tuple[str, Path]]) -> str:
+def _format_lock(jars: Iterable[tuple[str, Path]], version: str) -> str:
     lines = [
         "# The jars of Apache Kafka: SHA-256, size in bytes, Maven coordinate.",
-        f"# Made by `python -m headwater.local.jars` from {_ROOT}",
+        f"# Made by `python -m headwater.local.jars {version}` from {_KAFKA}:{version}",
         f"# and {_LOGGER}; sorted by file name, which is the class path's order.",
     ]
     for coordinate, path in sorted(jars, key=lambda jar: jar[1].name):
@@ -239,4 +245,4 @@ def _format_lock(jars: Iterable[tuple[str, Path]]) -> str:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as _scratch:
-        sys.stdout.write(make_lock(Path(_scratch)))
+        sys.stdout.write(make_lock(Path(_scratch), *sys.argv[1:2]))

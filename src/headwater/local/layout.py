@@ -11,7 +11,8 @@
 
 Formatting takes Kafka's own tool over a second, so a directory is laid out by hand: two small files
 a node, of which ``bootstrap.checkpoint`` (feature levels, nothing of one cluster) ships with the
-package as the tool wrote it; a test compares them.
+package as the tool wrote it; a test compares them. Kafka 3 needs none: without it, a cluster gets
+the newest metadata version of its release.
 """
 
 from __future__ import annotations
@@ -22,17 +23,19 @@ import os
 import shutil
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 from headwater.errors import LocalKafkaError
-from headwater.local.jars import VERSION
 from headwater.local.process import Identity
+from headwater.local.releases import VERSION
 from headwater.local.settings import BrokerNode, render, server_properties
 
 _FORMAT = 1
+_OWNER_ONLY = 0o700
 _CLUSTER = "cluster.json"
 _RUNNING = "running.json"
 #: Kafka reserves index files and segments; below this it would fail midway, with its data open.
@@ -53,17 +56,17 @@ def make_directory(path: Path) -> None:
     if path.exists() and not path.is_dir():
         raise LocalKafkaError(f"the data directory {path} is not a directory; give another one")
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(mode=_OWNER_ONLY, parents=True, exist_ok=True)
         _check_writable(path)
     except OSError as error:
         raise LocalKafkaError(f"the data directory {path} cannot be used: {error}") from error
 
 
-def open_directory(path: Path, brokers: int) -> Cluster | None:
+def open_directory(path: Path, brokers: int, version: str = VERSION) -> Cluster | None:
     """The cluster whose data this directory holds; None when it is empty.
 
     Raises :class:`LocalKafkaError` when the directory was not made by Headwater, or for another
-    number of brokers, or by a newer Kafka.
+    number of brokers, or by a newer Kafka than ``version``.
     """
     found = read_cluster(path)
     if found is None:
@@ -78,10 +81,11 @@ def open_directory(path: Path, brokers: int) -> Cluster | None:
             f"{path} is the data of a cluster of {_count(len(found.nodes))}, and cannot become one "
             f"of {_count(brokers)}; use another --data-dir, or delete this one with its agents"
         )
-    if _numbers(found.kafka) > _numbers(VERSION):
+    if _numbers(found.kafka) > _numbers(version):
+        remedy = "upgrade Headwater" if version == VERSION else "leave out --version"
         raise LocalKafkaError(
-            f"{path} was last used by Kafka {found.kafka}, newer than this one, {VERSION}, which "
-            "cannot read it; upgrade Headwater, or use another --data-dir"
+            f"{path} was last used by Kafka {found.kafka}, newer than this one, {version}, which "
+            f"cannot read it; {remedy}, or use another --data-dir"
         )
     return found
 
@@ -128,9 +132,19 @@ def read_cluster(path: Path) -> Cluster | None:
 
 def write_cluster(path: Path, cluster: Cluster, extra: Mapping[str, str]) -> list[Path]:
     """Writes down the cluster and lays out what its nodes lack; the paths of their settings."""
+    # Also one that was there before. Another user's, as a mounted volume, keeps its mode.
+    with suppress(PermissionError):
+        path.chmod(_OWNER_ONLY)
     _write_json(path / _CLUSTER, {"format": _FORMAT, **asdict(cluster)})
     return [
-        write_node(path, node, cluster.nodes, cluster_id=cluster.cluster_id, extra=extra)
+        write_node(
+            path,
+            node,
+            cluster.nodes,
+            cluster_id=cluster.cluster_id,
+            extra=extra,
+            version=cluster.kafka,
+        )
         for node in cluster.nodes
     ]
 
@@ -142,15 +156,17 @@ def write_node(
     *,
     cluster_id: str,
     extra: Mapping[str, str],
+    version: str = VERSION,
 ) -> Path:
     """Formats one node's directory where that is still to do; the path of its settings."""
     home = (path / f"node-{node.id}").absolute()
     if "," in str(home):
         raise LocalKafkaError(f"Kafka cannot have a comma in a data directory's name: {home}")
-    home.mkdir(exist_ok=True)
+    home.mkdir(mode=_OWNER_ONLY, exist_ok=True)
     if not (home / "meta.properties").exists():
-        checkpoint = files("headwater.local").joinpath("bootstrap.checkpoint").read_bytes()
-        (home / "bootstrap.checkpoint").write_bytes(checkpoint)
+        if version == VERSION:
+            checkpoint = files("headwater.local").joinpath("bootstrap.checkpoint").read_bytes()
+            (home / "bootstrap.checkpoint").write_bytes(checkpoint)
         meta = {
             "version": "1",
             "cluster.id": cluster_id,
@@ -212,5 +228,6 @@ def _write_json(path: Path, data: Mapping[str, Any]) -> None:
 
 def _write_text(path: Path, text: str) -> None:
     partial = path.with_name(f".{path.name}-{os.getpid()}")
+    partial.touch(mode=0o600)  # settings may hold passwords
     partial.write_text(text, encoding="utf-8")
     partial.replace(path)

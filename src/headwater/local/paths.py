@@ -6,6 +6,8 @@ import os
 import sys
 from pathlib import Path
 
+from headwater.local.releases import VERSION, choose_version, series
+
 
 def cache_dir() -> Path:
     """Jars and class archives; may be deleted at any time while no broker runs.
@@ -16,13 +18,16 @@ def cache_dir() -> Path:
     return _base("XDG_CACHE_HOME", "Library/Caches", ".cache") / "headwater"
 
 
-def data_dir(brokers: int) -> Path:
+def data_dir(brokers: int, version: str | None = None) -> Path:
     """The default data directory of the local cluster with this many brokers.
 
     ``$XDG_DATA_HOME/headwater/kafka-N``, else under ``~/Library/Application Support`` on macOS and
-    ``~/.local/share`` elsewhere. One directory for each size, since a cluster cannot change it.
+    ``~/.local/share`` elsewhere. One directory for each size, since a cluster cannot change it,
+    and for each older ``version`` (``kafka-N-3.9``), which cannot read a newer one's data.
     """
-    return _data() / f"kafka-{brokers}"
+    version = choose_version(version)
+    suffix = "" if version == VERSION else f"-{series(version)}"
+    return _data() / f"kafka-{brokers}{suffix}"
 
 
 def backup_dir(name: str) -> Path:

@@ -1,6 +1,6 @@
 """Fixtures that give tests a real Kafka; nothing is imported until one is used.
 
-In a ``conftest.py``: ``pytest_plugins = ["headwater.local.pytest_plugin"]``. With
+Wherever Headwater is installed, pytest loads them by itself. With
 ``HEADWATER_BOOTSTRAP_SERVERS`` set, tests get that cluster, whose ``kill`` and so on are None.
 """
 

@@ -12,6 +12,8 @@ from headwater.state.values import unpack
 from headwater.wire import codec
 
 _STATE = b"state"
+POLICY_KEY = b"!policy\0"
+"""In the index, before an agent's id: the key of its own settings for checkpoints."""
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):

@@ -40,6 +40,15 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     found_at: int
 
     @property
+    def agent_id(self) -> str:
+        """The agent that the key names."""
+        return (self.key or b"").partition(b"\0")[0].decode(errors="replace")
+
+    def erased(self) -> DeadLetter:
+        """The letter without the record's content."""
+        return msgspec.structs.replace(self, reason="(erased)", value=None, headers=(), sha256=None)
+
+    @property
     def is_whole(self) -> bool:
         """Whether no byte of the record was cut off."""
         kept = len(self.key or b""), len(self.value or b""), _size_of(self.headers)

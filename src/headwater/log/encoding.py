@@ -1,4 +1,4 @@
-"""Fast Avro encoders for snapshots and index entries, and decoders for snapshots.
+"""Snapshots and index entries with their bytes: fast Avro encoders, decoders and field offsets.
 
 Commits write one of each for every changed agent. These encoders take a sixth of fastavro's time;
 the bytes are equal, which a test verifies field by field. Another one compares what the decoders
@@ -7,21 +7,89 @@ and fastavro make of damaged bytes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import msgspec
+
+from headwater.log.fold import Head
 from headwater.log.records import encode_long as _long
 from headwater.wire import HEADER_BYTES, codec
-
-if TYPE_CHECKING:
-    from headwater.log.snapshots import IndexEntry, Pointer, Snapshot
 
 _NULL, _SOME = b"\x00", b"\x02"
 _BOOLEAN = (b"\x00", b"\x01")
 _KINDS = {"FULL": b"\x00", "INCREMENTAL": b"\x02"}
 _CODECS = {"none": b"\x00", "gzip": b"\x02", "lz4": b"\x04", "snappy": b"\x06"}
+
+_LONG = rb"[\x80-\xff]*[\x00-\x7f]"
+# from and to version, size
+_REST_OF_POINTER = re.compile(_LONG * 3)
+# kind, from and to version, from and to hash, sequence, epoch, nonce
+_TO_EVENTS_OFFSET = re.compile(
+    rb"[\x00-\x7f]%b%b.{64}%b%b(?:\x00|\x02.{16})(?=%b)" % ((_LONG,) * 5), re.DOTALL
+)
+# created_at, change_count, inapplicable, state hash, checksum, codec, both sizes
+_TO_CHUNKS = re.compile(
+    rb"%b%b%b(?:\x00|\x02.{32}).{32}[\x00-\x7f]%b%b" % ((_LONG,) * 5), re.DOTALL
+)
+# sequence, version, hash, record, deleted, updated_at, snapshot hash
+_TO_POINTERS = re.compile(rb"%b%b.{64}[\x00\x01]%b.{32}" % ((_LONG,) * 3), re.DOTALL)
+_NONCE = re.compile(rb"%b(?:\x00|\x02.{16})" % _LONG, re.DOTALL)
+
+
+class Pointer(msgspec.Struct, frozen=True):
+    """The location of a snapshot; offset and versions as in ``SnapshotIndex``, size in bytes."""
+
+    offset: int
+    from_version: int
+    to_version: int
+    size: int
+
+
+class IndexEntry(msgspec.Struct, frozen=True):
+    """An agent's head and the chain of snapshots that leads to its version. Fields as in
+    ``schemas/SnapshotIndex.avsc``.
+    """
+
+    head: Head
+    snapshot_hash: bytes
+    snapshots: tuple[Pointer, ...]
+    checkpoint_version: int = 0
+    checkpoint_at: int = 0
+    prev: bytes | None = None
+    changed_fields: tuple[int, ...] = ()
+
+
+class Snapshot(msgspec.Struct, frozen=True, dict=True):
+    """A snapshot; fields as in ``schemas/Snapshot.avsc``. The payload is whole and uncompressed.
+
+    Its ``__dict__`` notes whether the checksum is known to match, see ``snapshots.check_payload``.
+    """
+
+    snapshot_id: str
+    agent_id: str
+    kind: str
+    from_version: int
+    to_version: int
+    from_hash: bytes
+    to_hash: bytes
+    sequence: int
+    epoch: int
+    nonce: bytes | None
+    events_offset: int
+    session_id: str
+    request_id: str | None
+    node_id: str
+    created_at: int
+    change_count: int
+    inapplicable: int
+    state_hash: bytes | None
+    checksum: bytes
+    payload: bytes
+    previous: tuple[Pointer, ...] = ()
 
 
 def _bytes(value: bytes) -> bytes:
@@ -172,10 +240,75 @@ def made_at(value: bytes, hashes: int) -> tuple[int, int]:
     """
     at = _after_longs(value, hashes + 64, 2)  # sequence, epoch
     at = _after_longs(value, at + (17 if _IS_SOME[value[at]] else 1), 1)  # nonce, events_offset
-    at = _after_text(value, at)  # session_id
-    at = _after_text(value, at + 1) if _IS_SOME[value[at]] else at + 1  # request_id
-    created_at, at = _long_at(value, _after_text(value, at))  # node_id
+    created_at, at = _long_at(value, _after_text(value, _after_request(value, at)))  # node_id
     return created_at, _long_at(value, _after_longs(value, at, 1))[0]  # change_count
+
+
+def offsets_in_snapshot(value: bytes) -> tuple[int, int, int]:
+    """Where ``events_offset`` begins and ends in a snapshots record, and where ``chunks`` begin,
+    which ``previous`` follows. Raises as :func:`hashes_at`.
+    """
+    at = _after_text(value, _after_text(value, _after_header(value, "Snapshot")))
+    begin = _after(_TO_EVENTS_OFFSET, value, at)
+    end = _after_longs(value, begin, 1)
+    at = _after_text(value, _after_request(value, end))  # node_id
+    return begin, end, _after(_TO_CHUNKS, value, at)
+
+
+def offsets_in_entry(value: bytes) -> int:
+    """Where the pointers of an index record begin. Raises as :func:`hashes_at`."""
+    at = _after(_NONCE, value, _after_text(value, _after_header(value, "SnapshotIndex")))
+    at = _after_longs(value, _after_text(value, at) + 16, 1)  # node_id, incarnation, lease_ms
+    return _after(_TO_POINTERS, value, _after_request(value, at))
+
+
+def entry_offsets(value: bytes) -> list[int]:
+    """The offsets of the snapshots that an index record lists. Raises as :func:`hashes_at`."""
+    return [offset for offset, _ in _split_pointers(value, offsets_in_entry(value))[0]]
+
+
+def moved_chunks(value: bytes, at: int, move: Callable[[int], int]) -> tuple[bytes, int]:
+    """The array of offsets at ``at`` with each one moved, and where it ends in ``value``."""
+    offsets, end = _longs_at(value, at)
+    return _longs([move(offset) for offset in offsets]), end
+
+
+def moved_pointers(value: bytes, at: int, move: Callable[[int], int]) -> tuple[bytes, int]:
+    """Like :func:`moved_chunks`, for an array of pointers."""
+    found, end = _split_pointers(value, at)
+    items = [_long(move(offset)) + rest for offset, rest in found]
+    return b"".join((_long(len(items)), *items, _NULL)) if items else _NULL, end
+
+
+def _split_pointers(value: bytes, at: int) -> tuple[list[tuple[int, bytes]], int]:
+    """Each pointer's offset with its other fields undecoded, and where the array ends."""
+    count, at = _long_at(value, at)
+    found = []
+    for _ in range(count):
+        offset, rest = _long_at(value, at)
+        at = _after(_REST_OF_POINTER, value, rest)
+        found.append((offset, value[rest:at]))
+    if count < 0 or (count and value[at]):
+        raise ValueError("a block with a size, or several blocks")
+    return found, at + 1 if count else at
+
+
+def _after_header(value: bytes, schema: str) -> int:
+    if not value.startswith(codec(schema).header):
+        raise ValueError("another schema")
+    return HEADER_BYTES
+
+
+def _after(fields: re.Pattern[bytes], value: bytes, at: int) -> int:
+    found = fields.match(value, at)
+    if found is None:
+        raise ValueError("other fields")
+    return found.end()
+
+
+def _after_request(value: bytes, at: int) -> int:
+    at = _after_text(value, at)  # session_id
+    return _after_text(value, at + 1) if _IS_SOME[value[at]] else at + 1  # request_id
 
 
 def _after_longs(value: bytes, at: int, count: int) -> int:
@@ -188,6 +321,8 @@ def _after_longs(value: bytes, at: int, count: int) -> int:
 
 def _after_text(value: bytes, at: int) -> int:
     size, at = _long_at(value, at)
+    if not 0 <= size <= len(value):
+        raise ValueError("an impossible size")
     return at + size
 
 

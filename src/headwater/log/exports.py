@@ -3,7 +3,7 @@
 ========  ==========================================================================
 bytes     content
 ========  ==========================================================================
-8         ``HWCKPT`` and the format's number, 1, in two digits
+8         ``HWCKPT`` and the format's number in two digits; formats 1 and 2 have 01
 4         length of the Checkpoint, big-endian
 ...       the Checkpoint record (Avro single-object)
 4         length of the Snapshot, big-endian
@@ -18,23 +18,24 @@ from hashlib import sha256
 
 import msgspec
 
-from headwater.compression import compressed
-from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
+from headwater.errors import CorruptData, UndecodableRecord
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint, encode_checkpoint
 from headwater.log.fold import Agent, Head, genesis
 from headwater.log.sealing import Sealed, decode_snapshot
 from headwater.log.snapshots import FULL, full_snapshot, start_agent
 from headwater.state.model import Document, state_hash
+from headwater.wire import FORMAT, check_not_newer
+from headwater.wire.compression import compressed
 
 _NAME = b"HWCKPT"
-_MAGIC = _NAME + b"01"
+_MAGIC = _NAME + b"%02d" % FORMAT
 _DIGEST_BYTES = 32
 _LENGTH_BYTES = 4
 
 
 def encode_export(checkpoint: Checkpoint, document: Document, codec: str = "by-size") -> bytes:
     """Encode a checkpoint with its state. ``codec`` is one of
-    :data:`~headwater.compression.CODECS`.
+    :data:`~headwater.wire.compression.CODECS`.
 
     Raises :class:`CorruptData` if ``document`` is not the checkpoint's state.
     """
@@ -60,15 +61,23 @@ def decode_export(data: bytes) -> tuple[Checkpoint, Document]:
     :class:`~headwater.errors.DecompressionBomb` for a state larger than declared, and
     :class:`UnsupportedFormat` for a file from a newer release.
     """
+    record, value = split_export(data)
+    try:
+        return _prove(decode_checkpoint(record), value)
+    except UndecodableRecord as error:
+        raise _wrong("record", str(error)) from error
+
+
+def split_export(data: bytes) -> tuple[bytes, bytes]:
+    """The Checkpoint and the Snapshot record of a file whose checksum matches."""
     if data[: len(_NAME)] != _NAME[: len(data)] or not data:
         raise _wrong("magic", "not a checkpoint file")
     if len(data) < len(_MAGIC) + _DIGEST_BYTES:
         raise _wrong("truncated", f"the file ends after {len(data)} bytes")
-    if data[: len(_MAGIC)] != _MAGIC:
-        raise UnsupportedFormat(
-            f"checkpoint file in format {data[len(_NAME) : len(_MAGIC)]!r}, but this release reads "
-            "format 01: upgrade headwater"
-        )
+    number = data[len(_NAME) : len(_MAGIC)]
+    if not number.isdigit():
+        raise _wrong("magic", "not a checkpoint file")
+    check_not_newer("checkpoint file", int(number))
     body, digest = data[:-_DIGEST_BYTES], data[-_DIGEST_BYTES:]
     record, rest = _cut(body[len(_MAGIC) :])
     value, rest = _cut(rest)
@@ -76,10 +85,7 @@ def decode_export(data: bytes) -> tuple[Checkpoint, Document]:
         raise _wrong("trailing", f"{len(rest)} unexpected bytes at the end")
     if sha256(body).digest() != digest:
         raise _wrong("checksum", "the content does not match the checksum")
-    try:
-        return _prove(decode_checkpoint(record), value)
-    except UndecodableRecord as error:
-        raise _wrong("record", str(error)) from error
+    return record, value
 
 
 def _prove(checkpoint: Checkpoint, value: bytes) -> tuple[Checkpoint, Document]:

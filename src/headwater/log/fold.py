@@ -17,7 +17,7 @@ every reader alike. Only a lack of resources, ``MemoryError`` or ``RecursionErro
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
@@ -29,9 +29,6 @@ from headwater.log.records import SKIPPED, StateChange
 from headwater.state.model import Document, new_document
 from headwater.state.patch import apply_patch
 from headwater.state.values import decode
-
-CHECK_PREV = True
-"""False only in a test that shows why the check is needed; see ``headwater.sabotage``."""
 
 
 class Admission(Enum):
@@ -98,11 +95,7 @@ def admit(head: Head, change: StateChange) -> Admission:
     if kind == "CLAIM":
         if change.epoch == head.epoch + 1:
             return Admission.ADMITTED
-    elif (
-        (change.prev == head.hash or not CHECK_PREV)
-        and change.epoch == head.epoch
-        and change.nonce == head.nonce
-    ):
+    elif change.prev == head.hash and change.epoch == head.epoch and change.nonce == head.nonce:
         return Admission.ADMITTED
     if change.digest == head.record:
         return Admission.REPEAT
@@ -168,6 +161,22 @@ class Agent:
     head: Head
     document: Document
     inapplicable: int = 0
+    own: set[int] | None = field(default=None, init=False, repr=False, compare=False)
+    """After :meth:`share`: the ids of the containers that no other agent has."""
+
+    def share(self) -> Agent:
+        """The agent as it is now, in constant time. Folding either of the two leaves the other as
+        it is, and copies only the containers on the paths of the patch. Anything else that changes
+        a document, as a draft does, needs a deep copy if :attr:`is_shared`.
+        """
+        twin = Agent(self.head, self.document.copy(), self.inapplicable)
+        self.own, twin.own = set(), set()
+        return twin
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether parts of the document may belong to another agent, too."""
+        return self.own is not None
 
 
 def new_agent(agent_id: str) -> Agent:
@@ -235,7 +244,7 @@ def apply_all(agent: Agent, patches: Iterable[Any]) -> None:
     for ops in patches:
         try:
             if type(ops) is list:
-                apply_patch(document, ops)
+                apply_patch(document, ops, agent.own)
                 continue
         except ChangeRejected:
             pass

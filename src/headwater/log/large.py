@@ -13,11 +13,11 @@ from hashlib import sha256
 
 import msgspec
 
-from headwater.compression import LIMIT_BYTES
 from headwater.errors import UndecodableRecord, Unprovable
 from headwater.log.fold import PATCHING, Admission, Head, admit, is_in_parts
 from headwater.log.records import NO_PATCH, StateChange, parse
 from headwater.state.patch import SET, decode_patch, encode_patch
+from headwater.wire.compression import LIMIT_BYTES
 
 PART_BYTES = 900_000
 """Size of a part. The whole record is then below a broker's default message limit."""

@@ -51,12 +51,19 @@ class Forget(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str = ""
 
 
+class PolicyNote(msgspec.Struct, frozen=True, kw_only=True):
+    """Replaces the agent's own settings for checkpoints: JSON, or empty to remove them."""
+
+    policy: bytes
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _note = msgspec.msgpack.Decoder(Note)
 _forget = msgspec.msgpack.Decoder(Forget)
+_POLICY_START = b"\x81\xa6policy"
 
 
-def encode_note(note: Note | Forget) -> bytes:
+def encode_note(note: Note | Forget | PolicyNote) -> bytes:
     """Encode a note as a record's ``patch``."""
     return _encode(note)
 
@@ -66,10 +73,20 @@ def pack_metadata(metadata: dict[str, Any] | None) -> bytes:
     return pack(dict(metadata or {}), ("metadata",))
 
 
+def read_policy(change: StateChange) -> bytes | None:
+    """The settings in a record, if it has a :class:`PolicyNote`."""
+    if change.kind != "BARRIER" or not change.patch.startswith(_POLICY_START):
+        return None
+    try:
+        return msgspec.msgpack.decode(change.patch, type=PolicyNote).policy
+    except msgspec.DecodeError:
+        return None  # `read_note` reports it
+
+
 def read_note(change: StateChange) -> Note | Forget | None:
-    """The note in a record, if it has one. Raises :class:`UndecodableRecord`."""
+    """The checkpoint marker in a record, if it has one. Raises :class:`UndecodableRecord`."""
     data = change.patch
-    if change.kind not in ("CHECKPOINT", "BARRIER") or not data:
+    if change.kind not in ("CHECKPOINT", "BARRIER") or not data or read_policy(change) is not None:
         return None
     try:
         found = _read(data)

@@ -69,6 +69,15 @@ class CausalPast:
         offsets = {**self.offsets, partition: max(next_offset, self.offsets.get(partition, 0))}
         return CausalPast(offsets, self.until_s, self.complete | {partition})
 
+    def within(self, ends: Mapping[int, int], now_s: float) -> CausalPast:
+        """The same without offsets beyond ``ends``, which may be those of another log. All that is
+        acknowledged by ``now_s`` takes their place.
+        """
+        if all(offset <= ends.get(p, 0) for p, offset in self.offsets.items()):
+            return self
+        offsets = {p: at for p, end in ends.items() if (at := self.offsets.get(p, 0)) <= end}
+        return CausalPast(offsets, now_s, frozenset(filter(self.is_known, offsets)))
+
     def since(self, carried: CausalPast, partition: int) -> CausalPast | None:
         """What a record of ``partition`` has to carry if an earlier one there carried ``carried``;
         None for nothing. What a record depends on in its own partition precedes it anyway.
@@ -91,7 +100,7 @@ class CausalPast:
             return _encode(self.offsets)
         # The receiver includes everything that is acknowledged by then, which covers the partitions
         # that are not complete here.
-        return _encode({_OPEN: 0, **{p: self.offsets[p] for p in sorted(self.complete)}})
+        return _encode({_OPEN: 0, **{p: self.offsets.get(p, 0) for p in sorted(self.complete)}})
 
     @property
     def token(self) -> str:
@@ -116,5 +125,5 @@ def parse_token(token: str, now_s: float) -> CausalPast:
     """The past in a token that is received now. Raises :class:`ConfigError`."""
     try:
         return decode_past(urlsafe_b64decode(token + "=" * (-len(token) % 4)), now_s)
-    except (UndecodableRecord, binascii.Error, ValueError) as error:
+    except (UndecodableRecord, binascii.Error, TypeError, ValueError) as error:
         raise ConfigError(f"{token!r} is not a token of a read or a connection: {error}") from error

@@ -10,12 +10,14 @@ import msgspec
 
 from headwater.errors import ConfigError, UndecodableRecord, UnsupportedFormat
 from headwater.log.chain import record_digest
+from headwater.state.ids import MAX_AGENT_ID_BYTES as MAX_AGENT_ID_BYTES
+from headwater.state.ids import IdLike as IdLike
+from headwater.state.ids import as_id as as_id
+from headwater.state.ids import check_agent_id as check_agent_id
 from headwater.wire import Record, codec
 
 FOLD_VERSION = 3
 """Version of the rules by which records become state. Every record names its own."""
-
-MAX_AGENT_ID_BYTES = 512
 
 SKIPPED = "SKIPPED"
 """The kind that readers give to a record which an operator decided to skip. Never written."""
@@ -60,25 +62,6 @@ class StateChange(msgspec.Struct, frozen=True, kw_only=True):
     created_at: int
     digest: bytes
     skipped: bytes = b""
-
-
-def check_agent_id(agent_id: str) -> str:
-    """Return ``agent_id`` if it is valid. Raises :class:`ConfigError`."""
-    if not agent_id or type(agent_id) is not str:
-        raise ConfigError(f"an agent id must be a non-empty string, not {agent_id!r}")
-    if "\0" in agent_id:
-        raise ConfigError(
-            f"agent id {agent_id!r} contains a zero byte, which separates ids in keys"
-        )
-    if agent_id.startswith("!"):
-        raise ConfigError(f"agent id {agent_id!r}: ids that start with '!' are reserved")
-    try:
-        size = len(agent_id.encode())
-    except UnicodeEncodeError as error:
-        raise ConfigError(f"agent id {agent_id!r} is not valid Unicode: {error}") from error
-    if size > MAX_AGENT_ID_BYTES:
-        raise ConfigError(f"agent id has {size} bytes; the limit is {MAX_AGENT_ID_BYTES}")
-    return agent_id
 
 
 def parse(

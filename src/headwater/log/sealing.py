@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from headwater.compression import LIMIT_BYTES, compressed, decompress
 from headwater.errors import CorruptData, InvalidState
 from headwater.log import encoding
 from headwater.log.large import PART_BYTES
 from headwater.log.snapshots import Pointer, Snapshot
 from headwater.wire import Record, codec
+from headwater.wire.compression import LIMIT_BYTES, compressed, decompress
 
 CHUNK_BYTES = PART_BYTES
 # Smaller payloads are compressed together with the rest of their producer batch.
@@ -52,7 +52,7 @@ def seal(
 ) -> Sealed:
     """Prepare ``snapshot`` for writing: compress payloads of ``compress_bytes`` or more if that
     makes them smaller, and split what exceeds a broker's default message size. ``compression`` is
-    one of :data:`~headwater.compression.CODECS`.
+    one of :data:`~headwater.wire.compression.CODECS`.
 
     Raises :class:`InvalidState` for a payload above the limit that readers accept.
     """

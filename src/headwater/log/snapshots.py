@@ -16,6 +16,9 @@ import msgspec
 from headwater.errors import HeadwaterError, InvalidState, UndecodableRecord
 from headwater.log import encoding
 from headwater.log.chain import HASH_BYTES, NO_RECORD, hash_after_claim
+from headwater.log.encoding import IndexEntry as IndexEntry
+from headwater.log.encoding import Pointer as Pointer
+from headwater.log.encoding import Snapshot as Snapshot
 from headwater.log.fold import Agent, Head, apply_all, apply_stored
 from headwater.state.model import state_hash
 from headwater.state.values import decode, pack
@@ -25,29 +28,6 @@ POSITION_KEY = b"!partition"
 OWNER_KEY = b"!owner"
 FULL = "FULL"
 INCREMENTAL = "INCREMENTAL"
-
-
-class Pointer(msgspec.Struct, frozen=True):
-    """The location of a snapshot; offset and versions as in ``SnapshotIndex``, size in bytes."""
-
-    offset: int
-    from_version: int
-    to_version: int
-    size: int
-
-
-class IndexEntry(msgspec.Struct, frozen=True):
-    """An agent's head and the chain of snapshots that leads to its version. Fields as in
-    ``schemas/SnapshotIndex.avsc``.
-    """
-
-    head: Head
-    snapshot_hash: bytes
-    snapshots: tuple[Pointer, ...]
-    checkpoint_version: int = 0
-    checkpoint_at: int = 0
-    prev: bytes | None = None
-    changed_fields: tuple[int, ...] = ()
 
 
 def encode_entry(entry: IndexEntry) -> bytes:
@@ -80,35 +60,6 @@ def merge_payloads(payloads: Iterable[bytes]) -> tuple[int, bytes]:
     parts = list(payloads)
     count = sum(int.from_bytes(p[1:5], "big") for p in parts)
     return count, b"\xdd" + count.to_bytes(4, "big") + b"".join(p[5:] for p in parts)
-
-
-class Snapshot(msgspec.Struct, frozen=True, dict=True):
-    """A snapshot; fields as in ``schemas/Snapshot.avsc``. The payload is whole and uncompressed.
-
-    Its ``__dict__`` notes whether the checksum is known to match, see :func:`check_payload`.
-    """
-
-    snapshot_id: str
-    agent_id: str
-    kind: str
-    from_version: int
-    to_version: int
-    from_hash: bytes
-    to_hash: bytes
-    sequence: int
-    epoch: int
-    nonce: bytes | None
-    events_offset: int
-    session_id: str
-    request_id: str | None
-    node_id: str
-    created_at: int
-    change_count: int
-    inapplicable: int
-    state_hash: bytes | None
-    checksum: bytes
-    payload: bytes
-    previous: tuple[Pointer, ...] = ()
 
 
 def full_snapshot(agent: Agent, *, events_offset: int, node_id: str, created_at: int) -> Snapshot:

@@ -12,11 +12,13 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from headwater.agent.current import as_current
 from headwater.agent.session import Session
-from headwater.clock import Clock, suspended_clock, wall_ms
-from headwater.effects import RecordedEffect, unknown_effects
+from headwater.agent.steps import StepCycle
+from headwater.clock import Clock, back_off, suspended_clock, wall_ms
 from headwater.fleet.records import AgentMode, RouteStatus
 from headwater.node.hosted import AgentKind, HostedAgent
+from headwater.state.ledger import RecordedEffect, unknown_effects
 from headwater.text import clean_text
 
 NEVER = math.inf
@@ -25,12 +27,14 @@ _FIRST_BACK_OFF_S = 0.5
 _LONGEST_BACK_OFF_S = 60.0
 _LONGEST_ERROR = 200
 _MISSED_START_S = 1.0
+_LONGEST_TIMER_S = 600.0
+"""Due times are of the wall clock, which may be set; timers are not."""
+_MOST_TERMINAL_STEPS = 3
 
 
 def back_off_s(restarts: int) -> float:
     """How long an agent waits after a number of failed steps in a row."""
-    exponent = min(max(0, restarts - 1), 16)
-    return float(min(_LONGEST_BACK_OFF_S, _FIRST_BACK_OFF_S * 2**exponent))
+    return back_off(restarts, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
 
 
 class AgentRun:
@@ -41,9 +45,16 @@ class AgentRun:
     ``interrupted`` says that it was abandoned during a step.
     """
 
-    __slots__ = ("_agent", "_make", "handle", "interrupted", "session", "task", "timer")
+    __slots__ = ("_agent", "_make", "cycle", "handle", "interrupted", "session", "task", "timer")
 
-    def __init__(self, session: Session, make: Callable[[], HostedAgent], handle: Any) -> None:
+    def __init__(
+        self,
+        session: Session,
+        make: Callable[[], HostedAgent],
+        handle: Any,
+        cycle: StepCycle | None = None,
+    ) -> None:
+        self.cycle = cycle or StepCycle(session)
         self.session = session
         self.handle = handle
         self.interrupted = False
@@ -55,7 +66,28 @@ class AgentRun:
     def step(self) -> Any:
         """Call the agent's step. The first one also creates the agent's object, and lets it decide
         its unknown effects, so that an error or a delay there counts as one of the step.
+
+        Returns as :meth:`StepCycle.end` does; for an asynchronous agent, a coroutine.
         """
+        if self.handle is not self.session:
+            return self._step_async()
+        with as_current(self.session):
+            result = self._call_step() if self.cycle.begin() else None
+        # In this order: a step whose result is lost is repeated, and must find its effects.
+        result = self.cycle.end(result)
+        if keys := self.session.effect._returned_in_step():
+            self.session.effect._end_step(keys)
+        return result
+
+    async def _step_async(self) -> Any:
+        with as_current(self.session):
+            result = await self._call_step() if self.cycle.begin() else None
+        result = await self.cycle.end_async(result)
+        if keys := self.session.effect._returned_in_step():
+            await self.session.effect._end_step_async(keys)
+        return result
+
+    def _call_step(self) -> Any:
         if self._agent is None:
             self._agent = self._make()
             if effects := self.session.effect.pending():
@@ -94,9 +126,10 @@ class AgentSlot:
         "counted_version",
         "done",
         "ending",
+        "failed_steps",
+        "failure",
         "gone",
         "held",
-        "invalid_steps",
         "kind",
         "last_error",
         "next_claim_s",
@@ -111,6 +144,8 @@ class AgentSlot:
         "step_started_s",
         "stepping",
         "steps",
+        "terminal_steps",
+        "waiting",
     )  # fmt: skip
 
     def __init__(self, agent_id: str, kind: AgentKind, clock: Clock = suspended_clock) -> None:
@@ -126,6 +161,10 @@ class AgentSlot:
         """Its route's next status, if the agent is to be released as soon as that is possible."""
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
+        self.waiting = False
+        """Whether the agent has asked for a wait that has not ended."""
+        self.failure = ""
+        """Why a child has no attempts left; its next run makes this its outcome."""
         self.held = 0
         self.stepping = False
         self.step_started_s = 0.0
@@ -135,7 +174,8 @@ class AgentSlot:
         self.step_interval_s = 0.0
         self.steps = 0
         self.restarts = 0
-        self.invalid_steps = 0
+        self.failed_steps = self.terminal_steps = 0
+        """Steps in a row, since it was resumed, that failed; and that raised a terminal error."""
         self.last_error = self.pause_reason = ""
         self.counted_version: int | None = None
 
@@ -143,7 +183,7 @@ class AgentSlot:
     def mode(self) -> AgentMode:
         """The agent's state, as heartbeats report it."""
         if not (self.gone or self.done or self.read_only or self.paused or self.backing_off):
-            return AgentMode.RUNNING
+            return AgentMode.WAITING if self.waiting else AgentMode.RUNNING
         if self.gone:
             return AgentMode.GONE
         if self.done:
@@ -151,6 +191,11 @@ class AgentSlot:
         if self.read_only:
             return AgentMode.READ_ONLY
         return AgentMode.PAUSED if self.paused else AgentMode.BACKING_OFF
+
+    @property
+    def was_claimed(self) -> bool:
+        """Whether its first claim has succeeded; until then another node may have the agent."""
+        return self.counted_version is not None
 
     def position(self) -> tuple[int, int, int]:
         """Epoch, version and size in bytes of the agent's state; without a run, the last known."""
@@ -180,6 +225,7 @@ class AgentSlot:
             if self.gone:
                 return False
             self.run, self.abandoned = run, None
+            self.waiting = run.cycle.due_in_s() > 0
             self.backing_off = False
             if self.counted_version is None:
                 self.counted_version = run.session.version
@@ -224,6 +270,10 @@ class AgentSlot:
             idle = self.held or self.paused or self.read_only or self.done or self.gone
             if run is not self.run or self.stepping or idle:
                 return NEVER
+            wait_s = run.cycle.due_in_s()
+            self.waiting = wait_s > 0
+            if self.waiting:
+                return wait_s if wait_s == NEVER else min(wait_s, _LONGEST_TIMER_S)
             now_s = self._clock()
             if (wait_s := self._due_s() - now_s) > 0:
                 return wait_s
@@ -245,12 +295,13 @@ class AgentSlot:
             took_s = now_s - self.step_started_s
             self.stepping, self.step_started_at = False, 0
             self.steps += 1
-            self.restarts = self.invalid_steps = 0
+            self.restarts = self.failed_steps = self.terminal_steps = 0
             self.last_error = ""
             if pause_s is None:
                 self.done = True
             else:
                 self.next_step_s = now_s + pause_s
+                self.waiting = run.cycle.due_in_s() > 0
             self._lock.notify_all()
             return took_s
 
@@ -303,6 +354,16 @@ class AgentSlot:
             self._lock.notify_all()
             return ended
 
+    def count_failure(self, *, terminal: bool) -> int | None:
+        """Count a failed step; the number of attempts, if that was the last one."""
+        with self._lock:
+            self.failed_steps += 1
+            self.terminal_steps = self.terminal_steps + 1 if terminal else 0
+            if self.terminal_steps >= _MOST_TERMINAL_STEPS:
+                return self.terminal_steps
+            limit = self.kind.max_attempts or math.inf
+            return self.failed_steps if self.failed_steps >= limit else None
+
     # Control.
 
     def hold(self, timeout_s: float) -> bool:
@@ -326,7 +387,8 @@ class AgentSlot:
         """
         with self._lock:
             if paused is not None:
-                self.paused, self.pause_reason, self.invalid_steps = paused, reason, 0
+                self.paused, self.pause_reason = paused, reason
+                self.failed_steps = self.terminal_steps = 0
             self.read_only = self.read_only if read_only is None else read_only
 
     def throttle(self, steps_per_s: float) -> None:

@@ -9,9 +9,9 @@ from hashlib import sha256
 from typing import Any
 
 from headwater.agent.notes import Sent, new_note, send_notes
-from headwater.clock import wall_ms
-from headwater.errors import HeadwaterError, SessionClosed
+from headwater.errors import HeadwaterError, SessionClosed, Unprovable
 from headwater.fleet.components import node_component
+from headwater.fleet.nodes import NodeProcess, command_time_ms
 from headwater.fleet.placement import FULL_MEMORY
 from headwater.fleet.records import (
     AgentResult,
@@ -32,6 +32,7 @@ from headwater.node.hosted import AgentKind
 from headwater.node.replicas import WarmReplicas
 from headwater.recovery import Recovered
 from headwater.state.model import state_hash
+from headwater.state.values import copy_value
 from headwater.text import clean_text
 
 _CLAIM_S = 30.0
@@ -51,7 +52,7 @@ class CommandRefused(HeadwaterError):
 class CommandExecutor:
     """Executes commands, each in its own thread; may block.
 
-    ``route`` looks up an agent; ``memory_used`` is the share of the process's memory
+    ``route`` looks up an agent, ``peer`` a node; ``memory_used`` is the share of the memory
     in use; ``preceded_crash`` says whether the node crashed after it received a command. ``wake``
     makes the node claim abandoned agents; ``end`` ends the node.
     """
@@ -63,6 +64,7 @@ class CommandExecutor:
         handover: Handover,
         *,
         route: Callable[[str], Route | None],
+        peer: Callable[[str], NodeProcess | None],
         replicas: WarmReplicas,
         memory_used: Callable[[], float],
         preceded_crash: Callable[[Command], bool],
@@ -73,6 +75,7 @@ class CommandExecutor:
         self._tasks = tasks
         self._handover = handover
         self._route = route
+        self._peer = peer
         self._replicas = replicas
         self._memory_used = memory_used
         self._preceded_crash = preceded_crash
@@ -153,9 +156,18 @@ class CommandExecutor:
             paused=paused,
             reason=command.reason,
             owner=incarnation(command.arguments, "owner"),
+            explicit=not (command.failure_id or command.issued_by.startswith("node:")),
         )
         for result in results:
             reply.add(claimed(result))
+
+    def room(self) -> int:
+        """How many more agents the node accepts now."""
+        try:
+            self._check_accepts_agents()
+        except CommandRefused:
+            return 0
+        return (self._host.max_agents or MOST_AGENTS) - len(self._host.slots)
 
     def _check_accepts_agents(self) -> None:
         mode = self._host.mode
@@ -168,13 +180,13 @@ class CommandExecutor:
         """Tell the present owners to release these agents at once. An owner that does not is waited
         for until its lease expires.
         """
-        now = wall_ms()
         by_node: defaultdict[str, list[CommandAgent]] = defaultdict(list)
         for agent_id in wanted:
             route = self._route(agent_id)
             if route is not None and route.node_id != command.node_id:
                 by_node[route.node_id].append(CommandAgent(agent_id=agent_id))
         for node_id, agents in by_node.items():
+            now = command_time_ms(self._peer(node_id))
             self._host.outbox.command(
                 Command(
                     command_id=sha256(f"{command.command_id} {node_id}".encode()).hexdigest()[:32],
@@ -200,6 +212,8 @@ class CommandExecutor:
 
         def release(slot: AgentSlot) -> AgentResult:
             self._host.release(slot, grace_s, status, command.reason)
+            if handover and not command.failure_id:
+                self._host.on_stolen(slot.agent_id, slot.epoch)
             return done(slot)
 
         self._each(self._slots(command, reply), reply, release)
@@ -290,7 +304,7 @@ class CommandExecutor:
             if slot.await_claim(_CLAIM_S):
                 reply.add(done(slot))
             else:
-                reply.add(failed(slot.agent_id, slot.last_error or "it could not be claimed again"))
+                reply.add(failed(slot.agent_id, "it could not be claimed again"))
 
     # Reading.
 
@@ -324,21 +338,41 @@ class CommandExecutor:
         self._each(here, reply, lambda slot: owned_hash(self._host, slot, timeout_s))
 
     def _repair(self, command: Command, reply: ReplyStream) -> None:
-        """Write states again in full, from the node's warm replicas. No node may run the agents."""
-        self._check_accepts_agents()
-        client = self._host.client
-        timeout = timedelta(seconds=number(command.arguments, "timeout_s", _REPAIR_S))
+        """Write states again in full: those of the node's own agents, or from its warm replicas.
+        No other node may run the agents.
+        """
+        timeout_s = number(command.arguments, "timeout_s", _REPAIR_S)
         for each in command.agents:
-            replica = self._replicas.get(each.agent_id)
-            if replica is None:
-                reply.add(absent(each.agent_id))
-                continue
+            slot = self._host.slots.get(each.agent_id)
             try:
-                version = client.rewrite(replica, timeout=timeout)
+                if slot is not None:
+                    reply.add(self._write_owned(slot, timeout_s))
+                else:
+                    reply.add(self._write_replica(each.agent_id, timeout_s))
             except HeadwaterError as error:
                 reply.add(failed(each.agent_id, str(error)))
-            else:
-                reply.add(AgentResult(agent_id=each.agent_id, ok=True, version=version))
+
+    def _write_owned(self, slot: AgentSlot, timeout_s: float) -> AgentResult:
+        with self._host.hold(slot, timeout_s) as ended:
+            if not ended:
+                raise CommandRefused(f"its step has not ended in {timeout_s:g} s")
+            run = slot.run
+            if run is None or run.session.ended:
+                return absent(slot.agent_id)
+            run.session.flush()
+            run.session._put(run.session._read(copy_value))
+            return done(slot)
+
+    def _write_replica(self, agent_id: str, timeout_s: float) -> AgentResult:
+        replica = self._replicas.get(agent_id)
+        if replica is None:
+            return absent(agent_id)
+        self._check_accepts_agents()
+        try:
+            version = self._host.client._rewrite(replica, timeout=timedelta(seconds=timeout_s))
+        except Unprovable as error:
+            return absent(agent_id, clean_text(str(error)))
+        return AgentResult(agent_id=agent_id, ok=True, version=version)
 
 
 def owned_hash(host: AgentHost, slot: AgentSlot, timeout_s: float) -> AgentResult:
@@ -350,8 +384,7 @@ def owned_hash(host: AgentHost, slot: AgentSlot, timeout_s: float) -> AgentResul
         if run is None:
             raise CommandRefused("it is being claimed again")
         run.session.flush()
-        document = run.session.copy().to_document()
-        digest = state_hash(slot.agent_id, document)
+        digest = run.session.state_hash
         # Inside the block: afterwards, the next step may change the version.
         return done(slot, state_hash=digest.hex(), replica=False)
 
@@ -382,9 +415,8 @@ def failed(agent_id: str, error: str, slot: AgentSlot | None = None) -> AgentRes
     return AgentResult(agent_id=agent_id, ok=False, error=error, epoch=epoch, version=version)
 
 
-def absent(agent_id: str) -> AgentResult:
+def absent(agent_id: str, error: str = "it is not on this node") -> AgentResult:
     """The result for an agent that this node does not have."""
-    error = "it is not on this node"
     return AgentResult(agent_id=agent_id, ok=False, error=error, detail={"absent": True})
 
 

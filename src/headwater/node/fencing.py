@@ -7,7 +7,10 @@ agents that it still owns.
 from __future__ import annotations
 
 import logging
+import math
+import threading
 from collections.abc import Callable
+from functools import cache
 
 from headwater.agent.lease import Lease
 from headwater.agent.notes import new_note
@@ -19,12 +22,14 @@ from headwater.log.exports import encode_export
 from headwater.log.notes import CheckpointType
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
+from headwater.recovery import Recovery
 from headwater.state.model import state_hash
 from headwater.tiers.store import ByteStore
 
 log = logging.getLogger("headwater.node")
 
 _FILES = 3
+_ERASED_S = 600.0
 _COPY_ATTEMPTS = 5
 _MIN_REMAINING = 1 / 3
 _STEADY_LEASES = 10
@@ -54,6 +59,9 @@ class LeaseGuard:
         """The newest lease that was seen to hold while the node was fenced, and since when."""
         self._fenced_at_ms = 0
         self._min_remaining_s = lease.lease_ms / 1000 * _MIN_REMAINING
+        self._checked_s = lease.clock.now()
+        self._stall = -math.inf, 0.0
+        """When the last stall of the whole process ended, and its length."""
         self._saved_versions: dict[str, int] = {}
 
     @property
@@ -65,6 +73,10 @@ class LeaseGuard:
         """Fence the node if its lease has expired, or resume it."""
         term = self._lease.clock.term
         holds = self._lease.clock.holds(term.generation)
+        now_s = self._lease.clock.now()
+        gap_s, self._checked_s = now_s - self._checked_s, now_s
+        if gap_s > self._lease.lease_ms / 2000:
+            self._stall = now_s, gap_s
         if self._generation is None:
             self._generation = term.generation if holds else None
             return
@@ -90,15 +102,32 @@ class LeaseGuard:
         host = self._host
         host.fenced = True
         self._fenced_at_ms = wall_ms()
-        error = SessionClosed(f"the lease of node {self._lease.node_id!r} expired")
+        cause = self._explain_stall()
+        error = SessionClosed(f"the lease of node {self._lease.node_id!r} expired{cause}")
         sessions = host.abandon_all(error)
-        message = f"the lease expired; {len(sessions)} agents were stopped"
+        message = f"the lease expired; {len(sessions)} agents were stopped{cause}"
         log.warning("%s", message)
         host.outbox.audit("node.fenced", message=message, agents=len(sessions))
         # A read-only node has changed nothing, and other nodes may have its agents by now.
         if self._store is not None and sessions and not host.read_only:
             store = self._store
             self._tasks.submit(lambda: self._save_all(store, sessions))
+
+    def _explain_stall(self) -> str:
+        """Cause and remedy if the process stood still during steps, whose agents report it too."""
+        (ended_s, stall_s), lease_s = self._stall, self._lease.lease_ms / 1000
+        stepping = [slot for slot in list(self._host.slots.values()) if slot.stepping]
+        if self._checked_s - ended_s > lease_s or not stepping:
+            return ""
+        cause = (
+            f"no thread ran for {stall_s:.1f} s: a step held the GIL in native code, or the "
+            f"process was suspended. Run such code in a subprocess, or raise `lease` "
+            f"(HEADWATER_LEASE) from {lease_s:g} s to {math.ceil(2 * stall_s)} s"
+        )
+        for slot in stepping:
+            slot.last_error = cause
+        names = ", ".join(repr(slot.agent_id) for slot in stepping[:5])
+        return f"; {cause}. In a step: {names}{', ...' if stepping[5:] else ''}"
 
     def _save_all(self, store: ByteStore, sessions: list[Session]) -> None:
         saved = 0
@@ -117,6 +146,25 @@ class LeaseGuard:
             kept=saved,
             agents=len(sessions),
         )
+
+
+def remove_erased(store: ByteStore, recovery: Recovery, stop: threading.Event) -> None:
+    """Remove the files of every id that was erased, now and again until ``stop`` is set.
+
+    Also a successor's: a file's version counts unacknowledged changes, so it does not tell whose it
+    is. The log has just answered, so the file is not needed.
+    """
+    while True:
+        erasures = cache(recovery.deletions.erasures)
+        try:
+            for entry in list(store.scan("emergency/")):
+                agent_id = entry.key.removeprefix("emergency/").rpartition("/")[0]
+                if agent_id in erasures(recovery.partition_of(agent_id)):
+                    store.remove(entry.key)
+        except HeadwaterError as error:
+            log.warning("emergency checkpoints of erased agents are not removed yet: %s", error)
+        if stop.wait(min(_ERASED_S, recovery.config.erase_step_ms / 1000)):
+            return
 
 
 def save_session(store: ByteStore, session: Session, label: str) -> bool:
@@ -142,7 +190,7 @@ def emergency_checkpoint(session: Session, label: str) -> tuple[Checkpoint, byte
     """A checkpoint of a session's state, including unacknowledged changes, and its file."""
     for _ in range(_COPY_ATTEMPTS):
         try:
-            document = session.copy().to_document()
+            document = session._copy_document()
             break
         except RuntimeError as error:  # the abandoned step still changes the state
             log.debug("agent %s changed during a copy: %s", session.agent_id, error)

@@ -35,6 +35,7 @@ class FleetFollower:
         self.heartbeats = HeartbeatTracker()
         self.heartbeats_read = threading.Event()
         self.routes_read = threading.Event()
+        self.start_requested = threading.Event()
         self.on_outdated: Callable[[str], None] = lambda _: None
         """Called with an agent of which an older route was written after a newer one."""
 
@@ -61,7 +62,8 @@ class FleetFollower:
             self._routes = routes
             self.routes_read.set()
             while not stop.is_set():
-                routes.read(0.25)
+                if any(route.pending for route in routes.read(0.25)):
+                    self.start_requested.set()
                 while routes.outdated:
                     self.on_outdated(routes.outdated.pop())
         finally:
@@ -102,9 +104,17 @@ class FleetFollower:
         """The last known route of an agent."""
         return self._routes.get(agent_id) if self._routes is not None else None
 
+    def pending_routes(self) -> list[Route]:
+        """The routes of started agents that no node has claimed yet."""
+        return [] if self._routes is None else self._routes.pending()
+
     def routes(self) -> list[Route]:
         """All routes."""
         return [] if self._routes is None else self._routes.all()
+
+    def peer(self, node_id: str) -> NodeProcess | None:
+        """The latest process of a node."""
+        return self._nodes.latest.get(node_id)
 
     def peers(self) -> list[NodeProcess]:
         """The other nodes with a heartbeat in the last minute."""

@@ -7,16 +7,19 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from aiohttp import ClientError, ClientSession, ClientTimeout, TCPConnector, web
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import NodeMode, PeerReport
 from headwater.node.fleet import FleetFollower
+from headwater.process.endpoint import PATHS, Monitor
 
 log = logging.getLogger("headwater.node")
 
@@ -72,7 +75,7 @@ class HealthEndpoint:
     ) -> None:
         self._describe = describe
         self._fleet = fleet
-        self._host, self._port = parse_address(listen)
+        self._host, self._port = as_address(listen, "listen")
         self._advertise = advertise
         self._interval_s = config.timing.heartbeat.total_seconds() * 2
         self._address = ""
@@ -80,6 +83,8 @@ class HealthEndpoint:
         self._bound = threading.Event()
         self._peers: dict[str, PeerHealth] = {}
         self._next_peer = 0
+        self.monitor: Monitor | None = None
+        """Its paths are served here, too."""
 
     def run(self, stop: threading.Event) -> None:
         """Serve and probe until the event is set."""
@@ -102,6 +107,9 @@ class HealthEndpoint:
     async def _run(self, stop: threading.Event) -> None:
         app = web.Application()
         app.router.add_get("/health", self._health)
+        if self.monitor is not None:
+            for path in PATHS:
+                app.router.add_get(path, partial(_monitored, self.monitor))
         runner = web.AppRunner(app, access_log=None)
         await runner.setup()
         try:
@@ -172,11 +180,7 @@ class HealthEndpoint:
                 )  # fmt: skip
 
 
-def parse_address(text: str) -> tuple[str, int]:
-    """Split ``host:port``. Raises :class:`ConfigError`."""
-    host, _, port = text.rpartition(":")
-    if not host or not port.isdigit() or int(port) > 65535:
-        raise ConfigError(
-            f"{text!r} is not an address; use host:port, with port 0 for any free one"
-        )
-    return host.strip("[]"), int(port)
+async def _monitored(monitor: Monitor, request: web.Request) -> web.Response:
+    # On a thread: the application's collectors must not delay the answers to peers.
+    status, content_type, body = await asyncio.to_thread(monitor.answer, request.path)
+    return web.Response(status=status, body=body, headers={"Content-Type": content_type})

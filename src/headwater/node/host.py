@@ -11,32 +11,37 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from types import MappingProxyType
 from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.session import Session
-from headwater.aio import AsyncSession
+from headwater.agent.steps import StepCycle
 from headwater.client import Client
+from headwater.client.aio import AsyncSession
 from headwater.clock import suspended_clock
 from headwater.errors import (
     AgentOwned,
     EffectUnknown,
     Fenced,
     HeadwaterError,
-    InvalidState,
     SessionClosed,
+    TerminalError,
     Unavailable,
     Unprovable,
 )
-from headwater.fleet.records import NodeMode, RouteStatus
+from headwater.fleet.records import NodeMode, Route, RouteStatus
+from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
-from headwater.node.hosted import DONE, LONGEST_PAUSE_S, AgentKind
+from headwater.node.hosted import DONE, AgentKind, HostedAgent
 from headwater.node.outbox import Outbox
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
-from headwater.text import error_text
+from headwater.recovery.layers import SourceUnanswered
+from headwater.state.life import parent_of
+from headwater.text import clean_text, error_text
 
 log = logging.getLogger("headwater.node")
 
@@ -44,7 +49,7 @@ RECLAIM_TIMEOUT_S = 100.0
 _CHECK_LOAD_EVERY = 25
 _LONGEST_WAIT_S = 0.3
 _POLL_S = 0.01
-_MOST_INVALID_STEPS = 3
+_LONGEST_REASON = 600
 
 
 class StepTimeout(SessionClosed):
@@ -60,6 +65,8 @@ class ClaimResult:
     error: str = ""
     unprovable: bool = False
     """Whether the error is that nothing proves the agent's state."""
+    owned: bool = False
+    """Whether the error is that another process has the agent."""
 
 
 class AgentHost:
@@ -91,9 +98,14 @@ class AgentHost:
         self.stepped: set[AgentSlot] = set()
         self.replicas: Callable[[Iterable[str]], Mapping[str, Recovered]] = lambda _: {}
         self.on_lost: Callable[[AgentSlot], None] = lambda _: None
+        self.on_stolen: Callable[[str, int], None] = lambda *_: None
+        self.known_route: Callable[[str], Route | None] = lambda _: None
         self.strained: Callable[[], bool] = lambda: False
         self._heartbeats = heartbeats
         self._tasks = tasks
+        self.wakes = TaskPool(1)
+        self._receiving: set[str] = set()
+        """The kinds of which an agent has used its inbox."""
         self._lock = threading.Lock()
         self.async_steps = AsyncStepDriver(self._on_step_end)
         self.thread_steps = ThreadStepDriver(self._on_step_end, threads)
@@ -120,8 +132,17 @@ class AgentHost:
         """Begin the agent's next step when it is due. Call this after any change to the slot."""
         self.changed.add(slot)
         run = slot.run
-        if run is not None:
+        if run is not None and not slot.held:  # else when the hold ends
             self.driver(slot).schedule(slot, run)
+
+    def _wake(self, slot: AgentSlot) -> None:
+        """A message may have arrived. It ends only a wait, which the slot checks."""
+        if (run := slot.run) is None or slot.gone or slot.held:
+            return
+        if slot.kind.is_async:
+            self.async_steps.schedule(slot, run)
+        else:  # the caller may hold a lock that a thread with the driver's lock waits for
+            self.wakes.submit(partial(self.thread_steps.schedule, slot, run))
 
     # Claiming.
 
@@ -133,10 +154,16 @@ class AgentHost:
         paused: Mapping[str, str] = MappingProxyType({}),
         reason: str = "",
         owner: bytes = b"",
+        explicit: bool = False,
+        routed_first: bool = False,
     ) -> Iterator[ClaimResult]:
         """Claim agents, and start all but the ``paused`` ones, which are given with their reasons;
         yields each result as it is known. Agents that the node already has count as claimed. With
         ``owner``, only agents that this process still owns by the log are claimed.
+
+        Only an ``explicit`` start claims agents that a program has stopped or deleted. With
+        ``routed_first``, steps begin once the routes are written: without its route, an agent that
+        crashes the node would never be quarantined.
         """
         new: dict[str, AgentSlot] = {}
         known: list[AgentSlot] = []
@@ -147,12 +174,20 @@ class AgentHost:
                     continue
                 slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind)
                 slot.step_interval_s = self.step_interval_s
+                slot.held = int(routed_first)
                 slot.set_mode(
                     paused=agent_id in paused,
                     read_only=self.read_only,
                     reason=paused.get(agent_id, ""),
                 )
-        yield from self._claim(new, timeout_s, again=False, reason=reason, owner=owner)
+        try:
+            yield from self._claim(
+                new, timeout_s, again=False, reason=reason, owner=owner, explicit=explicit
+            )
+        finally:
+            if routed_first:
+                self.outbox.flush()
+                self._unhold(new.values())
         for slot in known:
             if slot.await_claim(timeout_s):
                 yield ClaimResult(agent_id=slot.agent_id, slot=slot)
@@ -172,17 +207,19 @@ class AgentHost:
         again: bool,
         reason: str,
         owner: bytes = b"",
+        explicit: bool = False,
     ) -> Iterator[ClaimResult]:
         if not slots:
             return
         left = dict(slots)
         try:
-            opened = self.client.open_many(
+            opened = self.client._open_many(
                 list(slots),
                 timeout=timedelta(seconds=timeout_s),
                 replicas=self.replicas(slots),
                 heartbeats=self._heartbeats,
                 ours=again,
+                objection=None if explicit else self._objection,
                 owner=owner,
             )
             for number, each in enumerate(opened, 1):
@@ -191,6 +228,8 @@ class AgentHost:
                     assert each.error is not None
                     yield self._claim_failed(slot, each.error, again=again)
                 else:
+                    if slot.paused and not again:
+                        self.outbox.agent_still_paused(slot)
                     yield self._start(slot, each.session, reason)
                 if number % _CHECK_LOAD_EVERY == 0:
                     self._back_off_under_load()
@@ -203,6 +242,19 @@ class AgentHost:
             for slot in left.values():  # the caller stopped iterating
                 self._claim_failed(slot, SessionClosed("the claim was cancelled"), again=again)
 
+    def _objection(self, head: Head) -> str:
+        """Why not to claim an agent without an owner. A program that stops an agent claims it, and
+        writes the route before it releases it.
+        """
+        if head.deleted:
+            return "was deleted"
+        if not head.epoch:
+            return ""
+        route = self.known_route(head.agent_id)
+        if route is None or route.epoch < head.epoch or not route.needs_node:
+            route = self.client._directory.route(head.agent_id)
+        return "was stopped" if route and not (route.node_id or route.needs_node) else ""
+
     def _back_off_under_load(self) -> None:
         """Wait for a moment if heartbeats are slow: starting many agents at once could cost the
         node its lease, and with it all of them.
@@ -213,7 +265,11 @@ class AgentHost:
 
     def _start(self, slot: AgentSlot, session: Session, reason: str) -> ClaimResult:
         handle = AsyncSession(session) if slot.kind.is_async else session
-        run = AgentRun(session, slot.kind.cls, handle)
+        cycle = StepCycle(session, slot.kind.pause_s, slot.failure)
+        run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
+        session._on_message(partial(self._wake, slot))
+        if slot.kind.name in self._receiving:
+            session._inbox.feed.arrived()  # loads it together with others, and not in the step
         if not slot.start_run(run):
             self._tasks.submit(session.release)
             return ClaimResult(agent_id=slot.agent_id, error="it was released during the claim")
@@ -231,6 +287,12 @@ class AgentHost:
             self.outbox.route(slot, RouteStatus.RUNNING, reason)
         return ClaimResult(agent_id=slot.agent_id, slot=slot)
 
+    def _make(self, kind: AgentKind) -> HostedAgent:
+        agent = kind.cls()
+        if not hasattr(type(agent), "hw"):
+            vars(agent).setdefault("hw", self.client)
+        return agent
+
     def _claim_failed(self, slot: AgentSlot, error: HeadwaterError, *, again: bool) -> ClaimResult:
         # A newly elected leader may report an end of the log before this process's own claim: an
         # owner of an older epoch does not mean that the agent is lost.
@@ -247,7 +309,10 @@ class AgentHost:
             elif again and not self.draining:
                 self._tasks.submit(lambda: self.on_lost(slot))
         return ClaimResult(
-            agent_id=slot.agent_id, error=str(error), unprovable=isinstance(error, Unprovable)
+            agent_id=slot.agent_id,
+            error=str(error),
+            owned=isinstance(error, AgentOwned),
+            unprovable=isinstance(error, Unprovable | SourceUnanswered),
         )
 
     # Releasing.
@@ -292,7 +357,7 @@ class AgentHost:
             left = slot.abandoned
             for claimed in self.reclaim([slot]):
                 if claimed.unprovable and left is not None:
-                    left.give_up()  # so that it can be repaired
+                    left._release_claims()  # so that it can be repaired
                     return
                 if claimed.error:
                     raise Unavailable(f"agent {slot.agent_id!r}: {claimed.error}")
@@ -328,10 +393,13 @@ class AgentHost:
                 slot.unhold()
             yield
         finally:
-            for slot in slots:
-                slot.unhold()
-                if not slot.gone:
-                    self.schedule(slot)
+            self._unhold(slots)
+
+    def _unhold(self, slots: Iterable[AgentSlot]) -> None:
+        for slot in slots:
+            slot.unhold()
+            if not slot.gone:
+                self.schedule(slot)
 
     # The end of steps.
 
@@ -352,7 +420,7 @@ class AgentHost:
     ) -> None:
         """Refuse all further changes of abandoned runs, and cancel their steps."""
         for _, run in ended:
-            run.session.invalidate(error)
+            run.session._invalidate(error)
         for driver in (self.async_steps, self.thread_steps):
             driver.forget(*(run for slot, run in ended if self.driver(slot) is driver))
             driver.cancel(*(r for s, r in ended if r.interrupted and self.driver(s) is driver))
@@ -366,8 +434,8 @@ class AgentHost:
             return
         self._end_runs([(slot, run)], StepTimeout(f"agent {slot.agent_id!r}: {text}"))
         slot.kind.statistics.timed_out()
-        log.warning("agent %s: %s; the agent restarts", slot.agent_id, text)
-        self.outbox.agent_restarted(slot, text)
+        log.warning("agent %s: %s", slot.agent_id, text)
+        self._restart_or_pause(slot, text, terminal=False)
 
     def _on_step_end(
         self, slot: AgentSlot, run: AgentRun, result: Any, problem: BaseException | None
@@ -383,46 +451,40 @@ class AgentHost:
     def _end_step(
         self, slot: AgentSlot, run: AgentRun, result: Any, problem: BaseException | None
     ) -> bool:
-        pause_s: float | None = None
-        if problem is None:
-            try:
-                pause_s = pause_after(slot.kind, result)
-            except BaseException as error:  # noqa: BLE001 - the result may be any object
-                problem = error
         if problem is not None:
             self._step_failed(slot, run, problem)
             return False
+        pause_s = None if result is DONE else max(0.0, result.total_seconds())
         took_s = slot.end_step(run, pause_s)
         if took_s is None:
             return False
         slot.kind.statistics.completed(took_s)
-        self.stepped.add(slot)
+        if slot.waiting and run.session._inbox.is_used:
+            self._receiving.add(slot.kind.name)
+        (self.changed if slot.waiting else self.stepped).add(slot)
         if pause_s is None:
             self._release_soon(slot, RouteStatus.DONE)
             return False
         return True
 
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
-        text = error_text(problem)
+        cause = _terminal_cause(problem) or problem
+        text = error_text(cause)
         if slot.abandon(run, text) is None:
             log.debug("agent %s: a step that had been abandoned raised %s", slot.agent_id, text)
             return
         slot.kind.statistics.failed()
         self.changed.add(slot)
-        run.session.invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
+        run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
         if isinstance(problem, Fenced):
             log.warning("agent %s is now owned by another process: %s", slot.agent_id, problem)
             self.remove(slot)
             return
-        if isinstance(problem, EffectUnknown):
-            self._stop_undecided(slot, problem)
+        if isinstance(cause, EffectUnknown):
+            self._stop_undecided(slot, cause)
             return
         log.warning("agent %s: its step failed: %s", slot.agent_id, text, exc_info=problem)
-        slot.invalid_steps = slot.invalid_steps + 1 if isinstance(problem, InvalidState) else 0
-        if slot.invalid_steps < _MOST_INVALID_STEPS:
-            self.outbox.agent_restarted(slot, text)
-        else:
-            self._pause_invalid(slot)
+        self._restart_or_pause(slot, text, terminal=isinstance(cause, TerminalError))
 
     def _stop_undecided(self, slot: AgentSlot, problem: EffectUnknown) -> None:
         """Stop an agent whose effects a person has to decide, and report it. It is released, so
@@ -450,11 +512,18 @@ class AgentHost:
         slot.ending = status
         self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.pause_reason))
 
-    def _pause_invalid(self, slot: AgentSlot) -> None:
-        """Pause an agent whose steps keep making invalid states, instead of restarting it for ever.
-        The node keeps it.
-        """
-        reason = f"{slot.invalid_steps} steps in a row were refused: {slot.last_error}"
+    def _restart_or_pause(self, slot: AgentSlot, error: str, *, terminal: bool) -> None:
+        """After a failed step: pause an agent that has no attempts left. The node keeps it."""
+        attempts = slot.count_failure(terminal=terminal)
+        if attempts is None:
+            self.outbox.agent_restarted(slot, error)
+            return
+        steps = "a step" if attempts == 1 else f"{attempts} steps in a row"
+        reason = f"{steps} failed: {clean_text(error, _LONGEST_REASON)}"
+        if slot.abandoned is not None and parent_of(slot.abandoned._document) is not None:
+            slot.failure = slot.failure or reason  # its parent waits, and decides what follows
+            log.warning("agent %s has failed: %s", slot.agent_id, reason)
+            return
         slot.set_mode(paused=True, reason=reason)
         self.changed.add(slot)
         self.outbox.route(slot, RouteStatus.PAUSED, reason)
@@ -462,12 +531,8 @@ class AgentHost:
         log.warning("agent %s is paused: %s", slot.agent_id, reason)
 
 
-def pause_after(kind: AgentKind, result: Any) -> float | None:
-    """Seconds until the step after one that returned ``result``; None if there is none."""
-    if result is None:
-        return kind.pause_s
-    if result is DONE:
-        return None
-    if isinstance(result, timedelta):
-        return min(max(0.0, result.total_seconds()), LONGEST_PAUSE_S)
-    raise TypeError(f"a step must return None, a timedelta or headwater.DONE, not {result!r}")
+def _terminal_cause(problem: BaseException) -> TerminalError | None:
+    """The terminal error that a step raised, also from within a task group."""
+    if isinstance(problem, BaseExceptionGroup):
+        return next(filter(None, map(_terminal_cause, problem.exceptions)), None)
+    return problem if isinstance(problem, TerminalError) else None

@@ -12,26 +12,18 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from headwater.effects import RecordedEffect
+from headwater.agent.steps import DONE as DONE
+from headwater.agent.steps import DoneType as DoneType
+from headwater.client import Client
+from headwater.config.convert import DurationLike, as_count, as_duration
 from headwater.errors import ConfigError
 from headwater.fleet.latency import bucket_of
+from headwater.state.ledger import RecordedEffect
+from headwater.state.life import kind_name
 from headwater.text import clean_text, error_text
 
-
-class DoneType:
-    """The type of :data:`DONE`."""
-
-    def __repr__(self) -> str:
-        return "headwater.DONE"
-
-
-DONE: Final = DoneType()
-"""A step returns this when the agent's work is finished: the node releases it and calls no further
-step.
-"""
-
-LONGEST_PAUSE_S: Final = 365 * 86_400.0
-"""Longer pauses between two steps are shortened to this."""
+LONGEST_PAUSE_S: Final = 365_000 * 86_400.0
+"""A longer ``pause`` is shortened to this."""
 
 
 class HostedAgent:
@@ -39,25 +31,32 @@ class HostedAgent:
 
     A step changes the agent's state with ``agent.change()``, any number of times. It returns None
     (the next step follows after ``pause``), a :class:`~datetime.timedelta` (it follows after that
-    time) or :data:`DONE`. An ``async def step`` gets an :class:`~headwater.AsyncSession`; a plain
-    one gets a :class:`~headwater.Session` and runs on a thread.
+    time), :class:`~headwater.Wait`, :class:`~headwater.Done` or :class:`~headwater.Failed`. An
+    ``async def step`` gets an :class:`~headwater.AsyncSession`; a plain one gets a
+    :class:`~headwater.Session` and runs on a thread.
 
     If a step raises or exceeds ``deadline``, its unacknowledged changes are discarded. The agent
     resumes from its last acknowledged change, with a new object of its class, after a back-off. The
-    constructor gets no arguments and counts as part of the first step.
+    constructor gets no arguments and counts as part of the first step. The agent is paused after
+    three steps in a row that raise a :class:`~headwater.TerminalError`, and after ``max_attempts``
+    that fail in any way; by default there is no such limit.
 
     An agent with effects whose outcome is unknown gets them by :meth:`decide_effects` before its
     first step. If some stay undecided, the node stops the agent, and reports that to a person.
 
     ``kind`` is the name under which nodes know the class; by default, the class's own name.
     ``transitions`` lists, for each status of the state, the statuses that may follow it; empty
-    allows any.
+    allows any. ``types`` are the classes in its state, as for ``connect(types=...)``.
     """
 
     kind: ClassVar[str] = ""
-    deadline: ClassVar[timedelta] = timedelta(seconds=60)
-    pause: ClassVar[timedelta] = timedelta(0)
+    deadline: ClassVar[DurationLike] = timedelta(seconds=60)
+    pause: ClassVar[DurationLike] = timedelta(0)
     transitions: ClassVar[Mapping[str, Sequence[str]]] = {}
+    max_attempts: ClassVar[int | None] = None
+    types: ClassVar[Sequence[Any]] = ()
+    hw: Client
+    """The node's connection, set after the constructor. For tasks: ``AsyncClient(self.hw)``."""
 
     def step(self, agent: Any) -> Any:
         """Do one step of the agent's work."""
@@ -76,6 +75,7 @@ class StepStatistics:
         self._lock = threading.Lock()
         self._latency: dict[int, int] = {}
         self.steps = 0
+        self.seconds = 0.0
         self.errors = 0
         self.timeouts = 0
         self.changes = 0  # updated by the heartbeat's thread
@@ -85,6 +85,7 @@ class StepStatistics:
         bucket = bucket_of(seconds * 1000)
         with self._lock:
             self.steps += 1
+            self.seconds += seconds
             self._latency[bucket] = self._latency.get(bucket, 0) + 1
 
     def failed(self) -> None:
@@ -112,28 +113,41 @@ class AgentKind:
     is_async: bool
     deadline_s: float
     pause_s: float
+    max_attempts: int | None = None
     transitions: dict[str, list[str]] = field(default_factory=dict)
     statistics: StepStatistics = field(default_factory=StepStatistics)
 
 
 def kind_of(cls: type[HostedAgent]) -> AgentKind:
     """Read the settings of a class. Raises :class:`ConfigError` if they are invalid."""
-    name = clean_text(cls.kind or cls.__name__)
+    name = kind_name(cls)
     if cls.step is HostedAgent.step:
         raise ConfigError(f"{cls.__name__} has no step method")
-    if cls.deadline <= timedelta(0) or cls.pause < timedelta(0):
+    deadline = as_duration(cls.deadline, f"{cls.__name__}.deadline")
+    pause = as_duration(cls.pause, f"{cls.__name__}.pause")
+    if deadline <= timedelta(0) or pause < timedelta(0):
         raise ConfigError(f"{cls.__name__}: deadline must be positive and pause not negative")
     return AgentKind(
         name=name,
         cls=cls,
         is_async=inspect.iscoroutinefunction(cls.step),
-        deadline_s=cls.deadline.total_seconds(),
-        pause_s=min(cls.pause.total_seconds(), LONGEST_PAUSE_S),
+        deadline_s=deadline.total_seconds(),
+        pause_s=min(pause.total_seconds(), LONGEST_PAUSE_S),
+        max_attempts=_max_attempts(cls),
         transitions={
             clean_text(status): [clean_text(each) for each in after]
             for status, after in cls.transitions.items()
         },
     )
+
+
+def _max_attempts(cls: type[HostedAgent]) -> int | None:
+    if cls.max_attempts is None:
+        return None
+    name = f"{cls.__name__}.max_attempts"
+    if (attempts := as_count(cls.max_attempts, name)) < 1:
+        raise ConfigError(f"{name} must be at least 1, or None for no limit")
+    return attempts
 
 
 def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:

@@ -10,39 +10,44 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from headwater.client import Client
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import SessionClosed
+from headwater.errors import RetryableError, SessionClosed
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command
+from headwater.kafka.topics import connect_fleet
 from headwater.node import SHUTDOWN_S
 from headwater.node.background import LoopThreads, TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue
 from headwater.node.commands import CommandExecutor
-from headwater.node.fencing import LeaseGuard
+from headwater.node.fencing import LeaseGuard, remove_erased
 from headwater.node.fleet import FleetFollower
 from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
+from headwater.node.metrics import NodeMetrics
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer, Reclaimer
 from headwater.node.replicas import WarmReplicas
 from headwater.node.report import HeartbeatReporter
 from headwater.node.resources import ResourceMeter
+from headwater.node.starting import PendingStarts, StolenAgents
 from headwater.node.watchdog import NodeWatchdog
-from headwater.program import exit_after
-from headwater.supervise import predecessor_killed_by
+from headwater.process.endpoint import Monitor
+from headwater.process.program import exit_after, outlast
+from headwater.process.supervise import predecessor_killed_by
 from headwater.text import error_text
 from headwater.tiers.files import open_files
-from headwater.topics import connect_fleet
 
 log = logging.getLogger("headwater.node")
 
+_T = TypeVar("_T")
 _LINGER_MS = 50
 _COMMANDS_S = 2.0
 _HANDOVER_S = 12.0
@@ -88,8 +93,9 @@ class Node:
         self.stopping = threading.Event()
         self.fault: BaseException | None = None
         self._started_ms = wall_ms()
+        types = [each for kind in kinds.values() for each in kind.cls.types]
         # With an index in memory: a takeover must not read it first.
-        self.client = Client(config, follow_index=True)
+        self.client = Client(config, follow_index=True, types=types)
         self.lease = self.client.lease
         self._sender = Sender(config, linger_ms=_LINGER_MS)
         self.outbox = Outbox(self._sender, self.lease)
@@ -124,7 +130,11 @@ class Node:
         self.host.strained = lambda: self.lease.strained
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
         self.meter = ResourceMeter(settings.data_dir)
-        self.commands = CommandQueue(config.node_id, self.outbox, self._executor())
+        executor = self._executor()
+        self.commands = CommandQueue(config.node_id, self.outbox, executor)
+        self._starts = PendingStarts(self.host, self.fleet, executor.room)
+        self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
+        self.host.on_stolen, self.host.known_route = self._stolen.add, self.fleet.route
         ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
         self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks)
         self.health = HealthEndpoint(
@@ -139,6 +149,7 @@ class Node:
             TaskPool(16),
             self.handover,
             route=self.fleet.route,
+            peer=self.fleet.peer,
             replicas=self.replicas,
             memory_used=self.meter.memory_used,
             preceded_crash=self._preceded_crash,
@@ -163,11 +174,20 @@ class Node:
         loops.start("commands", self._read_commands)
         loops.start("replicas", self.replicas.run)
         loops.start("orphans", self.orphans.run)
+        loops.start("starts", self._starts.run)
+        loops.start("stolen", self._stolen.run)
+        if self._store is not None:
+            loops.start("erased", partial(remove_erased, self._store, self.client._recovery))
         self.tasks.submit(self.orphans.claim_at_start)
         log.info(
             "node %s started at %s, for agents of kind %s",
             self.config.node_id, self.reporter.address, ", ".join(self.host.kinds),
         )  # fmt: skip
+
+    def report_to(self, monitor: Monitor) -> None:
+        """Give the process's monitor this node's readiness and metrics; before :meth:`start`."""
+        monitor.heartbeats, self.health.monitor = self.lease, monitor
+        monitor.watch(NodeMetrics(self.config.node_id, self.host, self.fleet))
 
     def describe(self) -> dict[str, Any]:
         """The answer of the health endpoint."""
@@ -216,6 +236,7 @@ class Node:
         self.host.async_steps.stop()
         self.host.thread_steps.stop()
         self.tasks.stop()
+        self.host.wakes.stop()
         self._loops.stop()
         self.outbox.flush()
         self.client.close()
@@ -258,6 +279,27 @@ class Node:
                 feed.read()
         finally:
             feed.close()
+
+
+def connect_node(
+    config: Config,
+    kinds: Mapping[str, AgentKind],
+    settings: NodeSettings,
+    on_alive: Callable[[], None] | None,
+    stop: threading.Event,
+) -> Node | None:
+    """A node, once the brokers answer; None if ``stop`` is set before."""
+
+    def attempt(call: Callable[[], _T]) -> _T:
+        try:
+            return call()
+        except RetryableError:
+            if on_alive is not None:
+                on_alive()  # a supervisor gives up on a first process without a sign of life
+            raise
+
+    outlast(lambda _: attempt(lambda: connect_fleet(config)), stop)
+    return None if stop.is_set() else attempt(lambda: Node(config, kinds, settings, on_alive))
 
 
 def run(node: Node, stop: threading.Event) -> int:

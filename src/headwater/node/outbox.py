@@ -9,7 +9,6 @@ from typing import Any
 
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
-from headwater.effects import RecordedEffect
 from headwater.errors import HeadwaterError
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
@@ -17,6 +16,7 @@ from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender, SentRecord
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
 from headwater.node.agent_slot import AgentSlot
+from headwater.state.ledger import RecordedEffect
 
 log = logging.getLogger("headwater.node")
 
@@ -104,6 +104,16 @@ class Outbox:
             message=f"{reason}; `headwater resume {slot.agent_id}` continues it",
             kind=slot.kind.name,
             epoch=slot.epoch,
+        )
+
+    def agent_still_paused(self, slot: AgentSlot) -> None:
+        """Write to the audit why an agent that this node has claimed takes no steps."""
+        self.audit(
+            "agent.still_paused",
+            agent_component(slot.agent_id),
+            message=f"claimed by node {self._node_id}, where it stays paused",
+            reason=slot.pause_reason,
+            kind=slot.kind.name,
         )
 
     def effects_unknown(self, slot: AgentSlot, effects: Sequence[RecordedEffect]) -> None:

@@ -29,8 +29,9 @@ ORPHANED_AFTER_S = 30.0
 """An agent without an owner may be in the middle of a move for this long."""
 
 _CHECK_ORPHANS_S = 5.0
-_CHECK_SLOTS_S = 0.1
+_CHECK_SLOTS_S, _CHECK_EACH_S = 0.1, 50e-6
 _START_S = 15.0
+_RETURNED_S = 0.5
 
 
 class Reclaimer:
@@ -53,12 +54,13 @@ class Reclaimer:
     def run(self, stop: threading.Event) -> None:
         """Check the agents until the event is set; a failed claim is repeated after a back-off."""
         while not stop.is_set():
-            self._wake.wait(_CHECK_SLOTS_S)
+            self._wake.wait(max(_CHECK_SLOTS_S, _CHECK_EACH_S * len(self._host.slots)))
             self._wake.clear()
             if self._host.fenced:
                 continue
             now_s = suspended_clock()
-            due = [s for s in list(self._host.slots.values()) if s.needs_claim(now_s)]
+            slots = list(self._host.slots.values())
+            due = [s for s in slots if s.run is None and s.needs_claim(now_s)]
             fenced_ms, self._fenced_ms = self._fenced_ms, None
             results = list(self._host.reclaim(due)) if due else []
             for each in results:
@@ -133,7 +135,7 @@ class OrphanClaimer:
         missing = {
             (route.agent_id, route.epoch): route
             for route in self._fleet.own_routes()
-            if route.needs_node and route.agent_id not in self._host.slots
+            if route.agent_id not in self._host.slots and route.needs_node
         }
         self._missing_since = {key: self._missing_since.get(key, now_s) for key in missing}
         late = [
@@ -159,6 +161,10 @@ class OrphanClaimer:
         if route is not None and ours and not self._read_head(slot.agent_id).owned:
             paused = [slot.agent_id] if slot.paused else []
             self._claim([route], "it was orphaned", paused, RECLAIM_TIMEOUT_S)
+
+    def claim_returned(self, routes: Iterable[Route]) -> None:
+        """Claim agents that a program had stolen."""
+        self._claim(routes, "a program released it", timeout_s=_RETURNED_S)
 
     def _is_orphaned(self, agent_id: str) -> bool:
         try:
@@ -188,3 +194,5 @@ class OrphanClaimer:
         for each in self._host.claim(wanted, timeout_s, paused=not_running, reason=reason):
             if each.error:
                 log.info("agent %s was not claimed: %s", each.agent_id, each.error)
+            if each.owned:
+                self._host.on_stolen(each.agent_id, 0)

@@ -18,7 +18,7 @@ from headwater.fleet.placement import replica_node
 from headwater.node.fleet import FleetFollower
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import recover_many
-from headwater.replica import RELAXED, Replica
+from headwater.recovery.follower import Replica
 
 log = logging.getLogger("headwater.node")
 
@@ -38,7 +38,7 @@ class WarmReplicas:
         self._recovery = client._recovery
         self._fleet = fleet
         self._limit = limit
-        self._replica = Replica(client._recovery, limit_bytes, idle_s=inf, tuning=RELAXED)
+        self._replica = Replica(client._recovery, limit_bytes, standby=True)
         self._lock = threading.Lock()
         self._wanted_since: dict[str, float] = {}
 
@@ -104,7 +104,7 @@ class WarmReplicas:
         nodes = {peer.node_id for peer in self._fleet.peer_statuses() if peer.alive} | {me}
         wanted: list[str] = []
         for route in self._fleet.routes():
-            if not route.needs_node or route.node_id == me:
+            if route.node_id in (me, "") or not route.needs_node:
                 continue
             if replica_node(route.agent_id, nodes - {route.node_id}) == me:
                 wanted.append(route.agent_id)

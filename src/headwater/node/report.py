@@ -9,11 +9,14 @@ import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
+from itertools import islice
 from operator import attrgetter
 from typing import Any
 
 from headwater.clock import Clock, suspended_clock
 from headwater.fleet.records import (
+    STORED_WAITING,
+    AgentMode,
     KindReport,
     LatencyBucket,
     PeerReport,
@@ -34,6 +37,8 @@ _COMPLETE_S = 1.0
 _STRAINED_S = 2.0
 # Between complete heartbeats, at most so many agents are listed only because they made a step.
 _STEPPED = 100
+# A complete heartbeat lists so many waiting agents: all of a full node within a minute.
+_WAITING = 250
 # The numbers in an AgentReport, in Avro.
 _NUMBERS_BYTES = 64
 
@@ -69,7 +74,7 @@ class HeartbeatReporter:
             return required
         now_s = self._clock()
         reports = _AgentReports()
-        for slot in tuple(host.removed):
+        for slot in (*tuple(host.removed), *tuple(host.changed)):
             self._count_changes(slot)
         reports.add_from(host.removed, but=host.slots)
         reports.add_from(host.changed)
@@ -91,10 +96,11 @@ class HeartbeatReporter:
 
     def _kinds(self) -> list[KindReport]:
         slots = list(self._host.slots.values())
-        for slot in slots:
+        awake = [slot for slot in slots if not slot.waiting]
+        for slot in awake:
             self._count_changes(slot)
-        agents = Counter(slot.kind.name for slot in slots)
-        failing = Counter(slot.kind.name for slot in slots if slot.restarts)
+        agents = Counter(slot.kind.name for slot in slots if slot.was_claimed)
+        failing = Counter(slot.kind.name for slot in awake if slot.restarts)
         return [
             kind_report(kind, agents[name], failing[name])
             for name, kind in self._host.kinds.items()
@@ -112,7 +118,10 @@ class HeartbeatReporter:
         slots = sorted(self._host.slots.values(), key=attrgetter("agent_id"))
         after = self._listed_through
         left = slots[bisect_right(slots, after, key=attrgetter("agent_id")) :]
-        listed = reports.add(left)
+        waiting = (number for number, slot in enumerate(left) if slot.waiting)
+        listed = reports.add(left[: next(islice(waiting, _WAITING, None), None)])
+        if listed < len(slots) and len(awake := [s for s in slots if not s.waiting]) < len(slots):
+            reports.add(awake)  # their turn comes too rarely among many waiting ones
         self._listed_through = left[listed - 1].agent_id if 0 < listed < len(left) else ""
         return {
             "agents_complete": True,
@@ -171,18 +180,21 @@ class _AgentReports:
 def agent_record(slot: AgentSlot) -> dict[str, Any]:
     """An AgentReport, as a dictionary for the Avro encoder."""
     epoch, version, size = slot.position()
-    return {
+    mode = slot.mode
+    record = {
         "agent_id": slot.agent_id,
         "kind": slot.kind.name,
         "epoch": epoch,
         "version": version,
-        "step": slot.steps,
+        # An agent that only waits here is not to be blamed for a crash of the node.
+        "step": slot.steps or int(slot.waiting),
         "step_started_at": slot.step_started_at,
-        "state": slot.mode.value,
+        "state": mode.value,
         "restarts": slot.restarts,
         "last_error": slot.last_error,
         "size_bytes": size,
     }
+    return record | STORED_WAITING if mode is AgentMode.WAITING else record
 
 
 def kind_report(kind: AgentKind, agents: int, failing: int) -> KindReport:

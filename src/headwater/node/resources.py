@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import resource
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ import psutil
 from headwater.clock import suspended_clock
 from headwater.fleet.records import Resources
 
+_DISK_STEPS = 100_000
+"""Free space is rounded down to one of so many steps: a value that stays compresses well."""
 _CGROUP = Path("/sys/fs/cgroup")
 
 
@@ -33,16 +36,16 @@ class ResourceMeter:
         self._last_s, self._last_cpu_s = now_s, cpu_s
         disk = psutil.disk_usage(str(self._disk))
         return Resources(
-            cpu=cores,
+            cpu=_rounded(cores),
             cpu_limit=self._cpu_limit,
             memory_bytes=self._process.memory_info().rss,
             memory_limit_bytes=memory_limit(self._cgroup),
-            disk_free_bytes=disk.free,
+            disk_free_bytes=disk.free - disk.free % (disk.total // _DISK_STEPS + 1),
             disk_total_bytes=disk.total,
             open_files=self._process.num_fds(),
             open_files_limit=_limit(resource.RLIMIT_NOFILE, 1 << 20),
-            loop_lag_ms=loop_lag_s * 1000,
-            broker_rtt_ms=-1.0 if broker_rtt_s is None else broker_rtt_s * 1000,
+            loop_lag_ms=_rounded(loop_lag_s * 1000),
+            broker_rtt_ms=-1.0 if broker_rtt_s is None else _rounded(broker_rtt_s * 1000),
             replicas=replicas,
         )
 
@@ -53,6 +56,12 @@ class ResourceMeter:
     def _cpu_s(self) -> float:
         times = self._process.cpu_times()
         return float(times.user + times.system)
+
+
+def _rounded(measured: float) -> float:
+    """To within 0.4 %. Further bits are noise, which no sample or metric of it could compress."""
+    mantissa, exponent = math.frexp(measured)
+    return math.ldexp(round(mantissa * 256), exponent - 8)
 
 
 def memory_limit(cgroup: Path = _CGROUP) -> int:

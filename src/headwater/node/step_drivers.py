@@ -12,6 +12,7 @@ import itertools
 import logging
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any
@@ -19,7 +20,8 @@ from weakref import WeakKeyDictionary
 
 from headwater.clock import suspended_clock
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot
-from headwater.program import end_forked_process
+from headwater.process.program import end_forked_process
+from headwater.tracing import span
 
 log = logging.getLogger("headwater.node")
 
@@ -44,7 +46,8 @@ class StepLoop:
         """The run of each task, including tasks that a step has started."""
         self._ticked_s = suspended_clock()
         self._longest_delay_s = 0.0
-        self._retired = self._ended = False
+        self._arriving: deque[tuple[AgentSlot, AgentRun]] = deque()
+        self._retired = self._ended = self._called = False
         self._kept: AgentRun | None = None
         self._pid = os.getpid()
         self.thread = threading.Thread(
@@ -57,7 +60,16 @@ class StepLoop:
         if threading.current_thread() is self.thread:
             self._loop.call_soon(self._schedule, slot, run)
         else:
-            call_in(self._loop, self._schedule, slot, run)
+            # One call for many: each wakes the loop's thread, which takes the interpreter lock.
+            self._arriving.append((slot, run))
+            if not self._called:
+                self._called = True
+                call_in(self._loop, self._schedule_arrived)
+
+    def _schedule_arrived(self) -> None:
+        self._called = False  # first: what arrives from now on has a call of its own
+        for _ in range(len(self._arriving)):
+            self._schedule(*self._arriving.popleft())
 
     @property
     def delay_s(self) -> float:
@@ -131,7 +143,8 @@ class StepLoop:
         result, problem = None, None
         _RUN.set(run)
         try:
-            result = await run.step()
+            with span("step", agent_id=slot.agent_id, kind=slot.kind.name):
+                result = await run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit must not end the loop either
             problem = error
         end_forked_process(self._pid, problem)
@@ -264,6 +277,8 @@ class ThreadStepDriver:
             run.timer = number = next(self._numbers)
             self._entries[number] = slot, run
             heapq.heappush(self._due, (due_s, number))
+            if len(self._due) > 2 * len(self._entries) + 100:  # of waits that messages ended
+                self._due = sorted(each for each in self._due if each[1] in self._entries)
             self._lock.notify()
             self._grow()
 
@@ -311,7 +326,8 @@ class ThreadStepDriver:
             return True
         result, problem = None, None
         try:
-            result = run.step()
+            with span("step", agent_id=slot.agent_id, kind=slot.kind.name):
+                result = run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit is a failed step, too
             problem = error
         end_forked_process(self._pid, problem)

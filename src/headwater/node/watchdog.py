@@ -25,6 +25,8 @@ _TICK_S = 0.02
 _BLOCKED_S = 0.25
 _SUSPENDED_S = 0.2
 _CHECK_STARTS_S = 1.0
+_CHECK_EACH_S = 25e-6
+"""Deadlines are checked less often on a large node: every 250 ms with 10,000 agents."""
 
 
 class NodeWatchdog:
@@ -37,7 +39,7 @@ class NodeWatchdog:
         self._guard = guard
         self._ticks = tuple(ticks)
         self._max_delay_s = lease.lease_ms / 2000
-        self._ran_s = self._checked_starts_s = suspended_clock()
+        self._ran_s = self._checked_starts_s = self._checked_steps_s = suspended_clock()
         self._shortest_deadline_s = min(
             (k.deadline_s for k in host.kinds.values() if k.is_async), default=float("inf")
         )
@@ -76,10 +78,13 @@ class NodeWatchdog:
 
     def _check_steps(self) -> None:
         now_s = suspended_clock()
+        if now_s < self._checked_steps_s + _CHECK_EACH_S * len(self._host.slots):
+            return
+        self._checked_steps_s = now_s
         # Rarely: each call wakes the event loop, which may be busy.
         check_starts = now_s >= self._checked_starts_s + _CHECK_STARTS_S
         self._checked_starts_s = now_s if check_starts else self._checked_starts_s
-        for slot in list(self._host.slots.values()):
+        for slot in [each for each in list(self._host.slots.values()) if not each.waiting]:
             if not slot.is_overdue(now_s):
                 if check_starts and slot.missed_start(now_s):
                     self._host.schedule(slot)

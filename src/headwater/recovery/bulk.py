@@ -21,6 +21,7 @@ from headwater.errors import (
 )
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import Admission, Agent, Head, admit, advance, genesis, new_agent
+from headwater.log.inboxes import is_inbox
 from headwater.log.records import parse
 from headwater.log.snapshots import (
     PROOF_ERRORS,
@@ -30,9 +31,10 @@ from headwater.log.snapshots import (
     prove_records,
     snapshot_key,
 )
-from headwater.recovery.index import IndexPartition, read_index
+from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.model import new_document
+from headwater.tracing import span
 
 log = logging.getLogger("headwater.index")
 
@@ -51,6 +53,8 @@ def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> I
     for partition, wanted in recovery.by_partition(agent_ids):
         index, tails, _ = _indexed(recovery, partition, wanted)
         for key in sorted(index.entries.keys() | tails.keys() if wanted is None else wanted):
+            if wanted is None and is_inbox(key):
+                continue
             try:
                 entry = index.entry(key) or _no_entry(key)
             except UndecodableRecord as error:
@@ -58,7 +62,7 @@ def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> I
                 continue
             head = entry.head
             for message in tails.get(key, ()):
-                head = _next_head(head, message, recovery.skips)
+                head = next_head(head, message, recovery.skips)
             if head.exists:
                 yield IndexEntry(head, entry.snapshot_hash, entry.snapshots)
 
@@ -87,7 +91,17 @@ def recover_many(
     # saves. Kafka's client has threads without that lock.
     reads = (_isolated(recovery, *part) for part in recovery.by_partition(agent_ids))
     for portion in _begun_early(reads):
-        yield from _recover(recovery, portion, asked_for=agent_ids is not None)
+        for found in _recover(recovery, portion, asked_for=agent_ids is not None):
+            # Inboxes are not agents, but one that is damaged has to be reported.
+            if agent_ids is not None or isinstance(found, Failed) or not is_inbox(found.agent_id):
+                yield found
+
+
+def look_many(recovery: Recovery, agent_ids: Iterable[str]) -> Iterator[Recovered | Failed]:
+    """Like :func:`recover_many`, but agents that do not exist are returned, too."""
+    for part in recovery.by_partition(agent_ids):
+        for portion in _isolated(recovery, *part):
+            yield from _recover(recovery, portion, asked_for=True, missing_ok=True)
 
 
 def _begun_early(reads: Iterable[Iterator[_Portion]]) -> Iterator[_Portion]:
@@ -223,7 +237,7 @@ def _read_partition(
 
 
 def _recover(
-    recovery: Recovery, portion: _Portion, *, asked_for: bool
+    recovery: Recovery, portion: _Portion, *, asked_for: bool, missing_ok: bool = False
 ) -> Iterator[Recovered | Failed]:
     """Prove the agents of a portion; agents that do not exist fail only if they were asked for."""
     for found in portion.agents:
@@ -233,8 +247,9 @@ def _recover(
             yield Failed(agent_id=agent_id, error=found.error)
             continue
         try:
-            agent, warning = _prove(recovery, portion.partition, found, agent_id)
-            recovery.fold_tail(agent, found.tail)
+            with span("recovery", agent_id=agent_id, bulk=True):
+                agent, warning = _prove(recovery, portion.partition, found, agent_id)
+                recovery.fold_tail(agent, found.tail)
         except PROOF_ERRORS:
             # Alone it is recovered from a newer index entry, or from another layer.
             yield _recover_alone(recovery, agent_id)
@@ -242,13 +257,14 @@ def _recover(
         except HeadwaterError as error:
             yield Failed(agent_id=agent_id, error=error)
             continue
-        if not agent.head.exists:
+        if not (agent.head.exists or missing_ok):
             if asked_for:
                 missing = AgentNotFound(f"agent {agent_id!r} is not in the log, or was deleted")
                 yield Failed(agent_id=agent_id, error=missing)
             continue
         values, tail = found.values.values(), found.tail
         yield Recovered(
+            types=recovery.types,
             agent=agent,
             partition=portion.partition,
             next_offset=portion.end,
@@ -293,7 +309,8 @@ def _no_entry(key: bytes) -> IndexEntry:
     return IndexEntry(head, head.hash, ())
 
 
-def _next_head(head: Head, message: Message, skips: Collection[bytes]) -> Head:
+def next_head(head: Head, message: Message, skips: Collection[bytes]) -> Head:
+    """The head after an event; the same one unless it is admitted."""
     try:
         change = parse(message.key(), message.value(), skips)
     except (UndecodableRecord, UnsupportedFormat):
@@ -309,7 +326,7 @@ def _indexed(
     try:
         return index, *_tails(recovery, partition, index, wanted)
     except Unprovable:  # events were deleted since, see Recovery.from_index
-        newer = read_index(recovery.config, recovery.scans, partition, skips=recovery.skips)
+        newer = recovery.current_index(partition)
         if newer.next_offset <= index.next_offset:
             raise
         return newer, *_tails(recovery, partition, newer, wanted)

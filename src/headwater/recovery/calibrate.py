@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from headwater.errors import AgentNotFound, HeadwaterError
+from headwater.log.inboxes import is_inbox
 from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.recovery.bulk import recover_partition
 from headwater.recovery.index import IndexPartition
@@ -166,7 +167,7 @@ class Predictor:
             tails[partition] = self._recovery.unread(partition, index.next_offset)
             for value in index.entries.values():
                 entry = decode_entry(value)
-                if entry.head.exists:
+                if entry.head.exists and not is_inbox(entry.head.agent_id):
                     yield entry
 
     def _bulk_rates(self, entries: Sequence[IndexEntry], tails: dict[int, int]) -> Rates:

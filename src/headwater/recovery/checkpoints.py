@@ -8,8 +8,11 @@ from dataclasses import dataclass, field
 import msgspec
 from confluent_kafka import Message
 
+from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.config.tables import with_own_policy
 from headwater.errors import AgentNotFound, PointNotFound, UndecodableRecord
 from headwater.log.checkpoints import (
+    POLICY_KEY,
     Checkpoint,
     CheckpointState,
     decode_checkpoint,
@@ -18,10 +21,12 @@ from headwater.log.checkpoints import (
     noted,
     split_key,
 )
+from headwater.log.deletions import DELETED, ERASED, deletion_mark
 from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
-from headwater.log.notes import Forget, read_note
+from headwater.log.notes import Forget, read_note, read_policy
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots import IndexEntry
+from headwater.recovery.index import IndexPartition, read_newest
 from headwater.recovery.recover import Recovery
 
 
@@ -32,13 +37,23 @@ def list_checkpoints(
 
     Includes all events to the end of the agent's partition, or to before offset ``until``, and
     waits for the log to grow that far. Raises :class:`AgentNotFound` for an agent that was never in
-    the log. A deleted agent keeps its checkpoints until they expire.
+    the log. A deleted agent keeps its checkpoints until they expire; a new agent with its id does
+    not list them.
     """
     held = _read(recovery, agent_id, until)
     kept = [each for each in map(held.get, held.checkpoints) if each and not each.deleted]
+    if held.head.exists and (deletion := held.get(DELETED)) is not None:
+        later = [each for each in kept if each.version >= deletion.version]
+        if not any(_restores_before(each, deletion.version) for each in later):
+            kept = later
     # The sort is stable: of several with one sequence, the last written comes first in the result.
     kept.sort(key=lambda each: each.sequence)
     return kept[::-1]
+
+
+def _restores_before(checkpoint: Checkpoint, version: int) -> bool:
+    restored = checkpoint.details.get(RESTORES)
+    return isinstance(restored, int) and restored < version
 
 
 def find_checkpoint(
@@ -84,10 +99,31 @@ def head_of(recovery: Recovery, agent_id: str) -> Head:
         _read_tail(recovery, agent_id, held, start, None)
         return held.head
 
-    head = recovery.from_index(agent_id, read)
+    return _existing(recovery.from_index(agent_id, read))
+
+
+def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:
+    """An agent's configured policy, overridden by its own settings at the end of the log.
+
+    Raises :class:`AgentNotFound`.
+    """
+    key, partition = agent_id.encode(), recovery.partition_of(agent_id)
+    with recovery.scans.lend() as reader:
+        newest = read_newest(recovery.config, reader, partition, key, POLICY_KEY + key)
+    index = IndexPartition(skips=recovery.skips)
+    index.apply(newest.items())
+    entry = index.entry(key)
+    held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
+    held.policy = newest.get(POLICY_KEY + key) or b""
+    _read_tail(recovery, agent_id, held, index.next_offset, None)
+    _existing(held.head)
+    return with_own_policy(recovery.config.checkpoints.of(agent_id), held.policy)
+
+
+def _existing(head: Head) -> Head:
     if not head.exists:
         why = "was deleted" if head.deleted else "is not in the log"
-        raise AgentNotFound(f"agent {agent_id!r} {why}")
+        raise AgentNotFound(f"agent {head.agent_id!r} {why}")
     return head
 
 
@@ -98,6 +134,7 @@ class _AgentCheckpoints:
     head: Head
     checkpoints: dict[str, Checkpoint | bytes] = field(default_factory=dict)
     states: dict[str, bytes] = field(default_factory=dict)
+    policy: bytes = b""
 
     def get(self, checkpoint_id: str) -> Checkpoint | None:
         """A decoded checkpoint."""
@@ -125,6 +162,13 @@ class _AgentCheckpoints:
             if admit(self.head, change) is not Admission.ADMITTED:
                 return
             self.head = advance(self.head, change)
+            if (deletion := deletion_mark(self.head, change)) is not None:
+                self.checkpoints[deletion.checkpoint_id] = deletion
+        if change.kind == "DELETE":
+            self.policy = b""
+        elif (own := read_policy(change)) is not None:
+            with_own_policy(CheckpointPolicy(), own)  # raises if it is invalid
+            self.policy = own
         note = read_note(change)
         if note is None or not self.head.exists:
             return
@@ -157,6 +201,9 @@ def _read(recovery: Recovery, agent_id: str, until: int | None) -> _AgentCheckpo
     held = recovery.from_index(agent_id, read)
     if not held.head.sequence and not held.checkpoints:
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
+    if (erasure := held.get(ERASED)) is not None:
+        found = filter(None, map(held.get, held.checkpoints))
+        held.checkpoints = {c.checkpoint_id: c for c in found if c.version >= erasure.version}
     return held
 
 

@@ -12,8 +12,8 @@ from headwater.errors import ConfigError
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.reader import Reader
+from headwater.loader import installed_plugins
 from headwater.log.records import check_agent_id
-from headwater.plugins import installed_plugins
 from headwater.state.model import AgentState
 
 

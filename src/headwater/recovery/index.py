@@ -144,6 +144,7 @@ class IndexFollower:
         self._consumer: Consumer = clients.consumer(config, _TUNING)
         self._partitions = [IndexPartition(skips=skips) for _ in range(partitions)]
         self._behind = set(range(partitions))
+        self._ends: dict[int, int] = {}
         self._lock = threading.Lock()
         self._ready = threading.Event()
         self._stop = threading.Event()
@@ -202,9 +203,20 @@ class IndexFollower:
                 error = message.error()
                 if error is None:
                     self._partitions[message.partition() or 0].take((message,))
+                    if self._behind:
+                        self._note_read(message.partition() or 0, message.offset() or 0)
                 elif error.code() == KafkaError._PARTITION_EOF:
                     self._behind.discard(message.partition() or 0)
                 elif not is_retryable(error):
                     raise to_headwater(error, "following the index")
         if not self._behind:
             self._ready.set()
+
+    def _note_read(self, partition: int, offset: int) -> None:
+        """The client reports an end only after an empty fetch, which a busy partition never has."""
+        if self._ends.get(partition, -1) < 0:
+            place = TopicPartition(self._config.topic("index"), partition)
+            with mapped("following the index"):
+                self._ends[partition] = self._consumer.get_watermark_offsets(place, cached=True)[1]
+        if 0 <= self._ends[partition] <= offset:
+            self._behind.discard(partition)

@@ -4,18 +4,30 @@ The layers are older snapshots, checkpoints, replica, backup, events and depende
 snapshot counts if increments, or the agent's own events, lead from it to the indexed head: then
 checksums and the hash chain prove the state, wherever the snapshot was stored. Everything else is
 rejected and listed with the reason.
+
+A state counts as lost only if every source has answered that it cannot prove it. All that discards
+state gets its verdict from :func:`find_last`, which raises :class:`SourceUnanswered` otherwise.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
 
-from headwater.errors import HeadwaterError, RetryableError, Unavailable, Unprovable
+import msgspec
+
+from headwater.backup.source import BACKUP as BACKUP
+from headwater.backup.source import REPLICA as REPLICA
+from headwater.backup.source import ProofSource, is_answer
+from headwater.errors import (
+    HeadwaterError,
+    Unavailable,
+    Unprovable,
+)
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.checkpoints import is_held_key
-from headwater.log.fold import Agent, Head, fold, new_agent
+from headwater.log.fold import Agent, Head, fold, genesis, new_agent
 from headwater.log.large import ReadEvents, joined
 from headwater.log.records import StateChange, parse
 from headwater.log.sealing import decode_snapshot, is_chunk_key
@@ -24,20 +36,17 @@ from headwater.log.snapshots import (
     PROOF_ERRORS,
     IndexEntry,
     Snapshot,
+    check_payload,
     extend_agent,
     start_agent,
 )
-from headwater.state.model import Document, state_hash
-
-if TYPE_CHECKING:
-    from headwater.recovery.recover import Recovery
+from headwater.recovery.log_reader import LogReader
+from headwater.state.model import Document, new_document, state_hash
 
 # The layers, in the order of the search.
 NEWEST = "newest snapshot"
 OLDER = "older snapshot"
 CHECKPOINT = "checkpoint"
-REPLICA = "replica"
-BACKUP = "backup"
 EVENTS = "events"
 DEPENDENCIES = "dependencies"
 
@@ -53,6 +62,10 @@ Rebuild = Callable[[str], Document | None]
 """Derives an agent's state from its declared dependencies; None if it has none."""
 
 
+class SourceUnanswered(Unavailable):
+    """Nothing has proved a state, and a source that may prove it could not be read."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
     """A state that the search tried: its layer and version, and why it was rejected. ``refused`` is
@@ -66,20 +79,6 @@ class Attempt:
     def __str__(self) -> str:
         where = self.layer if self.version is None else f"{self.layer} at version {self.version}"
         return f"{where}: {self.refused or 'proved'}"
-
-
-class ProofSource(Protocol):
-    """Snapshots outside of the cluster: a replica or a backup."""
-
-    @property
-    def layer(self) -> str:
-        """:data:`REPLICA` or :data:`BACKUP`."""
-
-    def find(self, agent_id: str) -> Iterable[Snapshot]:
-        """The agent's snapshots in any order. Raises Headwater's errors."""
-
-    def close(self) -> None:
-        """Close connections."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,30 +99,47 @@ class Events:
 
 
 def find_proof(
-    recovery: Recovery, partition: int, entry: IndexEntry, layers: Collection[str] = ALL
+    log: LogReader,
+    partition: int,
+    entry: IndexEntry,
+    layers: Collection[str] = ALL,
+    *,
+    sources: Sequence[ProofSource],
+    rebuild: Rebuild,
 ) -> tuple[Agent, list[Attempt]]:
     """The agent at the indexed head, from the first of the layers that proves it, and all attempts.
 
     Reads the agent's partitions of snapshots and events from start to end. Raises
-    :class:`Unprovable`.
+    :class:`Unprovable` and :class:`SourceUnanswered`.
     """
-    agent, search, _ = find_last(recovery, partition, entry, layers)
-    if search.tried and search.tried[-1].refused is None:
+    agent, search, _ = find_last(log, partition, entry, layers, sources=sources, rebuild=rebuild)
+    if search.proved:
         return agent, search.tried
     raise unprovable(entry.head, search.tried)
 
 
 def find_last(
-    recovery: Recovery, partition: int, entry: IndexEntry, layers: Collection[str] = ALL
+    log: LogReader,
+    partition: int,
+    entry: IndexEntry,
+    layers: Collection[str] = ALL,
+    until: int = 0,
+    *,
+    sources: Sequence[ProofSource],
+    rebuild: Rebuild,
 ) -> tuple[Agent, Search, Events]:
     """Like :func:`find_proof`, but if nothing proves the indexed head, the agent at the newest
-    version that anything proves. That may be the empty state before its first change. Raises
-    :class:`Unavailable` if a layer that may have a newer one cannot be read now, or not whole.
+    version that anything proves. That may be the empty state before its first change. Reads events
+    at least up to offset ``until``. Raises :class:`SourceUnanswered`.
     """
-    search = Search(entry.head, entry.snapshot_hash, recovery.read_events)
-    events = read_events(recovery, partition, entry.head.agent_id)
+    search = Search(entry.head, entry.snapshot_hash, log.read_events)
+    # A leader that was replaced has an old end of the log.
+    until = max(until, log.lookup(partition, entry.head.agent_id.encode())[1])
+    events = log.from_oldest_event(
+        partition, lambda _: read_events(log, partition, entry.head.agent_id, until)
+    )
     hashes: set[bytes] = set()
-    for layer, snapshots in _layers(recovery, partition, entry, layers, search):
+    for layer, snapshots in _layers(log, sources, partition, entry, layers, search):
         hashes |= {s.state_hash for s in snapshots if s.state_hash and s.to_hash == entry.head.hash}
         search.add(layer, snapshots)
         agent = search.prove(events)
@@ -131,35 +147,20 @@ def find_last(
             return agent, search, events
     agent = new_agent(entry.head.agent_id)
     if EVENTS in layers:
-        agent, refused = replay_all(events, entry.head, recovery.read_events)
+        agent, refused = replay_all(events, entry.head, log.read_events)
         search.tried.append(Attempt(layer=EVENTS, version=0, refused=refused))
         if refused is None:
             return agent, search, events
     if search.furthest is not None and search.reached >= agent.head.version:
         agent = search.furthest
-    derived = _derived(recovery, entry, search, hashes) if DEPENDENCIES in layers else None
-    if derived is None and search.unread is not None:  # it may have what nothing else proves
-        raise Unavailable(
-            f"agent {entry.head.agent_id!r}: the cluster does not prove its state, and not all "
-            f"other copies can be read now: {search.unread}; try again. If the backup is gone for "
-            "good, run `headwater backup release`"
-        ) from search.unread
-    if derived is None:
-        _check_end(recovery, partition, entry)
-    return derived or agent, search, events
-
-
-def _check_end(recovery: Recovery, partition: int, entry: IndexEntry) -> None:
-    """Raise :class:`LogEndsEarlier` if the leader of snapshots does not have those in the index."""
-    topic = recovery.config.topic("snapshots")
-    with recovery.points.lend() as reader:
-        _, end = reader.range(topic, partition)
-    if entry.snapshots and entry.snapshots[-1].offset >= end:
-        raise LogEndsEarlier(
-            f"agent {entry.head.agent_id!r}: its newest snapshot has offset "
-            f"{entry.snapshots[-1].offset}, but the log of the leader of {topic}[{partition}] ends "
-            f"at {end}"
+    derived = _derived(rebuild, entry, search, hashes) if DEPENDENCIES in layers else None
+    if derived is None and search.unanswered:
+        raise SourceUnanswered(
+            f"agent {entry.head.agent_id!r}: nothing has proved its state, and not all sources can "
+            f"be read now: {'; '.join(map(str, search.unanswered))}. If a backup is gone for good, "
+            "run `headwater backup release` and unset HEADWATER_BACKUP"
         )
+    return derived or agent, search, events
 
 
 def unprovable(head: Head, tried: Sequence[Attempt]) -> Unprovable:
@@ -187,10 +188,31 @@ class Search:
     read: ReadEvents
     tried: list[Attempt] = field(default_factory=list)
     furthest: Agent | None = None
-    unread: RetryableError | None = None
-    """Why a replica or a backup cannot be read now."""
+    unanswered: list[Attempt] = field(default_factory=list)
+    """The sources that could not be read."""
     _fulls: list[tuple[str, Snapshot]] = field(default_factory=list)
     _increments: dict[tuple[int, bytes], list[Snapshot]] = field(default_factory=dict)
+
+    @property
+    def proved(self) -> bool:
+        """Whether the last attempt has led to the head."""
+        return bool(self.tried) and self.tried[-1].refused is None
+
+    def failed(self, layer: str, error: HeadwaterError) -> None:
+        """Note the error of a source."""
+        attempt = Attempt(layer=layer, version=None, refused=str(error))
+        self.tried.append(attempt)
+        if not is_answer(error):
+            self.unanswered.append(attempt)
+
+    def increments_after(self, version: int) -> list[Snapshot]:
+        """The intact increments of all layers that have changes after ``version``, oldest first."""
+        found = {}
+        for snapshot in (each for group in self._increments.values() for each in group):
+            with suppress(*PROOF_ERRORS):
+                check_payload(snapshot)
+                found[snapshot.to_version, snapshot.from_version] = snapshot
+        return [found[key] for key in sorted(found) if key[0] > version]
 
     def add(self, layer: str, snapshots: Iterable[Snapshot]) -> None:
         """Add the snapshots of a layer. Full ones are tried newest first."""
@@ -230,9 +252,7 @@ class Search:
             agent = start_agent(full)
             if full.state_hash not in (None, state_hash(full.agent_id, agent.document)):
                 return None, "its state does not match its hash"
-        except RetryableError:
-            raise
-        except HeadwaterError as error:
+        except _UNREADABLE as error:
             return None, str(error)
         offset, problem = full.events_offset, ""
         while agent.head.hash != self.snapshot_hash:
@@ -282,10 +302,28 @@ def replay_to(
 
 
 def replay_all(events: Events, head: Head, read: ReadEvents) -> tuple[Agent, str | None]:
-    """The agent from its first event on, and why that does not lead to ``head``, or None."""
-    if events.first > 0:
-        return new_agent(head.agent_id), f"events before offset {events.first} were deleted"
-    return replay_to(new_agent(head.agent_id), 0, events, head, read)
+    """The agent from events alone, and why they do not lead to ``head``, or None. Begins at its
+    first event or, if that was deleted, at one that has the whole state.
+    """
+    agent, refused = replay_to(new_agent(head.agent_id), 0, events, head, read)
+    if refused is not None:
+        for event in (each for each in reversed(events.own) if each.change.kind == "RESTORE"):
+            start = Agent(head_before(event.change), new_document())
+            found, why = replay_to(start, event.offset, events, head, read)
+            if why is None and event.change.prev != head.hash:
+                return found, None
+    return agent, refused
+
+
+def head_before(change: StateChange) -> Head:
+    """The head that a record other than a claim says it extends. Its version is unknown, and 0."""
+    return msgspec.structs.replace(
+        genesis(change.agent_id),
+        epoch=change.epoch,
+        nonce=change.nonce,
+        sequence=change.sequence - 1,
+        hash=change.prev,
+    )
 
 
 def _at(agent: Agent, head: Head) -> Agent:
@@ -293,7 +331,8 @@ def _at(agent: Agent, head: Head) -> Agent:
 
 
 def _layers(
-    recovery: Recovery,
+    log: LogReader,
+    sources: Sequence[ProofSource],
     partition: int,
     entry: IndexEntry,
     layers: Collection[str],
@@ -302,7 +341,8 @@ def _layers(
     """Each layer with its snapshots. One that cannot be read is noted in ``search`` and skipped."""
     tried = search.tried
     if NEWEST in layers:
-        stored = read_snapshots(recovery, partition, entry.head.agent_id, tried)
+        end = _end_of_snapshots(log, partition, entry, search)
+        stored = read_snapshots(log, partition, entry.head.agent_id, tried, end)
         indexed = {pointer.offset for pointer in entry.snapshots}
         checkpoints = {
             at for at, snapshot in stored.items() if is_held_key(snapshot.snapshot_id.encode())
@@ -310,30 +350,52 @@ def _layers(
         yield NEWEST, [stored[at] for at in stored if at in indexed]
         yield OLDER, [stored[at] for at in stored if at not in indexed | checkpoints]
         yield CHECKPOINT, [stored[at] for at in checkpoints]
-    for source in (each for each in recovery.sources if each.layer in layers):
+    yield from from_sources((each for each in sources if each.layer in layers), search)
+
+
+def from_sources(
+    sources: Iterable[ProofSource], search: Search
+) -> Iterator[tuple[str, list[Snapshot]]]:
+    """The layer and snapshots of each source. Errors are noted in ``search``."""
+    for source in sources:
+        found = []
         try:
-            found = list(source.find(entry.head.agent_id))
+            for snapshot in source.find(search.head.agent_id):
+                found.append(snapshot)  # noqa: PERF402 - those before an error count
         except HeadwaterError as error:
-            tried.append(Attempt(layer=source.layer, version=None, refused=str(error)))
-            if isinstance(error, RetryableError):
-                search.unread = error
+            search.failed(source.layer, error)
         else:
             if not found:
                 nothing = "has no snapshot of this agent"
-                tried.append(Attempt(layer=source.layer, version=None, refused=nothing))
-            yield source.layer, found
+                search.tried.append(Attempt(layer=source.layer, version=None, refused=nothing))
+        yield source.layer, found
+
+
+def _end(log: LogReader, partition: int) -> int:
+    with log.undecided.lend() as reader:
+        return reader.range(log.config.topic("snapshots"), partition)[1]
+
+
+def _end_of_snapshots(log: LogReader, partition: int, entry: IndexEntry, search: Search) -> int:
+    """The end of the log, with open transactions. Notes if it is before the indexed snapshots."""
+    topic, end = log.config.topic("snapshots"), _end(log, partition)
+    if entry.snapshots and (newest := entry.snapshots[-1].offset) >= end:
+        found = f"it has offset {newest}, but the log of the leader of {topic}[{partition}]"
+        search.failed(NEWEST, LogEndsEarlier(f"{found} ends at {end}"))
+    return end
 
 
 def read_snapshots(
-    recovery: Recovery, partition: int, agent_id: str, tried: list[Attempt]
+    log: LogReader, partition: int, agent_id: str, tried: list[Attempt], end: int | None = None
 ) -> Mapping[int, Snapshot]:
     """All snapshots of an agent in the log by offset, whether or not the index lists them.
-    Undecodable ones are noted in ``tried``.
+    Undecodable ones are noted in ``tried``. Reads up to offset ``end``, by default to the end.
     """
+    end = _end(log, partition) if end is None else end
     prefix, found, chunks = agent_id.encode() + b"\0", {}, {}
     values: dict[int, tuple[bytes, bytes]] = {}
     try:
-        for offset, key, value in _scan(recovery, partition, prefix):
+        for offset, key, value in _scan(log, partition, prefix, end):
             if is_chunk_key(key):
                 chunks[offset] = value
             else:
@@ -349,22 +411,25 @@ def read_snapshots(
     return found
 
 
-def _scan(recovery: Recovery, partition: int, prefix: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    for batch in recovery.read_decided("snapshots", partition):
-        for message in batch:
-            key, value = message.key() or b"", message.value()
-            if value is not None and key.startswith(prefix):
-                yield message.offset() or 0, key, value
+def _scan(
+    log: LogReader, partition: int, prefix: bytes, end: int
+) -> Iterator[tuple[int, bytes, bytes]]:
+    with log.scans.lend() as reader:
+        for batch in reader.scan(log.config.topic("snapshots"), partition, None, end):
+            for message in batch:
+                key, value = message.key() or b"", message.value()
+                if value is not None and key.startswith(prefix):
+                    yield message.offset() or 0, key, value
 
 
-def read_events(recovery: Recovery, partition: int, agent_id: str) -> Events:
+def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -> Events:
     """The agent's events that the log still has, without undecodable ones."""
     key, own = agent_id.encode(), []
-    first, end = recovery.events_range(partition)
-    for message in recovery.events(partition, {key}, first, end):
+    first, end = log.events_range(partition)
+    for message in log.events(partition, {key}, first, max(end, until)):
         value = message.value() or b""
         try:
-            change = parse(key, value, recovery.skips)
+            change = parse(key, value, log.skips)
         except PROOF_ERRORS:
             continue
         if change.kind != "PART":  # read again when a change refers to it
@@ -373,16 +438,14 @@ def read_events(recovery: Recovery, partition: int, agent_id: str) -> Events:
 
 
 def _derived(
-    recovery: Recovery, entry: IndexEntry, search: Search, known: set[bytes]
+    rebuild: Rebuild, entry: IndexEntry, search: Search, known: set[bytes]
 ) -> Agent | None:
     """The agent from its dependencies, if a record has the hash that its state must have."""
     head = entry.head
     try:
-        document = recovery.rebuild(head.agent_id)
-    except RetryableError:
-        raise
+        document = rebuild(head.agent_id)
     except HeadwaterError as error:
-        search.tried.append(Attempt(layer=DEPENDENCIES, version=head.version, refused=str(error)))
+        search.failed(DEPENDENCIES, error)
         return None
     if document is None:
         return None

@@ -5,12 +5,15 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import islice, takewhile
 
-from headwater.errors import AgentNotFound
+from headwater.errors import AgentNotFound, ConfigError
 from headwater.log.fold import Agent
+from headwater.log.inboxes import is_inbox
+from headwater.log.sealing import is_chunk_key
 from headwater.log.snapshots import (
     INCREMENTAL,
     PROOF_ERRORS,
@@ -26,6 +29,7 @@ from headwater.recovery.recover import Recovery
 from headwater.recovery.travel import past_of
 from headwater.state.describe import Changes, describe
 from headwater.state.patch import decode_patch
+from headwater.wire import codec
 
 _MOST = 1000
 
@@ -56,20 +60,60 @@ class SnapshotInfo:
 
 
 def list_snapshots(
-    recovery: Recovery, agent_id: str, session: str | None = None, limit: int | None = None
+    recovery: Recovery, agent_id: str | None, session: str | None = None, limit: int | None = None
 ) -> list[SnapshotInfo]:
     """The last ``limit`` snapshots of each session, or of ``session`` only, newest first.
 
     Leaves out what retention does not keep by the configuration, which also has the default for
     ``limit``, and looks at the agent's newest thousand at most. Raises :class:`AgentNotFound`.
+    Without ``agent_id``, lists the session across its agents.
     """
+    limit = recovery.config.snapshots_listed if limit is None else limit
+    if agent_id is None:
+        if session is None:
+            raise ConfigError("listing snapshots requires an agent id, a session, or both")
+        return _of_session(recovery, session, limit)
     past = past_of(recovery, agent_id)
     if past.entry is None and not past.newest().agent.head.sequence:
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
     config = recovery.config
     since = time.time() - config.snapshots_keep.total_seconds()
-    newest = islice(newest_first(past, since), _MOST)
-    return last_of_each(newest, session, config.snapshots_listed if limit is None else limit)
+    deletion = recovery.deletions.last(agent_id)
+    first = 0 if deletion is None else deletion.version
+    newest = takewhile(lambda each: each.version >= first, islice(newest_first(past, since), _MOST))
+    return last_of_each(newest, session, limit)
+
+
+def _of_session(recovery: Recovery, session: str, limit: int) -> list[SnapshotInfo]:
+    found: list[SnapshotInfo] = []
+    for agent_id, newest_ms in _agents_of(recovery, session).most_common():
+        if found and len(found) == limit and newest_ms < found[-1].created_at.timestamp() * 1000:
+            break
+        with suppress(AgentNotFound):
+            found += list_snapshots(recovery, agent_id, session, limit)
+        found = sorted(found, key=lambda info: info.created_at, reverse=True)[:limit]
+    return found
+
+
+def _agents_of(recovery: Recovery, session: str) -> Counter[str]:
+    """The agents with a snapshot of a session, each with the time of the newest.
+
+    Reads all snapshots, because the index has only each agent's last session.
+    """
+    newest: Counter[str] = Counter()
+    name = session.encode()
+    for partition in range(recovery.partitions):
+        for batch in recovery.read_decided("snapshots", partition):
+            for message in batch:
+                key, value = message.key() or b"", message.value() or b""
+                if name not in value or is_chunk_key(key) or is_inbox(key):
+                    continue
+                with suppress(*PROOF_ERRORS):
+                    record = codec("Snapshot").decode(value)
+                    if record["session_id"] == session:
+                        agent_id = record["agent_id"]
+                        newest[agent_id] = max(newest[agent_id], record["created_at"])
+    return newest
 
 
 def last_of_each(

@@ -143,6 +143,13 @@ class Past:
             raise Missing(f"its newest version is {point.version}")
         return point
 
+    def before(self, version: int) -> Point:
+        """A point with a whole head, at a version or before it, from which events lead on."""
+        if self.entry is None or self.entry.head.version <= version:
+            return self._indexed()
+        found = self._proved(lambda snapshot: snapshot.to_version <= version, version)
+        return self._genesis() if found is None else found[0]
+
     def at_offset(self, offset: int) -> Point:
         """The agent before ``offset`` of its partition of events.
 

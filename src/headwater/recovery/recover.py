@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -15,19 +15,17 @@ from typing import Any, TypeVar
 import msgspec
 from confluent_kafka import Message
 
+from headwater.backup.source import ProofSource, sources_of
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import (
     AgentNotFound,
-    HeadwaterError,
     InvalidState,
     UndecodableRecord,
     Unprovable,
 )
-from headwater.kafka import clients
+from headwater.fleet.formats import FormatGate
 from headwater.kafka.reader import NEAR, ReaderPool, runs
-from headwater.kafka.transactions import TransactionOutcomes
-from headwater.log.chain import partition_of
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import (
     RESETTING,
@@ -43,10 +41,23 @@ from headwater.log.large import joined
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots import PROOF_ERRORS, IndexEntry, check_time, prove_chain
 from headwater.recovery.chains import SnapshotCache, SnapshotReader
-from headwater.recovery.index import IndexFollower, IndexPartition, read_entry, read_index
-from headwater.recovery.layers import ALL, NEWEST, Attempt, ProofSource, Rebuild, find_proof
+from headwater.recovery.deletions import Deletions
+from headwater.recovery.layers import (
+    ALL,
+    NEWEST,
+    Attempt,
+    Rebuild,
+    SourceUnanswered,
+    find_proof,
+)
+from headwater.recovery.log_reader import LogReader
+from headwater.recovery.log_reader import OnProgress as OnProgress
 from headwater.recovery.tails import TailCache, after
+from headwater.state.life import Failed as Failed
 from headwater.state.model import AgentState, Document, new_document, state_hash, validate
+from headwater.state.types import NO_TYPES, Types
+from headwater.threads import ElasticThreads
+from headwater.tracing import span
 
 log = logging.getLogger("headwater.recovery")
 
@@ -56,9 +67,9 @@ T = TypeVar("T")
 _TAILS_BYTES = 32 << 20
 _NOT_CACHED = TailCache(0)
 _SIDE_BY_SIDE = 3
-
-OnProgress = Callable[[int, int], None]
-"""Called with the partition that is being read and the number of records read so far."""
+_LONG_TAIL = 5000
+_OLD_TAIL_MS = 30_000
+_WARN_EVERY_S = 600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,6 +94,9 @@ class Recovered:
     warnings: tuple[str, ...] = ()
     tried: tuple[Attempt, ...] = ()
     upgraded_from: int | None = None
+    types: Types = field(default=NO_TYPES, repr=False, compare=False)
+    _state_bytes: int | None = field(default=None, repr=False, compare=False)
+    """A bound of the state's packed size, if one is known."""
 
     @property
     def head(self) -> Head:
@@ -121,20 +135,12 @@ class Recovered:
     @property
     def state(self) -> AgentState:
         """A copy of the state, which the caller may modify."""
-        return AgentState.from_document(self.agent_id, self.agent.document)
+        return AgentState.from_document(self.agent_id, self.agent.document, self.types)
 
     @property
     def state_hash(self) -> bytes:
         """SHA-256 of the state in canonical encoding, 32 bytes."""
         return state_hash(self.agent_id, self.agent.document)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failed:
-    """One of many agents that could not be recovered, and why."""
-
-    agent_id: str
-    error: HeadwaterError
 
 
 @dataclass(slots=True)
@@ -163,62 +169,45 @@ class Tail:
     end: int | None
 
 
-class Recovery:
+class Recovery(LogReader):
     """Recovers the agents of one cluster. Thread-safe.
 
     ``sources`` are searched, in order, if the cluster itself proves no state; ``rebuild`` derives a
     state from the ones that it was declared to depend on.
     """
 
-    def __init__(self, config: Config, partitions: int, follow_index: bool = False) -> None:
-        # Imported here because backups recover agents, too.
-        from headwater.backup.source import sources_of
-
-        self.config = config
-        self.partitions = partitions
+    def __init__(
+        self, config: Config, partitions: int, follow_index: bool = False, types: Types = NO_TYPES
+    ) -> None:
+        super().__init__(config, partitions, follow_index)
+        self.types = types
+        self.deletions = Deletions(self)
         self.rebuild: Rebuild = _nothing_declared
-        self.points = ReaderPool(config, clients.POINT_READS)
-        self.near = ReaderPool(config, clients.NEAR_READS)
-        self.scans = ReaderPool(config, clients.SCANS_TO_THE_END)
-        self.undecided = ReaderPool(config, clients.UNDECIDED)
-        self.transactions = TransactionOutcomes(
-            config.topic("events"),
-            config.read_timeout.total_seconds(),
-            self.undecided,
-            self.scans,
-        )
+        self.formats = FormatGate(config, self.scans)
         self.sources: list[ProofSource] = sources_of(config, partitions, self.undecided)
         size_bytes = config.snapshot_cache_bytes
         self.cache = SnapshotCache(size_bytes) if size_bytes else None
-        self.skips: set[bytes] = set()
-        """Digests of the records that operators decided to skip, as far as the index was read."""
-        self._threads = ThreadPoolExecutor(8, thread_name_prefix="headwater-recovery")
-        self._follower = IndexFollower(config, partitions, self.skips) if follow_index else None
+        self._threads = ElasticThreads(8, "headwater-recovery")
         self._tails = TailCache(_TAILS_BYTES) if follow_index else _NOT_CACHED
+        self._warn_s = 0.0
 
     def close(self) -> None:
         """Stop following the index and close all connections."""
-        self._threads.shutdown(wait=True, cancel_futures=True)
-        if self._follower is not None:
-            self._follower.close()
-        self.points.close()
-        self.near.close()
-        self.scans.close()
-        self.undecided.close()
+        self._threads.retire()
+        super().close()
         for source in self.sources:
             source.close()
 
     def doubt_leaders(self) -> None:
         """Look up partition leaders again before the next read, because they may have moved."""
-        for pool in (self.points, self.near, self.scans, self.undecided):
-            pool.doubt_leaders()
+        super().doubt_leaders()
         self._tails.clear()
 
     def submit(self, work: Callable[..., T], *args: Any) -> Future[T]:
         """Run a read on another thread. ``work`` must not wait for other submitted work."""
         try:
             return self._threads.submit(work, *args)
-        except RuntimeError:  # the program is ending, and its thread pools have
+        except RuntimeError:  # the program is ending, and starts no more threads
             done: Future[T] = Future()
             done.set_result(work(*args))
             return done
@@ -228,7 +217,7 @@ class Recovery:
         groups = list(runs(offsets, NEAR))
         pool = self.points if len(groups) == len(offsets) else self.near
         # Each group is a round trip. For one recovery by a new client, connecting takes longer.
-        side_by_side = _SIDE_BY_SIDE if self._follower is not None else 1
+        side_by_side = _SIDE_BY_SIDE if self._index is not None else 1
         first, *others = [list(chain(*groups[n::side_by_side])) for n in range(side_by_side)]
         reads = [self.submit(self._fetch, pool, partition, o) for o in others if o]
         found = self._fetch(pool, partition, first)
@@ -251,52 +240,12 @@ class Recovery:
         """A reader for the snapshots of a partition; ``values`` were read before."""
         return SnapshotReader(partition, partial(self.fetch, partition), cache, values)
 
-    def events_range(self, partition: int) -> tuple[int, int]:
-        """The offsets of the oldest event that is kept and of the next one to be written."""
-        with self.undecided.lend() as reader:
-            return reader.range(self.config.topic("events"), partition)
-
     def unread(self, partition: int, start: int) -> int:
         """How many events from ``start``, the compactor's position, a recovery has to read now.
         Transaction markers are included.
         """
         first, end = self.events_range(partition)
         return max(0, end - max(first, self._tails.known_until(partition, start)))
-
-    def events(
-        self,
-        partition: int,
-        keys: Container[bytes] | None,
-        start: int | None,
-        until: int | None = None,
-        on_progress: OnProgress | None = None,
-    ) -> Iterator[Message]:
-        """The events of some agents (None: of all) in a partition, from offset ``start`` (None: the
-        oldest) to before ``until`` (None: to the end). Without those of aborted transactions; an
-        open one is waited for only if it has an event of these agents.
-        """
-        records = 0
-        with self.undecided.lend() as reader:
-            for batch in reader.scan(self.config.topic("events"), partition, start, until):
-                wanted = []
-                for message in batch:
-                    key = message.key()
-                    if key is not None and (keys is None or key in keys):
-                        wanted.append(message)
-                yield from self.transactions.counted(partition, wanted)
-                records += len(batch)
-                if on_progress is not None:
-                    on_progress(partition, records)
-
-    def read_events(self, agent_id: str, offsets: Sequence[int]) -> dict[int, bytes]:
-        """The values of an agent's events by offset, without deleted ones.
-
-        Raises :class:`Unavailable` if one is missing that was not deleted: an isolated broker that
-        still claims to lead the partition has an old end of the log.
-        """
-        with self.undecided.lend() as reader:
-            topic, partition = self.config.topic("events"), self.partition_of(agent_id)
-            return reader.get_many_strict(topic, partition, offsets)
 
     def joined(self, head: Head, change: StateChange, offset: int) -> StateChange:
         """An event with its whole patch, see :mod:`headwater.log.large`."""
@@ -336,7 +285,8 @@ class Recovery:
         def read(entry: IndexEntry | None, start: int) -> Recovered:
             return self._look(agent_id, entry, start, until, layers)
 
-        return self.from_index(agent_id, read)
+        with span("recovery", agent_id=agent_id):
+            return self.from_index(agent_id, read)
 
     def _look(
         self,
@@ -363,7 +313,7 @@ class Recovery:
             tail = self.submit(self._tail, reads, key, partition, newer, until)
             try:
                 agent = self._from_layers(reads, partition, agent_id, entry, layers)
-            except Unprovable:
+            except (Unprovable, SourceUnanswered):
                 assert entry is not None
                 messages, end = tail.result()
                 agent = Agent(entry.head, new_document())
@@ -374,24 +324,6 @@ class Recovery:
                 return self._done(reads, agent, partition, end)
         messages, end = tail.result()
         return self._with_tail(reads, agent, partition, messages, end)
-
-    def partition_of(self, agent_id: str) -> int:
-        """The agent's partition of events, snapshots and index."""
-        return partition_of(agent_id.encode(), self.partitions)
-
-    def by_partition(
-        self, agent_ids: Iterable[str] | None
-    ) -> Iterator[tuple[int, set[bytes] | None]]:
-        """Partitions in order, each with the keys of its agents. For None every partition, with
-        None instead of keys.
-        """
-        if agent_ids is None:
-            yield from ((number, None) for number in range(self.partitions))
-            return
-        wanted: dict[int, set[bytes]] = {}
-        for key in map(str.encode, agent_ids):
-            wanted.setdefault(partition_of(key, self.partitions), set()).add(key)
-        yield from sorted(wanted.items())
 
     def advance(self, recovered: Recovered, *, until: int | None = None) -> Recovered:
         """Bring ``recovered`` up to the end of its events partition, or to before ``until``.
@@ -468,59 +400,6 @@ class Recovery:
         agent, partition = recovered.agent, recovered.partition
         return self._with_tail(RecoveryReads(), agent, partition, tail.messages, tail.end)
 
-    def index(self, partition: int) -> IndexPartition:
-        """One whole partition of the index."""
-        if self._follower is not None:
-            return self._follower.partition(partition)
-        return read_index(self.config, self.scans, partition, skips=self.skips)
-
-    def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
-        """An agent's newest index entry, and the offset where the tail of its events begins."""
-        if self._follower is not None:
-            return self._follower.lookup(partition, key)
-        return self._reread(partition, key)
-
-    def from_index(self, agent_id: str, read: Callable[[IndexEntry | None, int], T]) -> T:
-        """Call ``read`` with the result of :meth:`lookup` for an agent.
-
-        If the events from there on were deleted, read the index again and repeat the call: the
-        known entry may be old, because this process was suspended or follows the index late.
-        """
-        key, partition = agent_id.encode(), self.partition_of(agent_id)
-        entry, start = self.lookup(partition, key)
-        try:
-            return read(entry, start)
-        except Unprovable:
-            entry, newer = self._reread(partition, key)
-            if newer <= start:
-                raise
-            return read(entry, newer)
-
-    def from_oldest_event(self, partition: int, read: Callable[[int], T]) -> T:
-        """Call ``read`` with the offset of the partition's oldest event.
-
-        If retention deletes events that ``read`` was about to read, repeat the call.
-        """
-        while True:
-            first, _ = self.events_range(partition)
-            try:
-                return read(first)
-            except Unprovable:
-                if self.events_range(partition)[0] <= first:
-                    raise
-
-    def read_decided(self, topic: str, partition: int) -> Iterator[list[Message]]:
-        """Batches of a whole partition up to its current end. Waits for open transactions.
-
-        A transaction becomes visible in each partition at another moment, and an open one hides
-        later ones. So a normal scan may lack records that the index already refers to.
-        """
-        name = self.config.topic(topic)
-        with self.undecided.lend() as reader:
-            end = reader.range(name, partition)[1]
-        with self.scans.lend() as reader:
-            yield from reader.scan(name, partition, None, end)
-
     def fold_tail(self, agent: Agent, messages: Iterable[Message]) -> bool:
         """Fold an agent's events. True if one replaced the state, whatever it was before."""
         replaced = False
@@ -563,6 +442,7 @@ class Recovery:
         for warning in reads.warnings:
             log.warning("agent %s: %s", agent.head.agent_id, warning)
         return Recovered(
+            types=self.types,
             agent=agent,
             partition=partition,
             next_offset=end,
@@ -574,10 +454,6 @@ class Recovery:
             warnings=tuple(reads.warnings),
             tried=tuple(reads.tried),
         )
-
-    def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
-        index = read_entry(self.config, self.scans, partition, key, self.skips)
-        return index.entry(key), index.next_offset
 
     def _tail(
         self,
@@ -608,7 +484,7 @@ class Recovery:
         """
         tails = self._tails if known is None else known
         found, end = tails.find(partition, keys, start, until)
-        records = 0
+        records = oldest_ms = 0
         with self.undecided.lend() as reader:
             for batch in reader.scan(self.config.topic("events"), partition, end, until):
                 if batch:
@@ -616,7 +492,20 @@ class Recovery:
                     tails.add(partition, end, batch)
                     end = after(batch[-1])
                     records += len(batch)
+                    oldest_ms = oldest_ms or batch[0].timestamp()[1]
+        is_long = known is None and records >= _LONG_TAIL
+        if is_long and (start == 0 or wall_ms() - oldest_ms > _OLD_TAIL_MS):
+            self._warn_of_tail(partition, records)
         return self.transactions.counted(partition, found), end, records
+
+    def _warn_of_tail(self, partition: int, records: int) -> None:
+        if time.monotonic() >= self._warn_s:
+            self._warn_s = time.monotonic() + _WARN_EVERY_S
+            log.warning(
+                "recoveries are slow: each reads %d records of events[%d], because no compactor "
+                "runs or it is far behind; run `headwater compact` or `headwater up`",
+                *(records, partition),
+            )
 
     def _from_snapshots(
         self, reads: RecoveryReads, partition: int, agent_id: str, entry: IndexEntry | None
@@ -655,7 +544,9 @@ class Recovery:
             except PROOF_ERRORS as error:
                 reads.warnings.append(str(error))
         assert entry is not None
-        agent, tried = find_proof(self, partition, entry, layers)
+        agent, tried = find_proof(
+            self, partition, entry, layers, sources=self.sources, rebuild=self.rebuild
+        )
         reads.tried += tried
         reads.warnings.append(f"state recovered from {tried[-1].layer}")
         return agent

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -18,6 +19,7 @@ from headwater.errors import (
     HeadwaterError,
     UndecodableRecord,
     Unprovable,
+    UnsupportedValue,
 )
 from headwater.log.fold import OUTSIDE, Admission, Agent, admit, genesis, new_agent
 from headwater.log.records import StateChange, parse
@@ -25,8 +27,11 @@ from headwater.recovery.recover import Failed, OnProgress, Recovery
 from headwater.recovery.replay import Replay, begin_at_oldest
 from headwater.state.compare import Difference, compare
 from headwater.state.describe import describe
-from headwater.state.model import FIELDS, AgentState, Document, state_hash, wrong_type
+from headwater.state.model import FIELDS, AgentState, Document, document_of, state_hash
 from headwater.state.patch import Op, apply_patch, decode_patch
+from headwater.state.tags import MARK_BYTES
+from headwater.state.types import NO_TYPES, Types
+from headwater.state.values import pack
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -49,14 +54,21 @@ class RecordedEvent:
     created_at: datetime
     ops: tuple[Op, ...] = field(repr=False)
     description: str = ""
+    types: Types = field(default=NO_TYPES, repr=False, compare=False)
 
     def apply(self, state: AgentState) -> None:
         """Apply the recorded operations to ``state``. If they do not apply, change nothing."""
-        document = _document(state)
+        document, stored = _document(state), _checked(state, self.types)
         try:
-            apply_patch(document, self.ops)
+            apply_patch(stored, self.ops)
         except ChangeRejected:
             return
+        with suppress(ChangeRejected, UnsupportedValue):
+            apply_patch(document, self.ops)  # in place where possible: the caller may hold parts
+            if (packed := pack(stored)) == pack(document) and MARK_BYTES not in packed:
+                stored = document
+        if stored is not document:
+            document = self.types.load(stored)
         for name, value in document.items():
             setattr(state, name, value)
 
@@ -117,11 +129,13 @@ def _partition(
 ) -> Iterator[Rehearsed | Failed]:
     runs: dict[bytes, _Run] = {}
     first, end = recovery.events_range(number)
+    erased = {name: e.version for name, e in recovery.deletions.erasures(number, wanted).items()}
     for event in recovery.events(number, wanted, first, end, on_progress):
         key = event.key() or b""
         run = runs.get(key)
         if run is None:
-            run = runs[key] = _Run(recovery, key.decode(errors="replace"), first, function)
+            name = key.decode(errors="replace")
+            run = runs[key] = _Run(recovery, name, first, function, erased.get(name, 0))
         run.take(event)
     for key in sorted(runs.keys() | (wanted or set())):
         found = runs.get(key)
@@ -138,9 +152,16 @@ class _Run:
     """The rehearsal of one agent: its recorded state beside the new code's."""
 
     def __init__(
-        self, recovery: Recovery, agent_id: str, first_offset: int, function: Function
+        self,
+        recovery: Recovery,
+        agent_id: str,
+        first_offset: int,
+        function: Function,
+        erased_below: int,
     ) -> None:
+        self._erased_below = erased_below
         self._recovery = recovery
+        self._types = recovery.types
         self._agent_id = agent_id
         self._first = first_offset
         self._function = function
@@ -190,11 +211,11 @@ class _Run:
         except Unprovable:  # parts of a large change were deleted: begin behind it
             self._replay, self._first = None, offset + 1
             return
-        if agent.head.version == before:
+        if agent.head.version == before or agent.head.version < self._erased_below:
             return
         self._events += 1
         if change.kind != "CHANGE":
-            self._state = AgentState.from_document(self._agent_id, agent.document)
+            self._state = AgentState.from_document(self._agent_id, agent.document, self._types)
             return
         self._step(agent, change)
 
@@ -203,17 +224,19 @@ class _Run:
             replay = Replay(new_agent(self._agent_id))
         else:
             replay = begin_at_oldest(self._recovery, self._agent_id, self._first)
-            self._state = AgentState.from_document(self._agent_id, replay.agent.document)
+            self._state = AgentState.from_document(
+                self._agent_id, replay.agent.document, self._types
+            )
         self._replay, self._from_version = replay, replay.agent.head.version
         return replay
 
     def _step(self, agent: Agent, change: StateChange) -> None:
         version = agent.head.version
         try:
-            event = _event(change, version)
+            event = _event(change, version, self._types)
             returned = self._function(self._state, event)
             self._state = self._state if returned is None else returned
-            document = _checked(self._state)
+            document = _checked(self._state, self._types)
             digest = state_hash(self._agent_id, document)
         except Exception as error:  # noqa: BLE001 - user code can raise anything
             said = "".join(traceback.format_exception(error)).rstrip()
@@ -229,7 +252,7 @@ class _Run:
             }
 
 
-def _event(change: StateChange, version: int) -> RecordedEvent:
+def _event(change: StateChange, version: int, types: Types) -> RecordedEvent:
     try:
         ops = decode_patch(change.patch)
     except UndecodableRecord:
@@ -244,18 +267,18 @@ def _event(change: StateChange, version: int) -> RecordedEvent:
         created_at=_EPOCH + timedelta(milliseconds=change.created_at),
         ops=tuple(ops),
         description=describe(ops).description,
+        types=types,
     )
 
 
-def _checked(state: object) -> Document:
-    """The document of the returned state. Shares its containers."""
+def _checked(state: object, types: Types) -> Document:
+    """The document of the returned state."""
     if not isinstance(state, AgentState):
         raise TypeError(f"the function returned {type(state).__name__}, not AgentState or None")
-    document = _document(state)
-    for name, value in document.items():
-        if reason := wrong_type(name, value):
-            raise TypeError(reason)
-    return document
+    try:
+        return document_of(state, types)
+    except UnsupportedValue:  # the command line names no types
+        return state.to_document()
 
 
 def _document(state: AgentState) -> Document:

@@ -2,26 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+import msgspec
 from confluent_kafka import Message
 
-from headwater.errors import UndecodableRecord, Unprovable
-from headwater.log.fold import PATCHING, RESETTING, Admission, Agent, is_in_parts, new_agent
-from headwater.log.notes import Forget, read_note
+from headwater.errors import HeadwaterError, UndecodableRecord, Unprovable, UnsupportedFormat
+from headwater.log.deletions import ERASES
+from headwater.log.fold import (
+    OUTSIDE,
+    PATCHING,
+    RESETTING,
+    Admission,
+    Agent,
+    Head,
+    admit,
+    advance,
+    is_in_parts,
+    new_agent,
+)
+from headwater.log.notes import Forget, read_note, read_policy
 from headwater.log.records import SKIPPED, StateChange, parse
-from headwater.log.snapshots import PROOF_ERRORS, IndexEntry, Snapshot, check_head, fold_chain
+from headwater.log.snapshots import (
+    PROOF_ERRORS,
+    IndexEntry,
+    check_head,
+    extend_partly,
+    fold_chain,
+)
+from headwater.recovery.chains import SnapshotChain, SnapshotReader, walk_back
+from headwater.recovery.layers import head_before
 from headwater.recovery.past import Missing
 from headwater.recovery.recover import Recovery
-from headwater.recovery.travel import past_of
 from headwater.state.describe import describe
 from headwater.state.patch import decode_patch
 
 NOT_APPLICABLE = "not applicable"
 UNDECODABLE = "undecodable"
 UNKNOWN = "unknown"
+
+# Each refused record may begin a run.
+_MOST_RUNS = 64
 
 
 @dataclass(slots=True)
@@ -52,81 +75,172 @@ class Replay:
         return change, admission.value
 
 
-def begin_replay(recovery: Recovery, partition: int, agent_id: str, *, first: int) -> Replay:
-    """A replay for a partition whose oldest event is at offset ``first``: from the agent's first
-    event, or else from the first of its current snapshots with all later events.
+def strict_snapshots(
+    recovery: Recovery, partition: int, values: Mapping[int, bytes] | None = None
+) -> SnapshotReader:
+    """A reader for checks of snapshots. A record after the end of the leader's log does not count
+    as missing, but raises :class:`LogEndsEarlier`: the leader may have been replaced.
+    """
 
-    Raises one of ``PROOF_ERRORS`` if nothing proves a state to begin with.
+    def fetch(offsets: Sequence[int]) -> Mapping[int, bytes]:
+        found = recovery.fetch(partition, offsets)
+        if missing := set(offsets) - found.keys():
+            with recovery.points.lend() as reader:
+                found |= reader.get_many_strict(
+                    recovery.config.topic("snapshots"), partition, missing
+                )
+        return found
+
+    return SnapshotReader(partition, fetch, values=values)
+
+
+def begin_replay(recovery: Recovery, partition: int, agent_id: str, *, first: int) -> Replay:
+    """:func:`begin_replays` for one agent. Raises one of ``PROOF_ERRORS``."""
+    key = agent_id.encode()
+    entry, position = recovery.lookup(partition, key) if first else (None, 0)
+    if entry is None:
+        return Replay(new_agent(agent_id))
+    found = begin_replays(recovery, partition, {key: entry}, first=first, position=position)[key]
+    if isinstance(found, HeadwaterError):
+        raise found
+    return found
+
+
+def begin_replays(
+    recovery: Recovery,
+    partition: int,
+    entries: Mapping[bytes, IndexEntry],
+    *,
+    first: int,
+    position: int,
+) -> dict[bytes, Replay | HeadwaterError]:
+    """For each agent a replay from its oldest event that applies to a provable state, or why there
+    is no such state. The partition's oldest event is at offset ``first``, and ``entries`` include
+    those below ``position``. Reads the events before the agents' oldest usable snapshots.
     """
     if first == 0:
-        return Replay(new_agent(agent_id))
-    index = recovery.index(partition)
-    entry = index.entry(agent_id.encode())
-    replay = begin_at_snapshot(recovery, partition, agent_id, first=first, entry=entry)
-    return past_deleted(replay, entry, first=first, position=index.next_offset)
-
-
-def begin_at_snapshot(
-    recovery: Recovery, partition: int, agent_id: str, *, first: int, entry: IndexEntry | None
-) -> Replay:
-    """Like :func:`begin_replay`, but from the last snapshot if events after it were deleted."""
-    if first == 0 or entry is None or not entry.snapshots:
-        return Replay(new_agent(agent_id))
-    reader = recovery.snapshots(partition)
-    return _begin_within((reader.read(agent_id, p) for p in entry.snapshots), first)
-
-
-def past_deleted(replay: Replay, entry: IndexEntry | None, *, first: int, position: int) -> Replay:
-    """``replay``, or one from the indexed head if events between its snapshot and ``first`` were
-    deleted.
-
-    Retention deletes only events whose changes are in snapshots. Those after the last snapshot are
-    claims and the like: they moved the head, which the index entry proves, and not the state. The
-    entry includes all the agent's events below the compactor's ``position``.
-    Raises :class:`InvalidState` if the entry does not prove its head.
-    """
-    if entry is None or replay.offset >= first:
-        return replay
-    check_head(entry)
-    agent = replay.agent
-    head = Agent(entry.head, agent.document, agent.inapplicable)
-    return Replay(head, position, at_head=True)
-
-
-def _begin_within(chain: Iterable[Snapshot], first: int) -> Replay:
-    """At the first snapshot of a chain that includes all events below ``first``, or at the last."""
-    for agent, snapshot in fold_chain(chain):
-        replay = Replay(agent, snapshot.events_offset)
-        if replay.offset >= first:
-            break
-    return replay
+        return {key: Replay(new_agent(entry.head.agent_id)) for key, entry in entries.items()}
+    found: dict[bytes, Replay | HeadwaterError] = {}
+    anchors: dict[bytes, _Anchor] = {}
+    for key, entry in entries.items():
+        try:
+            anchors[key] = _anchor(strict_snapshots(recovery, partition), entry, first, position)
+        except PROOF_ERRORS as error:
+            found[key] = error
+    until = max((each.replay.offset for each in anchors.values()), default=first)
+    for event in recovery.events(partition, anchors, first, until):
+        anchor, offset = anchors[event.key() or b""], event.offset() or 0
+        if offset < anchor.replay.offset:
+            with suppress(UndecodableRecord, UnsupportedFormat):
+                anchor.take(parse(event.key(), event.value(), recovery.skips), offset)
+    return found | {
+        k: each.earliest(strict_snapshots(recovery, partition)) for k, each in anchors.items()
+    }
 
 
 def begin_at_oldest(recovery: Recovery, agent_id: str, first: int) -> Replay:
-    """Like :func:`begin_replay`, but from the oldest of all snapshots that are kept. Reads all
-    chains of the agent.
+    """A replay from the oldest snapshot of which all later events are kept. Reads no events.
 
-    Raises :class:`Unprovable` if no snapshot leads to an event that is kept.
+    Raises :class:`Unprovable` if there is none.
     """
-    past = past_of(recovery, agent_id)
-    entry, oldest = past.entry, None
-    for chain in past.chains():
-        snapshots = (past.reader.read(agent_id, pointer) for pointer in chain.pointers)
+    partition = recovery.partition_of(agent_id)
+    entry, position = recovery.lookup(partition, agent_id.encode())
+    if entry is None:
+        raise Unprovable(f"agent {agent_id!r}: no snapshot leads to an event that is kept")
+    try:
+        return _anchor(strict_snapshots(recovery, partition), entry, first, position).replay
+    except PROOF_ERRORS as error:
+        raise Unprovable(f"agent {agent_id!r}: {error}", [str(error)]) from error
+
+
+@dataclass(slots=True)
+class _EventRun:
+    """Events from ``offset`` on that lead from the head ``start`` to the head ``end``."""
+
+    offset: int
+    start: Head
+    end: Head
+    resets: bool = False
+    """Whether the first one replaces the state."""
+
+
+@dataclass(slots=True)
+class _Anchor:
+    """The oldest stored state of which all later events are kept, and the events before it.
+
+    The head that those extend may be deleted. They count if they lead to the anchor's chain hash.
+    """
+
+    replay: Replay
+    chains: Sequence[SnapshotChain]
+    runs: list[_EventRun]
+
+    def take(self, change: StateChange, offset: int) -> None:
+        """Extend the runs that admit an event; if none does, begin one with it."""
+        extended = [run for run in self.runs if admit(run.end, change) is Admission.ADMITTED]
+        begins = change.kind not in (*OUTSIDE, "CLAIM", SKIPPED) and change.prev is not None
+        if begins and not extended and len(self.runs) < _MOST_RUNS:
+            head = head_before(change)
+            extended = [_EventRun(offset, head, head, change.kind in RESETTING)]
+            self.runs += extended
+        for run in extended:
+            run.end = advance(run.end, change)
+
+    def earliest(self, reader: SnapshotReader) -> Replay:
+        """A replay from the start of the run that leads to the anchor, or else from the anchor."""
+        head = self.replay.agent.head
+        for run in (each for each in self.runs if each.end.hash == head.hash != each.start.hash):
+            version = head.version - (run.end.version - run.start.version)
+            with suppress(*PROOF_ERRORS):
+                agent = self._at(reader, 0 if run.resets else version)
+                agent.head = msgspec.structs.replace(run.start, version=version)
+                return Replay(agent, run.offset)
+        return self.replay
+
+    def _at(self, reader: SnapshotReader, version: int) -> Agent:
+        agent_id = self.replay.agent.head.agent_id
+        if version == 0:
+            return new_agent(agent_id)
+        chain = next((each for each in self.chains if each.first <= version <= each.last), None)
+        if chain is None:
+            raise Missing(f"no snapshot has version {version}")
+        before = [pointer for pointer in chain.pointers if pointer.to_version <= version]
+        *_, (agent, _) = fold_chain(reader.read(agent_id, pointer) for pointer in before)
+        if agent.head.version < version:
+            extend_partly(agent, reader.read(agent_id, chain.pointers[len(before)]), version)
+        return agent
+
+
+def _anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position: int) -> _Anchor:
+    """Raises one of ``PROOF_ERRORS`` if the indexed snapshots are needed, and prove nothing."""
+    agent_id = entry.head.agent_id
+    chains, agent = _chains_since(reader, entry, first), new_agent(agent_id)
+    runs = [_EventRun(first, agent.head, agent.head)]
+    for chain in chains:
         try:
-            replay = _begin_within(snapshots, first)
+            for agent, snapshot in fold_chain(reader.read(agent_id, p) for p in chain.pointers):
+                if snapshot.events_offset >= first:
+                    return _Anchor(Replay(agent, snapshot.events_offset), chains, runs)
+                runs[1:] = [_EventRun(first, agent.head, agent.head)]
         except PROOF_ERRORS:
-            break
-        if replay.offset < first:
-            break
-        oldest = replay
-    if oldest is not None:
-        return oldest
-    if entry is not None:
-        # The indexed state includes what the deleted events changed.
-        with suppress(Missing):
-            return Replay(past.at_version(entry.head.version).agent, past.position, at_head=True)
-    why = "; ".join(past.warnings) or "no snapshot leads to an event that is kept"
-    raise Unprovable(f"agent {agent_id!r}: {why}", past.warnings)
+            if chain is chains[-1]:
+                raise
+    # Retention deletes only events whose changes are in snapshots. Those after the last one are
+    # claims and the like: they moved the head, which the index entry proves, and not the state.
+    check_head(entry)
+    agent.head = entry.head
+    return _Anchor(Replay(agent, position, at_head=True), chains, runs)
+
+
+def _chains_since(reader: SnapshotReader, entry: IndexEntry, first: int) -> list[SnapshotChain]:
+    """An agent's chains, oldest first, from the last one that begins before offset ``first``."""
+    chains = []
+    with suppress(*PROOF_ERRORS):
+        for chain in walk_back(entry, reader, lambda _: None):
+            chains.append(chain)
+            if reader.read(entry.head.agent_id, chain.pointers[0]).events_offset < first:
+                break
+    return chains[::-1]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,11 +264,12 @@ class Entry:
 def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
     """Every event of an agent that is kept, in order. Reads its whole partition of events.
 
-    Yields nothing for an agent that is not in the log.
+    Yields nothing for an agent that is not in the log, and no erased events.
     """
     partition = recovery.partition_of(agent_id)
     first, end = recovery.events_range(partition)
     replay = begin_replay(recovery, partition, agent_id, first=first)
+    erasure = recovery.deletions.last(agent_id, erasing=True)
     for event in recovery.events(partition, {agent_id.encode()}, first, end):
         offset = event.offset() or 0
         change: StateChange | None
@@ -168,6 +283,8 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
         except Unprovable:
             change, outcome = parse(event.key(), event.value(), recovery.skips), UNKNOWN
             replay = begin_replay(recovery, partition, agent_id, first=offset + 1)
+        if erasure is not None and change is not None and erasure.covers(change):
+            continue
         yield Entry(
             offset=offset,
             change=change,
@@ -188,6 +305,14 @@ def _description(change: StateChange) -> str:
         return f"deletes checkpoint {note.forget!r} {note.reason}".rstrip()
     if note is not None:
         return f"makes {note.type} checkpoint {note.id!r} {note.label}".rstrip()
+    if (own := read_policy(change)) is not None:
+        return f"sets the checkpoint policy to {own.decode(errors='replace') or 'the default'}"
+    return _change_description(change)
+
+
+def _change_description(change: StateChange) -> str:
+    if change.kind == "DELETE" and change.patch == ERASES:
+        return "erases the agent"
     if change.kind == "CLAIM":
         return f"claimed by {change.node_id}"
     if change.kind not in PATCHING:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from headwater.config.convert import as_moment
 from headwater.errors import (
     AgentNotFound,
     HeadwaterError,
@@ -21,12 +22,13 @@ from headwater.log.snapshots import PROOF_ERRORS, Pointer
 from headwater.recovery.checkpoints import find_checkpoint
 from headwater.recovery.past import Missing, Past, Point
 from headwater.recovery.recover import Recovered, Recovery
+from headwater.recovery.replaced import find_replaced
 from headwater.state.model import check_structure, invalid_state, state_hash
 
 log = logging.getLogger("headwater.recovery")
 
 Moment = int | datetime | str
-"""A version, a time with a zone, or the id of a checkpoint or snapshot."""
+"""A version, a time with a zone, text such as ``"10m ago"``, or a checkpoint's or snapshot's id."""
 
 _REFUSED: tuple[type[HeadwaterError], ...] = (*PROOF_ERRORS, Unprovable)
 _VERSION = re.compile(r"-(\d+)(?:-|$)")
@@ -75,18 +77,23 @@ def at(recovery: Recovery, agent_id: str, moment: Moment) -> Recovered:
 def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
     """Like :func:`at`, with the checkpoint that the moment names."""
     started = time.perf_counter()
+    moment = as_moment(moment)
     journey = _Journey(recovery, agent_id)
     past = journey.past
     try:
         point, checkpoint = journey.find(moment)
     except (Missing, Unprovable) as error:
+        if isinstance(moment, int) and moment >= 0:
+            recovery.deletions.check_readable(agent_id, moment, (past.entry, past.position))
         raise journey.not_found(moment, str(error)) from error
+    recovery.deletions.check_readable(agent_id, point.version, (past.entry, past.position))
     if isinstance(moment, datetime) and not (point.agent.head.sequence or point.version):
         raise journey.not_found(moment, "it did not exist yet")
     for warning in past.warnings:
         log.warning("agent %s: %s", agent_id, warning)
     return PastState(
         recovered=Recovered(
+            types=recovery.types,
             agent=point.agent,
             partition=recovery.partition_of(agent_id),
             next_offset=point.next_offset,
@@ -161,6 +168,20 @@ class _Journey:
 
     def find(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
         """The agent at a moment, and the checkpoint if the moment names one."""
+        try:
+            return self._in_log(moment)
+        except (Missing, Unprovable) as error:
+            if not isinstance(moment, int):
+                raise
+            try:
+                point = find_replaced(self._recovery, self.past.agent_id, moment)
+            except Unprovable as reason:
+                raise Missing(f"{error}; {reason}") from reason
+            if point is None:
+                raise
+            return point, None
+
+    def _in_log(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
         try:
             return self._find(moment)
         except Missing:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 from confluent_kafka import Message
 
+from headwater.backup.source import is_answer
 from headwater.errors import (
     HeadwaterError,
     InvalidState,
@@ -17,12 +18,18 @@ from headwater.errors import (
     Unprovable,
     UnsupportedFormat,
 )
+from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import Admission, Agent, Head, admit, new_agent
 from headwater.log.records import parse
 from headwater.log.snapshots import PROOF_ERRORS, IndexEntry, Snapshot, prove_chain
 from headwater.recovery.bulk import read_chains, recover_partition
 from headwater.recovery.recover import Failed, OnProgress, Recovered, Recovery
-from headwater.recovery.replay import UNDECODABLE, Replay, begin_at_snapshot, past_deleted
+from headwater.recovery.replay import (
+    UNDECODABLE,
+    Replay,
+    begin_replays,
+    strict_snapshots,
+)
 from headwater.state.model import state_hash
 
 
@@ -30,8 +37,9 @@ from headwater.state.model import state_hash
 class Verified:
     """The result for one agent.
 
-    ``from_version`` is where the replay began: 0 at the agent's first event, or the version of the
-    snapshot that replaces deleted events. ``outcomes`` counts its events by outcome, as in
+    ``from_version`` is where the replay began: 0 at the agent's first event, or the version that
+    deleted events led to. ``unreplayed`` events are kept, but the head or state that they applied
+    to is not. ``outcomes`` counts its events by outcome, as in
     :class:`~headwater.recovery.replay.Entry`; ``snapshots`` those that were compared. ``problems``
     is empty if all agree. Hashes are the replay's, 32 bytes. ``invalid`` as in
     :class:`~headwater.recovery.recover.Recovered`.
@@ -48,6 +56,12 @@ class Verified:
     problems: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     invalid: InvalidState | None = None
+    unreplayed: int = 0
+
+    @property
+    def replayed(self) -> int:
+        """The number of events that were replayed."""
+        return sum(self.outcomes.values())
 
     @property
     def ok(self) -> bool:
@@ -86,6 +100,8 @@ class _Check:
     from_version: int = 0
     broken: bool = False
     snapshots: int = 0
+    events: int = 0
+    unreadable: UnsupportedFormat | None = None
     milestones: list[_Milestone] = field(default_factory=list)
     outcomes: Counter[str] = field(default_factory=Counter)
     problems: list[str] = field(default_factory=list)
@@ -106,6 +122,7 @@ class _Check:
     def take(self, recovery: Recovery, event: Message) -> None:
         """Fold one event. Raises :class:`Unprovable` if parts of it were deleted."""
         offset = event.offset() or 0
+        self.events += 1
         if self.broken:
             return
         if offset < self.replay.offset:
@@ -119,7 +136,7 @@ class _Check:
             self.outcomes[UNDECODABLE] += 1
             return
         except UnsupportedFormat as error:
-            self.problems.append(f"offset {offset}: {error}")
+            self.unreadable = UnsupportedFormat(f"offset {offset}: {error}")
             self.broken = True
             return
         self.outcomes[outcome] += 1
@@ -154,8 +171,9 @@ def verify(
 ) -> Iterator[Verified | Failed]:
     """Verify ``agent_ids`` (None: all that exist), partition by partition.
 
-    Reads each partition of events once, and its snapshots and index twice. Holds the states of one
-    partition's agents in memory. Yields a :class:`Failed` for an agent that is not in the log.
+    Reads each partition of events, snapshots and index up to twice. Holds the states of one
+    partition's agents in memory. Yields a :class:`Failed` for an agent that is not in the log, or
+    that cannot be judged now: a source does not answer, or has data of a newer format.
     """
     for number, keys in recovery.by_partition(agent_ids):
         check = partial(_verify_partition, recovery, number, keys, on_progress)
@@ -189,6 +207,7 @@ class _PartitionCheck:
         self._milestones: dict[bytes, list[_Milestone]] = {}
         self._problems: dict[bytes, list[str]] = {}
         self._checks: dict[bytes, _Check] = {}
+        self._replays: dict[bytes, Replay | HeadwaterError] = {}
 
     def verify(self) -> Iterator[Verified | Failed]:
         """The agents of this partition, in the order of their ids."""
@@ -201,7 +220,8 @@ class _PartitionCheck:
             each.agent_id.encode(): _without_state(each)
             for each in recover_partition(self._recovery, self._number, self._wanted)
         }
-        self._replay(recoveries, end)
+        self._find_starts(self._entries, self._first)
+        self._replay(recoveries, max(end, self._position))
         for key in sorted(self._checks.keys() | recoveries.keys()):
             yield from self._result(key, recoveries.get(key))
 
@@ -225,7 +245,7 @@ class _PartitionCheck:
 
     def _prove(self, key: bytes, entry: IndexEntry, values: dict[int, bytes]) -> None:
         try:
-            chain = self._recovery.snapshots(self._number, values=values).read_chain(entry)
+            chain = strict_snapshots(self._recovery, self._number, values).read_chain(entry)
             self._milestones[key] = [_milestone(snapshot) for snapshot in chain]
             prove_chain(chain, entry)
         except PROOF_ERRORS as error:
@@ -237,6 +257,8 @@ class _PartitionCheck:
             for key, found in recoveries.items()
             if isinstance(found, _Recovery)
         }
+        if min(ends.values(), default=end) < self._position:
+            raise LogEndsEarlier(f"partition {self._number} of the index went back between reads")
         recovery, number = self._recovery, self._number
         until = max(end, *ends.values(), 0)
         if until:
@@ -254,47 +276,49 @@ class _PartitionCheck:
         try:
             check.take(self._recovery, event)
         except Unprovable:
-            again = self._begin(key, (event.offset() or 0) + 1)
+            entries = {key: self._entries[key]} if key in self._entries else {}
+            self._find_starts(entries, (event.offset() or 0) + 1)
+            again = self._begin(key)
+            again.events = check.events
             again.problems = list(dict.fromkeys([*check.problems, *again.problems]))
             self._checks[key] = again
 
     def _check_of(self, key: bytes) -> _Check:
         check = self._checks.get(key)
         if check is None:
-            check = self._checks[key] = self._begin(key, self._first)
+            check = self._checks[key] = self._begin(key)
         return check
 
-    def _begin(self, key: bytes, first: int) -> _Check:
-        agent_id, entry = key.decode(errors="replace"), self._entries.get(key)
-        try:
-            replay = begin_at_snapshot(
-                self._recovery, self._number, agent_id, first=first, entry=entry
-            )
-        except HeadwaterError as error:
-            return _Check(Replay(new_agent(agent_id)), broken=True, problems=[str(error)])
-        reached = replay.agent.head.version
-        check = _Check(
-            replay,
-            from_version=reached,
-            # No event leads to older ones; that they lead here is proved with their chain.
-            milestones=[
-                each
-                for each in self._milestones.get(key, [])
-                if each.events_offset is None or each.version >= reached
-            ],
-            problems=list(self._problems.get(key, [])),
+    def _find_starts(self, entries: Mapping[bytes, IndexEntry], first: int) -> None:
+        self._replays |= begin_replays(
+            self._recovery, self._number, entries, first=first, position=self._position
         )
-        check.compare()
-        try:
-            check.replay = past_deleted(replay, entry, first=first, position=self._position)
-        except InvalidState as error:
-            check.problems.append(str(error))
-            check.broken = True
+
+    def _begin(self, key: bytes) -> _Check:
+        from_birth = Replay(new_agent(key.decode(errors="replace")))
+        replay = self._replays.pop(key, from_birth)
+        if isinstance(replay, HeadwaterError):
+            return _Check(from_birth, broken=True, problems=[str(replay)])
+        head = replay.agent.head
+        # No event leads to older ones; that they lead here is proved with their chain.
+        ahead = [
+            each
+            for each in self._milestones.get(key, [])
+            if each.hash == head.hash
+            or (each.version >= head.version and not _passed(each, replay.offset))
+        ]
+        problems = list(self._problems.get(key, []))
+        check = _Check(replay, from_version=head.version, milestones=ahead, problems=problems)
         check.compare()
         return check
 
     def _result(self, key: bytes, found: _Recovery | Failed | None) -> Iterator[Verified | Failed]:
         check = self._checks.get(key)
+        if check is not None and check.unreadable is not None:
+            found = Failed(agent_id=check.replay.agent.head.agent_id, error=check.unreadable)
+        if isinstance(found, Failed) and is_undecided(found):
+            yield found
+            return
         if check is None or not (check.replay.agent.head.exists or check.problems):
             if isinstance(found, Failed):
                 yield found
@@ -322,7 +346,13 @@ class _PartitionCheck:
             problems=tuple(check.problems),
             warnings=found.warnings if isinstance(found, _Recovery) else (),
             invalid=found.invalid if isinstance(found, _Recovery) else None,
+            unreplayed=check.events - check.outcomes.total(),
         )
+
+
+def is_undecided(failed: Failed) -> bool:
+    """Whether an error leaves it unknown if the agent's records are right."""
+    return not (is_answer(failed.error) or isinstance(failed.error, PROOF_ERRORS))
 
 
 def _without_state(found: Recovered | Failed) -> _Recovery | Failed:

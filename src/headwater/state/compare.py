@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from headwater.errors import PathItem, format_path
@@ -11,7 +11,7 @@ from headwater.state.describe import Changes, describe
 from headwater.state.diff import diff
 from headwater.state.model import FIELDS, Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
-from headwater.state.values import copy_value
+from headwater.state.types import NO_TYPES, Types, shown_path
 
 Kind = Literal["added", "removed", "changed"]
 
@@ -62,14 +62,21 @@ class Difference:
         return self.changes.description
 
 
-def compare(old: Document, new: Document, *, before: int = 0, after: int = 0) -> Difference:
+def compare(
+    old: Document, new: Document, *, before: int = 0, after: int = 0, types: Types = NO_TYPES
+) -> Difference:
     """What is different in ``new``, values copied."""
-    ops = diff(old, new)
+    ops = diff(old, new, ordered=False)
     # Changes in a list are listed from its end to its start.
-    places = sorted(_places(old, ops), key=_order)
+    places = sorted((_loaded(place, types) for place in _places(old, ops)), key=_order)
     return Difference(
-        before=before, after=after, places=tuple(places), changes=describe(copy_value(ops))
+        before=before, after=after, places=tuple(places), changes=describe(ops, types)
     )
+
+
+def _loaded(place: Place, types: Types) -> Place:
+    old, new = types.load(place.old), types.load(place.new)
+    return replace(place, path=shown_path(place.path), old=old, new=new)
 
 
 def _order(place: Place) -> tuple[Any, ...]:
@@ -90,9 +97,9 @@ def _places(old: Document, ops: Sequence[Op]) -> Iterator[Place]:
         elif code == APPEND:
             moved = sum(by for _, by in shifts.get(path, ()))
             index = len(_at(old, path)) + moved
-            yield Place(path=(*path, index), kind="added", new=copy_value(op[2]))
+            yield Place(path=(*path, index), kind="added", new=op[2])
         elif code == REMOVE:
-            yield Place(path=path, kind="removed", old=copy_value(_at(old, path)))
+            yield Place(path=path, kind="removed", old=_at(old, path))
         else:
             yield from _set(old, path, op, is_text=code != SET)
 
@@ -104,20 +111,20 @@ def _spliced(old: Document, op: Op, shifts: Sequence[tuple[int, int]]) -> Iterat
     moved = sum(by for start, by in shifts if start < index)
     alike = min(count, len(values))
     for i in range(index, index + count):
-        old = copy_value(items[i])
+        old = items[i]
         if i < index + alike:
-            new = copy_value(values[i - index])
+            new = values[i - index]
             yield Place(path=(*path, i), kind="changed", old=old, new=new)
         else:
             yield Place(path=(*path, i), kind="removed", old=old)
     for i, value in enumerate(values[alike:], index + moved + alike):
-        yield Place(path=(*path, i), kind="added", new=copy_value(value))
+        yield Place(path=(*path, i), kind="added", new=value)
 
 
 def _set(old: Document, path: tuple[PathItem, ...], op: Op, *, is_text: bool) -> Iterator[Place]:
-    new = copy_value(op[2])
+    new = op[2]
     try:
-        was = copy_value(_at(old, path))
+        was = _at(old, path)
     except KeyError:
         yield Place(path=path, kind="added", new=new)
         return

@@ -8,6 +8,7 @@ from typing import Any
 
 from headwater.errors import PathItem, format_path
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op
+from headwater.state.types import NO_TYPES, Types, shown_path
 from headwater.state.values import heaviest, pack
 
 
@@ -46,7 +47,7 @@ class Changes:
         return "; ".join(parts) or "no applicable changes"
 
 
-def describe(ops: Sequence[Op]) -> Changes:
+def describe(ops: Sequence[Op], types: Types = NO_TYPES) -> Changes:
     """What decoded operations change.
 
     Operations that no document could take are counted, and otherwise left out.
@@ -69,7 +70,7 @@ def describe(ops: Sequence[Op]) -> Changes:
     return Changes(
         changed_fields=tuple(changed),
         removed_fields=tuple(removed),
-        new_messages=tuple(messages),
+        new_messages=tuple(map(types.load, messages)),
         changed_metadata=tuple(metadata),
         change_count=len(ops),
     )
@@ -85,7 +86,7 @@ def heaviest_change(ops: Sequence[Op]) -> tuple[PathItem, ...]:
     if op[0] == SPLICE and inside:
         first, *rest = inside
         inside = (op[2] + first, *rest)
-    return (*op[1], *inside)
+    return shown_path((*op[1], *inside))
 
 
 def _place(op: Any) -> tuple[PathItem, ...] | None:
@@ -96,7 +97,7 @@ def _place(op: Any) -> tuple[PathItem, ...] | None:
         return None
     second = path[1] if len(path) > 1 else ""
     if type(second) is str or (type(second) is int and 0 <= second < 2**63):
-        return tuple(path[:2])
+        return shown_path(path[:2])
     return None
 
 

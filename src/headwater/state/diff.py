@@ -8,46 +8,50 @@ O(n log n). The patch is correct whatever the alignment, and merely larger where
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
 from headwater.errors import UnsupportedValue
 from headwater.state.model import FIELDS, Document, wrong_type
-from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, TEXT_FROM, Op
-from headwater.state.values import canonical, same
+from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, TEXT_FROM, Op, keys_in_place
+from headwater.state.values import canonical, pack, same
 
 Place = tuple[Any, ...]
 Pair = tuple[int, int]
+Form = Callable[..., bytes]
+"""Values count as equal if they are in this form: `pack` or `canonical`."""
 
 
-def diff(base: Document, current: Document) -> list[Op]:
+def diff(base: Document, current: Document, *, ordered: bool = True) -> list[Op]:
     """Operations that turn ``base`` into ``current``.
 
-    Exact in every value and type; only the order of keys may differ. The operations hold values of
-    ``current`` itself: encode them before changing it. Raises `UnsupportedValue`, naming the place,
-    if ``current`` contains an unsupported value.
+    Exact in every value and type and, if ``ordered``, in the order of keys. The operations hold
+    values of ``current`` itself: encode them before changing it. Raises `UnsupportedValue`, naming
+    the place, if ``current`` contains an unsupported value.
     """
     ops: list[Op] = []
+    form = pack if ordered else canonical
     for name in FIELDS:
         if reason := wrong_type(name, current[name]):
             raise UnsupportedValue(reason, (name,))
-        if canonical(current[name], (name,)) != canonical(base[name], (name,)):
-            _diff(ops, (name,), base[name], current[name])
+        if form(current[name], (name,)) != form(base[name], (name,)):
+            _diff(ops, form, (name,), base[name], current[name])
     return ops
 
 
-def _diff(ops: list[Op], path: Place, old: Any, new: Any) -> None:
+def _diff(ops: list[Op], form: Form, path: Place, old: Any, new: Any) -> None:
     kind = type(old)
     if kind is not type(new):
         ops.append((SET, path, new))
     elif kind is dict:
-        _diff_dict(ops, path, old, new)
+        _diff_dict(ops, form, path, old, new)
     elif kind is list:
-        _diff_list(ops, path, old, new)
+        _diff_list(ops, form, path, old, new)
     elif kind is str and _grows(old, new):
         if len(new) > len(old):
             ops.append((TEXT, path, new[len(old) :]))
-    elif not same(old, new):
+    elif form(old) != form(new) if kind is tuple else not same(old, new):
         ops.append((SET, path, new))
 
 
@@ -55,25 +59,28 @@ def _grows(old: str, new: str) -> bool:
     return len(old) >= TEXT_FROM and new.startswith(old)
 
 
-def _diff_dict(ops: list[Op], path: Place, old: dict[str, Any], new: dict[str, Any]) -> None:
-    if old.keys().isdisjoint(new):
+def _diff_dict(
+    ops: list[Op], form: Form, path: Place, old: dict[str, Any], new: dict[str, Any]
+) -> None:
+    kept = keys_in_place(old, new) if form is pack else old.keys() & new.keys()
+    if not kept:
         if old or new:
             ops.append((SET, path, new))
         return
-    ops.extend((REMOVE, (*path, key)) for key in old if key not in new)
+    ops.extend((REMOVE, (*path, key)) for key in old if key not in kept)
     for key, value in new.items():
-        if key in old:
-            _diff(ops, (*path, key), old[key], value)
+        if key in kept:
+            _diff(ops, form, (*path, key), old[key], value)
         else:
             ops.append((SET, (*path, key), value))
 
 
-def _diff_list(ops: list[Op], path: Place, old: list[Any], new: list[Any]) -> None:
+def _diff_list(ops: list[Op], form: Form, path: Place, old: list[Any], new: list[Any]) -> None:
     """Operations on a list, from its end to its start, so that indexes stay as they are in ``old``.
 
     ``runs`` are the matching index pairs, plus one before the start and one after the end.
     """
-    old_keys, new_keys = list(map(canonical, old)), list(map(canonical, new))
+    old_keys, new_keys = list(map(form, old)), list(map(form, new))
     head, tail = _ends(old_keys, new_keys)
     old_end, new_end = len(old) - tail, len(new) - tail
     pairs = _anchors(old_keys[head:old_end], new_keys[head:new_end])
@@ -83,11 +90,13 @@ def _diff_list(ops: list[Op], path: Place, old: list[Any], new: list[Any]) -> No
         new_start, new_stop = head + j + 1, head + j_next
         more, less = _ends(old_keys[start:stop], new_keys[new_start:new_stop])
         gap = old[start + more : stop - less]
-        _diff_gap(ops, path, start + more, gap, new[new_start + more : new_stop - less], len(old))
+        _diff_gap(
+            ops, form, path, start + more, gap, new[new_start + more : new_stop - less], len(old)
+        )
 
 
 def _diff_gap(
-    ops: list[Op], path: Place, start: int, old: list[Any], new: list[Any], size: int
+    ops: list[Op], form: Form, path: Place, start: int, old: list[Any], new: list[Any], size: int
 ) -> None:
     """Operations on a stretch of a list in which no element is the same in both.
 
@@ -103,7 +112,7 @@ def _diff_gap(
     elif count or values:
         ops.append((SPLICE, path, index, count, values))
     for i in range(alike):
-        _diff(ops, (*path, start + i), old[i], new[i])
+        _diff(ops, form, (*path, start + i), old[i], new[i])
 
 
 def _alike(old: Any, new: Any) -> bool:

@@ -11,10 +11,15 @@ from typing import Any, Generic, TypeVar, overload
 
 import msgspec
 
-from headwater.errors import ChangeRejected, UnsupportedValue, format_path
-from headwater.state.model import FIELDS, Document, wrong_type
+from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
+from headwater.state import life
+from headwater.state.ids import IdLike, as_id
+from headwater.state.inbox import Inbox, MessageSource
+from headwater.state.loans import Loans, Place, at
+from headwater.state.model import FIELDS, AgentState, Document, field_value
 from headwater.state.patch import (
     REFILL,
+    REINSERT,
     REMOVE,
     SET,
     SPLICE,
@@ -22,17 +27,22 @@ from headwater.state.patch import (
     TEXT_FROM,
     UNSET,
     Undo,
+    keys_in_place,
     roll_back,
 )
-from headwater.state.sequences import ListView, SetView, common_ends
-from headwater.state.special import Refused
-from headwater.state.values import SCALARS, copy_and_pack, copy_value, pack
-from headwater.state.views import VIEWS, MapView, Place, View, check_key, unwrap, unwrap_deep
+from headwater.state.runtime import RUNTIME
+from headwater.state.sequences import ListView, MessagesView, SetView, common_ends
+from headwater.state.tags import has_tags
+from headwater.state.types import NO_TYPES, Proxy, Types, shown_path
+from headwater.state.values import SCALARS, pack
+from headwater.state.views import READ_ONLY, VIEWS, MapView, View, unwrap_deep
 
 __all__ = ["ListView", "MapView", "Recorder", "SetView", "StateView", "plain", "read_only"]
 
 ENDED = "this state was used after its change ended; start a new one with agent.change()"
-READ_ONLY = "this state is read-only; use agent.change() to change it"
+_SHORT_TEXT = 4096
+_MOST_TAKEN_BYTES = 96 << 20
+"""More than any patch may have: a draft ends here, before its values fill the memory."""
 
 T = TypeVar("T")
 _encode = msgspec.msgpack.Encoder().encode
@@ -46,17 +56,45 @@ class Recorder:
     raises `ChangeRejected` with that text.
     """
 
-    __slots__ = ("_late", "_view", "closed", "document", "has_gaps", "ops", "refusal", "undo")
+    __slots__ = (
+        "_late",
+        "_loans",
+        "_ordered",
+        "_taken_bytes",
+        "_view",
+        "closed",
+        "document",
+        "has_gaps",
+        "ops",
+        "refusal",
+        "runtime",
+        "source",
+        "taken",
+        "types",
+        "undo",
+    )
 
-    def __init__(self, document: Document, refusal: str | None = None) -> None:
+    def __init__(
+        self, document: Document, refusal: str | None = None, *, types: Types = NO_TYPES
+    ) -> None:
+        self.types = types
         self.document = document
         self.refusal = refusal
+        self.runtime: dict[str, Any] | None = document["tool_contexts"].get(RUNTIME)
+        """Headwater's own entries, even after the program has replaced ``tool_contexts``."""
+        self.source: MessageSource | None = None
+        self.taken: dict[int, int] | None = None
+        """The ids of the messages that were taken, each with its earlier attempts."""
         self.closed = False
         self.ops: list[Any] = []
         self.undo: Undo = []
         self.has_gaps = False
         """Whether ``ops`` has None in place of what can be undone and is not recorded."""
         self._late = False
+        self._loans: Loans | None = None
+        self._ordered: set[int] | None = None
+        """The ids of the maps whose whole order of keys is in ``undo``."""
+        self._taken_bytes = 0
         self._view: StateView | None = None
 
     @property
@@ -68,7 +106,9 @@ class Recorder:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing has been changed."""
+        """Whether nothing has been changed. Raises as `take` for a changed object."""
+        if self._loans is not None:
+            self.write_back()
         return not self.undo or (self.has_gaps and not any(self.ops))
 
     def patch(self) -> bytes:
@@ -77,6 +117,8 @@ class Recorder:
         Raises `ChangeRejected` where an exception, as from a signal, has ended some operation
         halfway, and the change continued after it.
         """
+        if self._loans is not None:
+            self.write_back()
         # Each operation is noted in both: in `undo` before it is done, in `ops` after it.
         if len(self.ops) != len(self.undo):
             raise ChangeRejected(
@@ -89,42 +131,95 @@ class Recorder:
             self._late = False
         return _encode(list(filter(None, self.ops)) if self.has_gaps else self.ops)
 
+    def write_back(self) -> None:
+        """Record the changes that were made to objects since they were read."""
+        if (loans := self._loans) is None:
+            return
+        for loan, stored, packed in loans.changed(self.document):
+            container = at(self.document, loan.place[:-1])
+            self.put_taken(container, loan.place[-1], loan.place, loan.stored, stored, packed)
+            loans.renew(loan, stored)
+
     def rollback(self) -> None:
-        """Undo all operations; only the order of keys may differ from before."""
+        """Undo all operations."""
+        self._loans = self._ordered = None
         roll_back(self.undo)
         self.ops.clear()
+        self.runtime = self.document["tool_contexts"].get(RUNTIME)
         self._late = self.has_gaps = False
 
-    def reset(self) -> None:
+    def reset(self) -> StateView:
         """Keep what has been done and begin another change, with the same views.
 
         Reopens a recorder that was closed; saves about a microsecond over making a new one.
         """
-        self.ops.clear()
-        self.undo.clear()
+        self.ops, self.undo = [], []
         self._late = self.has_gaps = self.closed = False
-        self.refusal = None
+        self.refusal = self._loans = self._ordered = self.taken = None
+        self.runtime = self.document["tool_contexts"].get(RUNTIME)
+        self._taken_bytes = 0
+        return self._view or self.view
 
     def close(self) -> None:
         """End the change: until `reset`, every view of it raises `ChangeRejected`."""
         self.refusal = ENDED
         self.closed = True
+        self._loans = None
 
     # What follows is for the views.
 
+    def shown(self, container: Any) -> Any:
+        """What a view that cannot change ``container`` reads in its place."""
+        if self.closed:
+            raise ChangeRejected(self.refusal)
+        return container
+
+    def whole(self, container: Any) -> Any:
+        """As `shown`, for a reader of all that is in it."""
+        return self.shown(container)
+
+    def lend(self, stored: Any, place: Place) -> Any:
+        """The value of a stored form that has no view. In a draft, changes to objects count."""
+        if self.refusal is not None or type(stored) is not tuple or not has_tags(stored):
+            return self.types.load(stored)
+        if self._loans is None:
+            self._loans = Loans(self.types)
+        return self._loans.lend(stored, place)
+
+    def origin(self, value: Any) -> Any:
+        """The part of the document that a view or an object stands for; else the value."""
+        if isinstance(value, View):
+            return value._read()
+        return value if self._loans is None else self._loans.origin(value)
+
+    def current(self, stored: Any) -> Any:
+        """A part of the document, with the changes to objects that are not recorded yet."""
+        return stored if self._loans is None else self._loans.current(stored)
+
+    def load(self, stored: Any) -> Any:
+        """A plain deep copy of a part of the document."""
+        return self.types.load(self.current(stored))
+
+    def note_removal(self, target: dict[str, Any], key: str) -> None:
+        """Note how to put a key back in its position. A map's keys are listed once at most."""
+        ordered = self._ordered = self._ordered or set()
+        if id(target) in ordered or key == next(reversed(target)):
+            self.undo.append((UNSET, target, key, target[key]))
+        elif len(self.undo) < 32 and key == next(iter(target)):  # undoing each rebuilds the map
+            self.undo.append((REINSERT, target, key, target[key], (key,)))
+        else:
+            self.undo.append((REINSERT, target, key, target[key], list(target)))
+            ordered.add(id(target))
+
     def take(self, value: Any, place: Place) -> tuple[Any, bytes]:
-        """A deep copy of a value, views in it or not, and its packed form."""
-        try:
-            return copy_and_pack(value, place)
-        except UnsupportedValue:
-            try:
-                unwrapped = unwrap_deep(value)
-            except Refused as error:
-                message = f"{format_path(place)} cannot be stored: {error.reason}"
-                raise UnsupportedValue(message, place) from None
-            if unwrapped is value:
-                raise
-        return copy_and_pack(unwrapped, place)
+        """The stored form of a value and its bytes. Raises `UnsupportedValue` and `TooLarge`."""
+        taken = self.types.store(value, place)
+        self._taken_bytes += len(taken[1])
+        if self._taken_bytes > _MOST_TAKEN_BYTES:
+            size_bytes, self._taken_bytes = self._taken_bytes, 0  # the caller may continue
+            limit = min(self.types.max_bytes, _MOST_TAKEN_BYTES)
+            raise TooLarge("a change", size_bytes, limit, shown_path(place[:-1]))
+        return taken
 
     def take_items(self, items: list[Any], path: Place, index: int) -> tuple[list[Any], bytes]:
         """`take` for items that are to stand in a list from ``index`` on."""
@@ -144,16 +239,15 @@ class Recorder:
                     return
             elif value is old:
                 return
-        elif kind is type(old):
-            share = _SHARING.get(kind)
-            if share is not None and share(self, container, key, place, old, value):
+        elif kind in _SHARING:
+            if kind is type(old) and _SHARING[kind](self, container, key, place, old, value):
                 return
-        elif isinstance(value, View) and unwrap(value) is old:
+        elif value is not old and self.origin(value) is old:
             # `state.data["list"] += [1]` ends by assigning the view that it has just changed.
             return
-        try:
-            copied, packed = copy_and_pack(value, place)
-        except UnsupportedValue:
+        if kind is str and len(value) <= _SHORT_TEXT and value.isascii():  # saves two calls
+            copied, packed = value, _encode(value)
+        else:
             copied, packed = self.take(value, place)
         self.undo.append((UNSET, container, key, old))
         container[key] = copied
@@ -163,9 +257,11 @@ class Recorder:
         """Set a text that begins with the old one; False where it is better set as a whole."""
         if len(value) == len(old):
             return True
-        if len(old) < TEXT_FROM:
+        if len(old) < TEXT_FROM or len(value) > self.types.max_bytes:
             return False
-        packed = pack(value[len(old) :], place)
+        added, packed = self.take(value[len(old) :], place)
+        if type(added) is not str:  # it has a lone surrogate
+            return False
         self.undo.append((UNSET, container, key, old))
         container[key] = value
         self.ops.append((TEXT, place, _Raw(packed)))
@@ -207,12 +303,11 @@ def _share_list(
     recorder: Recorder, container: Any, key: Any, place: Place, old: list[Any], value: list[Any]
 ) -> bool:
     """Assign a list with parts of the old one at its start or end; False where there are none."""
-    items = [unwrap(item) for item in value]
-    head, tail = common_ends(old, items)
+    head, tail = common_ends(old, value, recorder.origin)
     if head + tail == 0:
         return False
     stop = len(old) - tail
-    copied, packed = recorder.take_items(items[head : len(items) - tail], place, head)
+    copied, packed = recorder.take_items(value[head : len(value) - tail], place, head)
     if copied or head < stop:
         recorder.undo.append((UNSET, container, key, old))
         container[key] = old[:head] + copied + old[stop:]
@@ -229,20 +324,24 @@ def _share_dict(
     value: dict[Any, Any],
 ) -> bool:
     """Assign a dict with entries of the old one; False where there are none."""
-    items = {name: unwrap(item) for name, item in value.items()}
-    kept = {
-        name
-        for name, item in items.items()
-        if type(name) is str and name in old and old[name] is item
+    store_key, origin = recorder.types.store_key, recorder.origin
+    items = {
+        name if type(name) is str and name.isascii() else store_key(name, place): item
+        for name, item in value.items()
     }
+    kept = {name for name, item in items.items() if name in old and old[name] is origin(item)}
     if not kept:
         return False
+    in_place = old.keys() if list(old) == list(items) else keys_in_place(old, items)
     changed = {}
     for name, item in items.items():
         if name not in kept:
-            check_key(place, name)
             items[name], changed[name] = recorder.take(item, (*place, name))
-    ops: list[Any] = [(REMOVE, (*place, name)) for name in old if name not in items]
+            continue
+        items[name] = old[name]
+        if name not in in_place:
+            changed[name] = pack(old[name], (*place, name))
+    ops: list[Any] = [(REMOVE, (*place, name)) for name in old if name not in in_place]
     ops += [(SET, (*place, name), _Raw(packed)) for name, packed in changed.items()]
     if not ops:  # nothing to record, but earlier undo entries refer to the old dict
         ops, recorder.has_gaps = [None], True
@@ -273,10 +372,8 @@ class _Field(Generic[T]):
         if state is None:
             return self
         recorder = state._recorder
-        if recorder.closed:
-            raise ChangeRejected(recorder.refusal)
-        name = self.name
-        value = recorder.document[name]
+        name, document = self.name, recorder.document
+        value = (document if recorder.refusal is None else recorder.shown(document))[name]
         view = state._views.get(name)
         if view is not None and view._target is value:
             return view
@@ -284,7 +381,9 @@ class _Field(Generic[T]):
             return value
         kind = VIEWS.get(type(value))
         if kind is None:
-            return copy_value(value)
+            return recorder.lend(value, (name,))
+        if name == "messages" and recorder.refusal is not None:
+            kind = MessagesView
         view = state._views[name] = kind(recorder, value, (name,), None)
         return view
 
@@ -292,13 +391,13 @@ class _Field(Generic[T]):
         recorder, name = state._recorder, self.name
         if recorder.refusal is not None:
             raise ChangeRejected(recorder.refusal)
-        if reason := wrong_type(name, unwrap(value)):
-            raise UnsupportedValue(reason, (name,))
-        document = recorder.document
+        document, kind = recorder.document, type(value)
+        if kind is not type(document[name]) or (kind is str and not value.isascii()):
+            value = field_value(name, value)
         recorder.put(document, name, (name,), document[name], value)
 
 
-class StateView:
+class StateView(Proxy):
     """An agent's state as the agent sees it: its fields, to be read and, in a change, assigned."""
 
     __slots__ = ("_recorder", "_views")
@@ -319,18 +418,66 @@ class StateView:
         self._recorder = recorder
         self._views: dict[str, View] = {}
 
+    @property
+    def inbox(self) -> Inbox:
+        """The agent's unread messages."""
+        return Inbox(self._recorder)
+
+    @property
+    def children(self) -> dict[str, str]:
+        """The kind of each agent that this one has spawned, by id."""
+        return dict(self.tool_contexts.get(RUNTIME, {}).get(life.CHILDREN, {}))
+
+    @property
+    def parent(self) -> str | None:
+        """The id of the agent that spawned this one."""
+        return life.parent_of(self._recorder.document)
+
+    def spawn(
+        self,
+        agent_id: IdLike,
+        *,
+        kind: life.KindLike,
+        task: Any = None,
+        labels: life.LabelsLike | None = None,
+        topic: str = "children",
+    ) -> str:
+        """Start a child if this change counts, and return its id. Spawning it again does nothing.
+
+        When it ends, this agent gets one message of ``topic``, whose payload has ``agent_id``,
+        ``value`` and ``error``. An id that another agent has is such an error.
+        """
+        start = life.StartRecord(
+            life.kind_name(kind), life.as_labels(labels), topic=as_id(topic, "topic")
+        )
+        return life.add_child(self._recorder, agent_id, start, task)
+
+    def then(self, following: life.NextStep) -> None:
+        """As returning a `Wait`, `Done` or `Failed` from the step, but as part of this change: no
+        crash comes between the two.
+        """
+        life.set_next(self._recorder, following)
+
+    def _stored(self) -> Any:
+        return MapView(self._recorder, self._recorder.document, (), None)._stored()
+
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in FIELDS)
         return f"StateView({fields})"
 
 
-def read_only(document: Document, refusal: str = READ_ONLY) -> StateView:
+def read_only(
+    document: Document, refusal: str = READ_ONLY, *, types: Types = NO_TYPES
+) -> StateView:
     """A read-only view of a document, which reflects later changes of the document."""
-    return Recorder(document, refusal).view
+    return Recorder(document, refusal, types=types).view
 
 
 def plain(value: Any) -> Any:
     """A plain deep copy of a view, of a whole state (as a dict of its fields), or of any value."""
-    if isinstance(value, StateView):
+    if isinstance(value, StateView | AgentState):
         return {name: plain(getattr(value, name)) for name in FIELDS}
-    return copy_value(unwrap_deep(value))
+    if isinstance(value, View):
+        return value.copy()
+    types = Types.any()
+    return types.load(types.store(unwrap_deep(value))[0])

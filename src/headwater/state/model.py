@@ -11,7 +11,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.errors import InvalidState, UnsupportedValue
-from headwater.state.values import SCALARS, canonical, copy_value, pack
+from headwater.state.equivalents import as_builtin
+from headwater.state.special import Refused, check_text
+from headwater.state.tags import MARK_BYTES
+from headwater.state.types import NO_TYPES, Proxy, Types
+from headwater.state.values import SCALARS, canonical, copy_and_pack, pack
 
 Document = dict[str, Any]
 
@@ -61,6 +65,21 @@ def wrong_type(name: str, value: Any) -> str | None:
     return f"{name} must be {wanted}, not {type(value).__name__}"
 
 
+def field_value(name: str, value: Any) -> Any:
+    """``value`` as the builtin that a field holds; `UnsupportedValue` if it has another type."""
+    types = FIELD_TYPES[name]
+    if types is None:
+        return value
+    try:
+        if type(value) not in types:
+            value = as_builtin(value)
+            if reason := wrong_type(name, value._stored() if isinstance(value, Proxy) else value):
+                raise UnsupportedValue(reason, (name,))
+        return check_text(value) if type(value) is str and not value.isascii() else value
+    except Refused as error:
+        raise UnsupportedValue(f"{name} cannot be stored: {error.reason}", (name,)) from None
+
+
 @dataclass(slots=True, eq=False)
 class AgentState:
     """A plain copy of an agent's state, the caller's own: changing it changes nothing elsewhere.
@@ -82,30 +101,41 @@ class AgentState:
     tool_contexts: dict[str, Any] = field(default_factory=dict)
     metadata: dict[str, Any] = field(default_factory=dict)
 
-    def to_document(self) -> Document:
-        """A document with deep copies of the fields; `UnsupportedValue` names what cannot be."""
-        document = {name: getattr(self, name) for name in FIELDS}
-        for name, value in document.items():
-            if reason := wrong_type(name, value):
-                raise UnsupportedValue(reason, (name,))
-        copied: Document = copy_value(document)
-        return copied
+    def to_document(self, types: Types | None = None) -> Document:
+        """A document with deep copies of the fields; `UnsupportedValue` names what cannot be.
+
+        Without ``types``, objects need not be of a named class.
+        """
+        fields = {name: field_value(name, getattr(self, name)) for name in FIELDS}
+        document: Document = (types or Types.any()).store(fields)[0]
+        return document
 
     @classmethod
-    def from_document(cls, agent_id: str, document: Document) -> AgentState:
+    def from_document(
+        cls, agent_id: str, document: Document, types: Types = NO_TYPES
+    ) -> AgentState:
         """The state that a document holds, as a deep copy."""
-        return cls(agent_id, **copy_value(document))
+        fields, packed = copy_and_pack(document)
+        return cls(agent_id, **(types.load(fields) if MARK_BYTES in packed else fields))
 
     def __eq__(self, other: object) -> bool:
         if type(other) is not AgentState:
             return NotImplemented
         mine, theirs = ([state.agent_id, *_values(state)] for state in (self, other))
         try:
-            return canonical(mine) == canonical(theirs)
+            store = Types.any().store
+            return canonical(store(mine)[0]) == canonical(store(theirs)[0])
         except UnsupportedValue:
             return mine == theirs
 
     __hash__ = None  # type: ignore[assignment]
+
+
+def document_of(state: AgentState, types: Types) -> Document:
+    """The document of an application's state; a subclass's ``to_document`` may take no types."""
+    if type(state).to_document is AgentState.to_document:
+        return state.to_document(types)
+    return state.to_document()
 
 
 def _values(state: AgentState) -> list[Any]:
@@ -138,9 +168,9 @@ def broken_rule(document: Document) -> tuple[str, str] | None:
     """The first rule that a state breaks ("session_id", "status", "step" or "max_steps"), and what
     is wrong; None for a valid one. Fast, because it checks every change.
     """
-    for name in ("session_id", "status"):
-        if not document[name]:
-            return name, f"{name} is required, but empty"
+    if not (document["session_id"] and document["status"]):
+        name = "status" if document["session_id"] else "session_id"
+        return name, f"{name} is required, but empty"
     step, limit = document["step"], document["max_steps"]
     if step < 0:
         return "step", "step is below 0"

@@ -19,6 +19,8 @@ keeps its type.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -59,6 +61,15 @@ def encode_patch(ops: Sequence[Op]) -> bytes:
     return _encode([_packed_op(op) for op in ops])
 
 
+def keys_in_place(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
+    """The keys that can stay where they are while ``old`` becomes ``new``, order included.
+
+    SET adds a key at the end, so all others have to be removed and set again.
+    """
+    remaining = iter(old)
+    return set(takewhile(lambda key: key in remaining, new))
+
+
 def whole_patch(document: Document) -> bytes:
     """The packed patch that turns the empty document into ``document``."""
     return encode_patch([(SET, (name,), value) for name, value in document.items()])
@@ -89,13 +100,16 @@ def decode_patch(data: bytes) -> list[Op]:
     return [tuple(op) if type(op) is list else op for op in ops]
 
 
-def apply_patch(document: Document, ops: Sequence[Op]) -> None:
+def apply_patch(document: Document, ops: Sequence[Op], own: set[int] | None = None) -> None:
     """Apply all operations, in place and in order, or none.
 
     Total and deterministic: whatever `decode_patch` returned either applies or raises `PatchError`
     and leaves the document's values as they were. So does any other exception, which only the
     process itself can cause: `MemoryError`, `RecursionError`, one from a signal. Values are copied
     into the document, so the same operations can be applied to another one.
+
+    With ``own``, the document shares its containers with readers, except those with these ids.
+    A shared one is replaced by a shallow copy before it changes, whose id is added.
     """
     if type(ops) not in _ARRAYS:
         raise PatchError("a patch is a list of operations")
@@ -104,6 +118,8 @@ def apply_patch(document: Document, ops: Sequence[Op]) -> None:
     undo: Undo = []
     try:
         for op in ops:
+            if own is not None:
+                _unshare(document, op, own)
             if not _put_scalar(document, op, undo):
                 _apply(document, op, undo)
     except BaseException as error:
@@ -111,6 +127,22 @@ def apply_patch(document: Document, ops: Sequence[Op]) -> None:
         if isinstance(error, UnsupportedValue):
             raise PatchError(str(error)) from None
         raise
+
+
+def _unshare(document: Document, op: Any, own: set[int]) -> None:
+    """Copy the shared containers on the path of an operation. That changes no value, so it needs
+    no undoing. A stale id is harmless: whatever reuses it is newer than all that is shared.
+    """
+    node: Any = document
+    with suppress(LookupError, TypeError):  # applying it says what is wrong
+        for key in op[1] if op[0] in (APPEND, SPLICE) else op[1][:-1]:
+            child = node[key]
+            if type(child) is not dict and type(child) is not list:
+                return
+            if id(child) not in own:
+                child = node[key] = child.copy()
+                own.add(id(child))
+            node = child
 
 
 def _restore(document: Document, undo: Undo) -> None:
@@ -278,8 +310,9 @@ def _brief(value: Any) -> str:
 # (UNSET, map or list, key, old)                    the value under a key, or `MISSING`
 # (UNSPLICE, list, index, count, old, old size)     ``old`` in place of ``count`` new items
 # (REFILL, map or set, old)                         all that it held
+# (REINSERT, map, key, old, keys)                   a removed value; ``keys`` were the first ones
 Undo = list[tuple[Any, ...]]
-UNSET, UNSPLICE, REFILL = range(3)
+UNSET, UNSPLICE, REFILL, REINSERT = range(4)
 
 
 def roll_back(undo: Undo) -> None:
@@ -296,6 +329,11 @@ def roll_back(undo: Undo) -> None:
                 container.pop(key, None)
             else:
                 container[key] = old
+        elif kind == REINSERT:
+            key, old, first = rest
+            container[key] = old
+            undo[-1] = (REFILL, container, dict.fromkeys(first) | container)
+            continue
         else:
             container.clear()
             container.update(rest[0])

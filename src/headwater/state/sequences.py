@@ -8,9 +8,11 @@ from typing import Any
 
 from msgspec import Raw
 
-from headwater.state.patch import APPEND, REMOVE, SPLICE, UNSPLICE
-from headwater.state.values import SCALARS, copy_and_pack, copy_value, pack
-from headwater.state.views import VIEWS, View, unwrap, unwrap_all
+from headwater.errors import UnsupportedValue
+from headwater.state.patch import APPEND, MISSING, REMOVE, SPLICE, UNSPLICE
+from headwater.state.tags import has_tags
+from headwater.state.values import SCALARS, pack
+from headwater.state.views import VIEWS, View, value_of
 
 
 class ListView(View):
@@ -39,13 +41,16 @@ class ListView(View):
             if index < len(target := self._read()):
                 yield self._show(target[index], index)
 
+    def __contains__(self, item: object) -> bool:
+        return value_of(item) in self._searched_for(item)
+
     def index(self, value: Any, *bounds: int) -> int:
         """As `list.index`."""
-        return int(self._read().index(unwrap(value), *bounds))
+        return int(self._searched_for(value).index(value_of(value), *bounds))
 
     def count(self, value: Any) -> int:
         """As `list.count`."""
-        return int(self._read().count(unwrap(value)))
+        return int(self._searched_for(value).count(value_of(value)))
 
     def append(self, value: Any) -> None:
         """As `list.append`."""
@@ -58,7 +63,7 @@ class ListView(View):
 
     def extend(self, values: Iterable[Any]) -> None:
         """As `list.extend`; where one value is unsupported, nothing changes."""
-        items = unwrap_all(values)
+        items = list(values)
         size = len(self._read())
         if len(items) == 1:
             self.append(items[0])
@@ -78,12 +83,12 @@ class ListView(View):
             index = index if index >= 0 else index + len(target)
             self._recorder.put(target, index, (*path, index), old, value)
             return
-        items = unwrap_all(value)
+        items = list(value)
         start, stop, step = index.indices(len(target))
         if step == 1:
             self._splice(start, max(start, stop), items)
             return
-        changed = target.copy()
+        changed = list(self)
         changed[index] = items
         self._splice(0, len(target), changed)
 
@@ -109,7 +114,7 @@ class ListView(View):
         self._place()
         if not self._target:
             raise IndexError("pop from empty list")
-        value = copy_value(self._target[index])
+        value = self._recorder.load(self._target[index])
         del self[index]
         return value
 
@@ -128,10 +133,10 @@ class ListView(View):
     def sort(self, *, key: Callable[[Any], Any] | None = None, reverse: bool = False) -> None:
         """As `list.sort`; the key function gets views of containers."""
         target = self._read()
-        if key is None:
+        if key is None and not has_tags(target):
             ordered = sorted(target, reverse=reverse)
         else:
-            keys = [key(item) for item in self]
+            keys = self._value() if key is None else [key(item) for item in self]
             order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
             ordered = [target[i] for i in order]
         self._reorder(ordered)
@@ -144,7 +149,7 @@ class ListView(View):
         if times < 1:
             self.clear()
         else:
-            self.extend(self._read() * (as_index(times) - 1))
+            self.extend(list(self) * (as_index(times) - 1))
         return self
 
     def __add__(self, other: Any) -> Any:
@@ -162,7 +167,7 @@ class ListView(View):
         """Replace ``[start:stop]`` by the items; what stands there already stays where it is."""
         path, target, recorder = self._place(), self._target, self._recorder
         old = target[start:stop]
-        head, tail = common_ends(old, items)
+        head, tail = common_ends(old, items, recorder.origin)
         new, old = items[head : len(items) - tail], old[head : len(old) - tail]
         if not new and not old:
             return
@@ -184,35 +189,61 @@ class ListView(View):
         recorder.ops.append((SPLICE, path, 0, size, Raw(packed)))
 
 
+class MessagesView(ListView):
+    """The read-only ``messages``. OpenAI's SDK converts its ``input`` only if it is a `list`."""
+
+    __slots__ = ()
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return list
+
+
 class SetView(View):
     """A set inside the document; its elements cannot change, so they come as they are."""
 
     __slots__ = ()
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._read())
+        return iter(self._value())
+
+    def __contains__(self, element: object) -> bool:
+        return self._element(element) in self._read()
+
+    def _element(self, element: Any) -> Any:
+        """The stored form of the element that equals this one, if the set has one."""
+        types, element = self._recorder.types, value_of(element)
+        try:
+            stored = types.store(element)[0]
+        except UnsupportedValue:
+            return element
+        if has_tags(stored) or (
+            types.members and type(element) is not set and element in types.members
+        ):
+            return next((each for each in self._read() if types.load(each) == element), MISSING)
+        return element
 
     def add(self, element: Any) -> None:
         """As `set.add`."""
         path, target = self._place(), self._target
-        if element not in target:
-            own = copy_value({element}, path)
+        if element not in self:
+            own = self._recorder.take({element}, path)[0]
             self._recorder.record_set(path, target)
             target.update(own)
 
     def discard(self, element: Any) -> None:
         """As `set.discard`."""
         self._place()
-        if element in self._target:
+        if element in self:
             self.remove(element)
 
     def remove(self, element: Any) -> None:
         """As `set.remove`."""
-        path, target = self._place(), self._target
-        if element not in target:
+        path, target, stored = self._place(), self._target, self._element(element)
+        if stored not in target:
             raise KeyError(element)
         self._recorder.record_set(path, target)
-        target.remove(element)
+        target.remove(stored)
 
     def pop(self) -> Any:
         """As `set.pop`."""
@@ -220,7 +251,7 @@ class SetView(View):
         if not target:
             raise KeyError("pop from an empty set")
         self._recorder.record_set(path, target)
-        return target.pop()
+        return self._recorder.load(target.pop())
 
     def clear(self) -> None:
         """As `set.clear`."""
@@ -258,28 +289,28 @@ class SetView(View):
         # First: iterating a generator may change the state.
         given = [
             each if isinstance(each, set | frozenset) else list(each)
-            for each in map(unwrap, others)
+            for each in map(value_of, others)
         ]
         path, target = self._place(), self._target
-        changed = target.copy()
+        changed = self._plain().copy()
         if method(changed, *given) is NotImplemented:
             raise TypeError(f"not a set: {type(others[0]).__name__}")
-        own, packed = copy_and_pack(changed, path)
+        own, packed = self._recorder.types.store(changed, path)
         if packed != pack(target, path):
             self._recorder.refill_set(path, target, own, packed)
         return self
 
     def __or__(self, other: Any) -> Any:
-        return self._plain() | unwrap(other)
+        return self._plain() | value_of(other)
 
     def __and__(self, other: Any) -> Any:
-        return self._plain() & unwrap(other)
+        return self._plain() & value_of(other)
 
     def __sub__(self, other: Any) -> Any:
-        return self._plain() - unwrap(other)
+        return self._plain() - value_of(other)
 
     def __xor__(self, other: Any) -> Any:
-        return self._plain() ^ unwrap(other)
+        return self._plain() ^ value_of(other)
 
     __ror__ = __or__
     __rand__ = __and__
@@ -317,7 +348,7 @@ class SetView(View):
         return self._plain().isdisjoint(other)
 
     def _plain(self) -> set[Any]:
-        target: set[Any] = self._read()
+        target: set[Any] = self._value()
         return target
 
 
@@ -327,15 +358,15 @@ VIEWS[list] = ListView
 VIEWS[set] = SetView
 
 
-def common_ends(old: list[Any], new: list[Any]) -> tuple[int, int]:
+def common_ends(old: list[Any], new: list[Any], origin: Callable[[Any], Any]) -> tuple[int, int]:
     """How many items at the start, and how many at the end, are the very same in both lists."""
     limit = min(len(old), len(new))
     head = 0
-    while head < limit and old[head] is new[head]:
+    while head < limit and old[head] is origin(new[head]):
         head += 1
     limit -= head
     tail = 0
-    while tail < limit and old[-1 - tail] is new[-1 - tail]:
+    while tail < limit and old[-1 - tail] is origin(new[-1 - tail]):
         tail += 1
     return head, tail
 

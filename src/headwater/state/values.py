@@ -1,4 +1,6 @@
-"""Values that a state can hold, and their lossless MessagePack form.
+"""Values that a document can hold, and their lossless MessagePack form.
+
+An application's other values are converted to these by `headwater.state.types`.
 
 Supported are None, bool, int of any size, float (NaN and its bits, infinities, -0.0), str, bytes,
 datetime (naive, with a fixed offset, or with a ZoneInfo), date, UUID, Decimal, tuple, set,
@@ -103,6 +105,21 @@ def copy_value(value: Any, path: Sequence[PathItem] = ()) -> Any:
     elif kind in SCALARS:
         return value
     return copy_and_pack(value, path)[0]
+
+
+def copy_stored(value: Any) -> Any:
+    """:func:`copy_value` for a part of a document, which needs no check. It shares the texts."""
+    if type(value) is dict:
+        copied: Any = value.copy()
+        items: Any = value.items()
+    elif type(value) is list:
+        copied, items = value.copy(), enumerate(value)
+    else:
+        return copy_value(value)
+    for key, item in items:
+        if type(item) not in SCALARS:
+            copied[key] = copy_stored(item)
+    return copied
 
 
 def copy_and_pack(value: Any, path: Sequence[PathItem] = ()) -> tuple[Any, bytes]:

@@ -3,38 +3,44 @@
 A view behaves like the dict, list or set that it shows. It reads the document itself, and hands out
 further views for containers; a change goes into the document at once, and into the recorder as one
 operation. What is assigned is copied: changing the assigned object afterwards changes nothing here.
-What is taken out (``pop``) comes as a plain copy.
+What is taken out (``pop``) comes as a plain copy. Views convert between the stored forms in the
+document and the application's values; see `headwater.state.types`.
 """
 
 from __future__ import annotations
 
 from collections.abc import (
     ItemsView,
-    Iterable,
     Iterator,
     KeysView,
     MutableMapping,
     ValuesView,
 )
+from copy import deepcopy
 from datetime import date, datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from enum import Enum
+from typing import TYPE_CHECKING, Any, NoReturn
 from uuid import UUID
 
 from headwater.errors import ChangeRejected, PathItem, UnsupportedValue, format_path
-from headwater.state.patch import MISSING, REFILL, REMOVE, SET, UNSET
-from headwater.state.special import Refused, check_text
-from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP, copy_value
+from headwater.state.equivalents import as_builtin
+from headwater.state.loans import Place
+from headwater.state.patch import MISSING, REFILL, REMOVE, SET
+from headwater.state.special import Refused
+from headwater.state.tags import has_tags, is_tagged
+from headwater.state.types import Proxy, shown_path
+from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP
 
 if TYPE_CHECKING:
     from headwater.state.draft import Recorder
 
-Place = tuple[PathItem, ...]
+READ_ONLY = "this state is read-only; use agent.change() to change it"
 
-_PLAIN = SCALARS | {datetime, date, UUID, Decimal, frozenset}
+_PLAIN = SCALARS | {datetime, date, UUID, Decimal}
 
 
-class View:
+class View(Proxy):
     """Base class of the views: their path, and whether they may still be used."""
 
     __slots__ = ("_parent", "_path", "_recorder", "_target")
@@ -48,9 +54,23 @@ class View:
 
     def _read(self) -> Any:
         """The container itself, as long as it may be read."""
-        if self._recorder.closed:
-            raise ChangeRejected(self._recorder.refusal)
-        return self._target
+        recorder = self._recorder
+        return self._target if recorder.refusal is None else recorder.shown(self._target)
+
+    def _stored(self) -> Any:
+        return self._recorder.current(self._recorder.whole(self._target))
+
+    def _value(self) -> Any:
+        """The container with the application's values, which the caller must not change."""
+        target = self._recorder.whole(self._target)
+        return self.copy() if has_tags(target) else target
+
+    def _searched_for(self, item: Any) -> Any:
+        """As `_value`, without its cost if no tagged form can equal ``item``."""
+        is_plain = item.isascii() if type(item) is str else type(item) in _PLAIN
+        if is_plain and not (self._recorder.types.members and item in self._recorder.types.members):
+            return self._read()
+        return self._value()
 
     def _place(self) -> Place:
         """Where the container stands now, as long as it may be changed."""
@@ -76,8 +96,8 @@ class View:
                     self._path = (*path, key)
                     return self._path
         raise ChangeRejected(
-            f"{format_path(self._path)} was replaced or removed after it was read here; "
-            "read it again from the state"
+            f"{format_path(shown_path(self._path))} was replaced or removed after it was read "
+            "here; read it again from the state"
         )
 
     def _show(self, value: Any, key: PathItem) -> Any:
@@ -88,35 +108,35 @@ class View:
         view = VIEWS.get(kind)
         if view is not None:
             return view(self._recorder, value, (*self._path, key), self)
-        return value if _frozen(value) else copy_value(value)
+        return value if _frozen(value) else self._recorder.lend(value, (*self._path, key))
 
     def __len__(self) -> int:
         return len(self._read())
 
-    def __contains__(self, item: object) -> bool:
-        return unwrap(item) in self._read()
-
     def __repr__(self) -> str:
-        return repr(self._read())
+        return repr(self._value())
 
     def __eq__(self, other: object) -> bool:
-        return bool(self._read() == unwrap(other))
+        if type(other) is type(self._target) and len(other) != len(self):  # type: ignore[arg-type]
+            return False
+        return bool(self._value() == value_of(other))
 
     def __lt__(self, other: Any) -> bool:
-        return bool(self._read() < unwrap(other))
+        return bool(self._value() < value_of(other))
 
     def __le__(self, other: Any) -> bool:
-        return bool(self._read() <= unwrap(other))
+        return bool(self._value() <= value_of(other))
 
     def __gt__(self, other: Any) -> bool:
-        return bool(self._read() > unwrap(other))
+        return bool(self._value() > value_of(other))
 
     def __ge__(self, other: Any) -> bool:
-        return bool(self._read() >= unwrap(other))
+        return bool(self._value() >= value_of(other))
 
     def copy(self) -> Any:
         """A plain deep copy."""
-        return copy_value(self._read())
+        self._read()
+        return self._recorder.load(self._target)
 
     __copy__ = copy
 
@@ -132,69 +152,124 @@ class MapView(View):
 
     __slots__ = ()
 
-    def __getitem__(self, key: str) -> Any:
-        value = self._read()[key]
+    def _key(self, key: Any) -> str:
+        """The stored form of a key, or of an equal one in this map. Raises `UnsupportedValue`."""
+        types, target = self._recorder.types, self._read()
+        stored = key if type(key) is str and key.isascii() else types.store_key(key, self._path)
+        if types.members and stored not in target:
+            builtin = as_builtin(key)
+            for equal in (builtin, *types.members.get(builtin, ())):
+                if (other := types.store_key(equal)) in target:
+                    return other
+        if isinstance(key, Enum) and stored not in target:  # its class may have had another name
+            return next((other for other in target if types.load_key(other) is key), stored)
+        return stored
+
+    def _existing(self, key: Any) -> str | None:
+        """The stored form of a key that this map has."""
+        target = self._read()
+        if type(key) is str and key.isascii() and key in target:
+            return key
+        try:
+            stored = self._key(key)
+        except UnsupportedValue:
+            hash(key)  # TypeError, as from a dict
+            return None
+        return stored if stored in target else None
+
+    def __contains__(self, key: object) -> bool:
+        return self._existing(key) is not None
+
+    def __getitem__(self, key: Any) -> Any:
+        target = self._read()
+        if type(key) is not str or key not in target or not key.isascii():
+            if (stored := self._existing(key)) is None:
+                raise KeyError(key)
+            key = stored
+        value = self._read()[key]  # another thread may have begun a draft since
         return value if type(value) in SCALARS else self._show(value, key)
 
-    def get(self, key: str, default: Any = None) -> Any:
+    def get(self, key: Any, default: Any = None) -> Any:
         """As `dict.get`."""
-        value = self._read().get(key, MISSING)
-        return default if value is MISSING else self._show(value, key)
+        stored = self._existing(key)
+        value = self._read().get(stored, MISSING)
+        return default if value is MISSING else self._show(value, stored or "")
 
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._read())
+    def __iter__(self) -> Iterator[Any]:
+        return self._loaded(self._read())
 
-    def __reversed__(self) -> Iterator[str]:
-        keys: Iterator[str] = reversed(self._read())
-        return keys
+    def __reversed__(self) -> Iterator[Any]:
+        return self._loaded(reversed(self._read()))
 
-    def keys(self) -> KeysView[str]:
+    def _loaded(self, keys: Any) -> Iterator[Any]:
+        load = self._recorder.types.load_key
+        if self._recorder.refusal is not None:  # another caller may change the map meanwhile
+            keys = tuple(keys)
+        return (key if key.isascii() else load(key) for key in keys)
+
+    def keys(self) -> KeysView[Any]:
         """As `dict.keys`."""
         return KeysView(self)
 
     def values(self) -> ValuesView[Any]:
         """As `dict.values`."""
-        return ValuesView(self)
+        return ValuesView(self._entries())
 
-    def items(self) -> ItemsView[str, Any]:
-        """As `dict.items`."""
-        return ItemsView(self)
+    def items(self) -> ItemsView[Any, Any]:
+        """As `dict.items`.
 
-    def __setitem__(self, key: str, value: Any) -> None:
-        path = self._place()
-        if type(key) is not str or not key.isascii():
-            check_key(path, key)
-        target = self._target
-        self._recorder.put(target, key, (*path, key), target.get(key, MISSING), value)
+        A read-only item of a list, such as a message, gives real lists and dicts: SDKs hand the
+        fields that they do not know to a JSON encoder, which takes no views.
+        """
+        if self._recorder.refusal is not None and type(self._path[-1]) is int:
+            return ItemsView(_read_only_copy(self.copy()))
+        return ItemsView(self._entries())
 
-    def __delitem__(self, key: str) -> None:
-        path, target = self._place(), self._target
-        old = target[key]
-        recorder = self._recorder
-        recorder.undo.append((UNSET, target, key, old))
-        del target[key]
-        recorder.ops.append((REMOVE, (*path, key)))
+    def _entries(self) -> Any:
+        """For a reader a copy of the entries, of which another caller may remove some."""
+        if self._recorder.refusal is None:
+            return self
+        target = self._read().copy()
+        return dict(
+            zip(self._loaded(target), map(self._show, target.values(), target), strict=True)
+        )
 
-    def pop(self, key: str, default: Any = MISSING) -> Any:
+    def __setitem__(self, key: Any, value: Any) -> None:
+        path, target, recorder = self._place(), self._target, self._recorder
+        if type(key) is not str or not key.isascii() or recorder.types.members:
+            key = self._key(key)
+        recorder.put(target, key, (*path, key), target.get(key, MISSING), value)
+
+    def __delitem__(self, key: Any) -> None:
+        path, target, recorder = self._place(), self._target, self._recorder
+        if (stored := self._existing(key)) is None:
+            raise KeyError(key)
+        recorder.note_removal(target, stored)
+        del target[stored]
+        recorder.ops.append((REMOVE, (*path, stored)))
+
+    def pop(self, key: Any, default: Any = MISSING) -> Any:
         """As `dict.pop`; a container comes as a plain copy."""
         self._place()
-        if key not in self._target and default is not MISSING:
+        if (stored := self._existing(key)) is None:
+            if default is MISSING:
+                raise KeyError(key)
             return default
-        value = copy_value(self._target[key])
+        value = self._recorder.load(self._target[stored])
         del self[key]
         return value
 
-    def popitem(self) -> tuple[str, Any]:
+    def popitem(self) -> tuple[Any, Any]:
         """As `dict.popitem`; a container comes as a plain copy."""
         self._place()
-        for key in reversed(self._target):
+        for key in reversed(self):
             return key, self.pop(key)
         raise KeyError("popitem(): dictionary is empty")
 
-    def setdefault(self, key: str, default: Any = None) -> Any:
+    def setdefault(self, key: Any, default: Any = None) -> Any:
         """As `dict.setdefault`."""
         self._place()
-        if key not in self._target:
+        if key not in self:
             self[key] = default
         return self[key]
 
@@ -203,9 +278,9 @@ class MapView(View):
         given = dict(other, **values)  # first: iterating a generator may change the state
         path, target, recorder = self._place(), self._target, self._recorder
         taken = {}
-        for key, value in given.items():
-            check_key(path, key)
-            if unwrap(value) is not target.get(key, MISSING):
+        for name, value in given.items():
+            key = self._key(name)
+            if recorder.origin(value) is not target.get(key, MISSING):
                 taken[key] = recorder.take(value, (*path, key))
         for key, (copied, packed) in taken.items():
             recorder.put_taken(target, key, (*path, key), target.get(key, MISSING), copied, packed)
@@ -235,28 +310,54 @@ VIEWS: dict[type, type[View]] = {dict: MapView}
 """The view for each type of container; list and set register theirs."""
 
 
-def check_key(path: Place, key: Any) -> None:
-    """`UnsupportedValue` where a map of a state cannot have this key."""
-    if type(key) is not str:
-        where = format_path(path)
-        raise UnsupportedValue(f"{where} cannot have a key of type {type(key).__name__}", path)
-    try:
-        check_text(key)
-    except Refused as error:
-        raise UnsupportedValue(f"{format_path(path)}: a key is {error.reason}", path) from None
+def _refuse(*_: Any, **__: Any) -> NoReturn:
+    raise ChangeRejected(READ_ONLY)
+
+
+class _ReadOnlyDict(dict[Any, Any]):
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+    def copy(self) -> Any:
+        return deepcopy(self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+class _ReadOnlyList(list[Any]):
+    __setitem__ = __delitem__ = __iadd__ = __imul__ = clear = pop = _refuse
+    append = extend = insert = remove = reverse = sort = _refuse
+
+    def copy(self) -> Any:
+        return deepcopy(self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+def _read_only_copy(value: Any) -> Any:
+    if type(value) is dict:
+        return _ReadOnlyDict({key: _read_only_copy(item) for key, item in value.items()})
+    return _ReadOnlyList(map(_read_only_copy, value)) if type(value) is list else value
+
+
+def value_of(value: Any) -> Any:
+    """What a view shows, for comparisons; any other value unchanged."""
+    return value._value() if isinstance(value, View) else value
 
 
 def unwrap(value: Any) -> Any:
-    """The container behind a view; any other value unchanged."""
+    """The container behind a view, in its stored form; any other value unchanged."""
     return value._read() if isinstance(value, View) else value
 
 
 def unwrap_deep(value: Any, level: int = 0) -> Any:
-    """The value with every view in it replaced by its container.
+    """The value with every view in it replaced by what it shows.
 
     Raises `Refused` where it is nested deeper than any state.
     """
-    value = unwrap(value)
+    if isinstance(value, View):
+        return value._value()
     kind = type(value)
     if kind in _PLAIN or kind is set:
         return value
@@ -269,11 +370,10 @@ def unwrap_deep(value: Any, level: int = 0) -> Any:
     return value
 
 
-def unwrap_all(values: Iterable[Any]) -> list[Any]:
-    """The values of any iterable, each without its view."""
-    return [unwrap(value) for value in unwrap(values)]
-
-
 def _frozen(value: Any) -> bool:
-    """Whether a tuple, and all that it holds, cannot change."""
-    return all(type(item) in _PLAIN or (type(item) is tuple and _frozen(item)) for item in value)
+    """Whether a tuple or frozenset, and all that it holds, cannot change and has no tag."""
+    if type(value) is frozenset:
+        return not has_tags(value)
+    if type(value) is not tuple or is_tagged(value):
+        return False
+    return all(type(item) in _PLAIN or _frozen(item) for item in value)

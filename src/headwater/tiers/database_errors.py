@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from sqlalchemy.exc import (
     ArgumentError,
     DBAPIError,
@@ -18,6 +20,7 @@ from headwater.errors import (
     TerminalError,
     Unavailable,
 )
+from headwater.text import install_hint
 
 _EXTRAS = {"psycopg": "postgres"}
 
@@ -28,14 +31,24 @@ _BUSY = ("08", "25", "40", "53", "55", "57", "58")  # connection, rollback, reso
 _SQLITE_WRONG = ("SQLITE_AUTH", "SQLITE_CANTOPEN", "SQLITE_PERM", "SQLITE_READONLY")
 _SQLITE_CORRUPT = ("SQLITE_CORRUPT", "SQLITE_NOTADB")
 # libpq tells a refused login in words alone; these are the server's untranslated ones.
-_LOGIN = ("authentication failed", "no pg_hba.conf entry", "does not exist", "not permitted")
+_LOGIN = (
+    "authentication failed",
+    "no pg_hba.conf entry",
+    "does not exist",
+    "not permitted",
+    "no password supplied",
+    "permission denied for",
+    "certificate verify failed",
+    "SSL was required",
+)
+_BAD_OPTION = re.compile(r"invalid (connection option|\w+ value)|bad value for")
 
 
 def to_headwater(error: SQLAlchemyError | ModuleNotFoundError, doing: str) -> HeadwaterError:
     """The Headwater error for ``error``, met while ``doing`` something."""
     if isinstance(error, ModuleNotFoundError):
         extra = _EXTRAS.get(error.name or "")
-        how = f"pip install 'headwater[{extra}]'" if extra else f"pip install {error.name}"
+        how = install_hint(extra) if extra else f"pip install {error.name}"
         return ConfigError(f"{doing}: the package {error.name} is missing: {how}")
     if isinstance(error, ArgumentError | NoSuchModuleError):
         return ConfigError(f"{doing}: {error}")
@@ -59,6 +72,8 @@ def _kind(error: SQLAlchemyError, cause: BaseException) -> type[HeadwaterError]:
     if sqlite.startswith(_SQLITE_CORRUPT):
         return CorruptData
     if isinstance(error, OperationalError) and not state and any(w in str(cause) for w in _LOGIN):
+        return ConfigError
+    if not state and _BAD_OPTION.search(str(cause)):
         return ConfigError
     lost = isinstance(error, DBAPIError) and error.connection_invalidated
     if lost or state.startswith(_BUSY) or isinstance(error, OperationalError | PoolTimeout):

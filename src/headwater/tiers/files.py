@@ -7,7 +7,6 @@ import os
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -15,58 +14,88 @@ from typing import Any
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
-from headwater.errors import ConfigError, HeadwaterError, TerminalError, Unavailable
-from headwater.tiers.keys import folder_of, key_of, path_of
-from headwater.tiers.store import TierEntry
+from headwater.errors import ConfigError
+from headwater.text import install_hint, without_password
+from headwater.tiers.file_errors import mapped, s3_response
+from headwater.tiers.keys import SUFFIX, folder_of, key_of, path_of
+from headwater.tiers.store import TIMEOUT_S, TierEntry, vanished
 
 #: Where local saves are written before they are named; no key is ever spelt like that.
 PARTIAL = ".partial"
 
-_AMISS = (FileExistsError, IsADirectoryError, NotADirectoryError, PermissionError)
+_S3 = ("s3://", "s3a://")
+# By default s3fs answers "no such key" from an earlier listing, and downloads a large value in
+# ranges, which may come from different saves.
+_S3_OPTIONS = {"use_listings_cache": False, "max_concurrency": 1}
 
 
-def open_files(url: str) -> FileStore:
+def open_files(url: str, timeout_s: float = TIMEOUT_S, must_exist: bool = False) -> FileStore:
     """The files below a path or URL. Raises :class:`ConfigError` for one that fsspec cannot use."""
-    with mapped(f"opening {_masked(url)}"):
+    name, is_s3 = _masked(url), url.startswith(_S3)
+    with mapped(f"opening {name}"):
         try:
-            fs, root = fsspec.core.url_to_fs(url)
+            fs, root = fsspec.core.url_to_fs(url, **(_S3_OPTIONS if is_s3 else {}))
         except (ImportError, ValueError) as error:
-            raise ConfigError(f"{_masked(url)} cannot be used as a tier: {error}") from error
+            missing = is_s3 and isinstance(error, ImportError)
+            advice = f": {install_hint('s3')}" if missing else ""
+            raise ConfigError(f"{name} cannot be used as a tier: {error}{advice}") from error
         if isinstance(fs, LocalFileSystem):
-            return LocalFileStore(fs, root)
-    return FileStore(fs, root, _masked(url))
+            return LocalFileStore(fs, root, must_exist)
+    return (S3Store if is_s3 else FileStore)(fs, root, name, timeout_s, must_exist)
 
 
 class FileStore:
     """A file system of fsspec that replaces a file as a whole, as object stores do."""
 
-    def __init__(self, fs: Any, root: str, name: str) -> None:
+    def __init__(
+        self, fs: Any, root: str, name: str, timeout_s: float = TIMEOUT_S, must_exist: bool = False
+    ) -> None:
         self.name = name
         self._fs = fs
         self._root = root.rstrip("/")
+        self._must_exist = must_exist
+        # Asynchronous file systems cancel a call at its time limit.
+        self._limit = {"timeout": timeout_s} if fs.async_impl else {}
 
     def put(self, key: str, sealed: bytes) -> None:
         """One upload."""
         with mapped(f"saving {key!r} to {self.name}"):
-            self._fs.pipe_file(self._path(key), sealed)
+            self._fs.pipe_file(self._path(key), sealed, **self._limit)
+        self._must_exist = True
 
     def get(self, key: str) -> bytes | None:
         """One download."""
         with mapped(f"loading {key!r} from {self.name}"):
+            self._fs.invalidate_cache()
             try:
-                return bytes(self._fs.cat_file(self._path(key)))
-            except FileNotFoundError:
+                found = bytes(self._fs.cat_file(self._path(key), **self._limit))
+            except FileNotFoundError as error:
+                self._confirm_missing(error)
                 return None
+        self._must_exist = True
+        return found
 
     def remove(self, key: str) -> None:
         """One removal."""
-        with mapped(f"deleting {key!r} from {self.name}"), contextlib.suppress(FileNotFoundError):
-            self._fs.rm_file(self._path(key))
+        with mapped(f"deleting {key!r} from {self.name}"):
+            try:
+                self._fs.rm_file(self._path(key), **self._limit)
+            except FileNotFoundError as error:
+                self._confirm_missing(error)
+
+    def _confirm_missing(self, error: FileNotFoundError | None = None) -> None:
+        """Raise unless only a key or prefix is missing: fsspec reports a missing bucket alike."""
+        below = self._root.lstrip("/").partition("/")[2]
+        bucket = self._root.removesuffix(below).rstrip("/")
+        if self._must_exist and not self._fs.exists(bucket, **self._limit):
+            raise vanished(self.name, bucket)
 
     def scan(self, prefix: str) -> Iterator[TierEntry]:
         """A listing of the folder that the prefix names, sorted here: it comes in another order."""
         with mapped(f"listing {self.name}"):
             files = list(self._files(f"{self._root}/{folder_of(prefix)}".rstrip("/")))
+            if not files:
+                self._confirm_missing()
         entries = []
         for path, size_bytes, saved_at_ms in files:
             key = key_of(path[len(self._root) + 1 :])
@@ -77,8 +106,22 @@ class FileStore:
     def _files(self, folder: str) -> Iterator[tuple[str, int, int | None]]:
         """Path, size and time of each file in a folder and below."""
         self._fs.invalidate_cache()
-        for path, info in self._fs.find(folder, detail=True).items():
+        if self._fs.async_impl:
+            found = self._fs.find(folder, detail=True, **self._limit).items()
+        else:
+            found = self._walk(folder)
+        for path, info in found:
             yield path, info["size"], _time_ms(info)
+
+    def _walk(self, folder: str) -> Iterator[tuple[str, dict[str, Any]]]:
+        # The `find` that synchronous file systems inherit omits folders that it cannot list.
+        with contextlib.suppress(FileNotFoundError):
+            for info in self._fs.ls(folder, detail=True):
+                path = info["name"].rstrip("/")
+                if info["type"] != "directory":
+                    yield path, info
+                elif path != folder:
+                    yield from self._walk(path)
 
     def sweep(self, older_than: timedelta) -> int:
         """Object stores drop unfinished uploads by their own rules."""
@@ -91,6 +134,14 @@ class FileStore:
         return f"{self._root}/{path_of(key)}"
 
 
+class S3Store(FileStore):
+    """S3, whose responses say what is missing."""
+
+    def _confirm_missing(self, error: FileNotFoundError | None = None) -> None:
+        if error is not None and s3_response(error)[1] != "NoSuchKey":
+            raise error
+
+
 class LocalFileStore(FileStore):
     """A local directory. A save writes a file aside, has it on the disk, then gives it its name.
 
@@ -98,15 +149,16 @@ class LocalFileStore(FileStore):
     never made again: with its disk unmounted, values would land on another one.
     """
 
-    def __init__(self, fs: LocalFileSystem, root: str) -> None:
-        super().__init__(fs, root, root)
+    def __init__(self, fs: LocalFileSystem, root: str, must_exist: bool = False) -> None:
+        super().__init__(fs, root, root, must_exist=must_exist)
         self._directory = Path(root)
         self._partial = self._directory / PARTIAL
         with mapped(f"opening {root}"):
             if self._directory.exists() and not self._directory.is_dir():
                 raise NotADirectoryError(f"{root} is not a directory")
             self._made = self._partial.is_dir()
-        if self._made:
+            self._check_present()
+        with contextlib.suppress(ConfigError):  # a read-only copy can still be read
             self.sweep(timedelta(hours=1))
 
     def put(self, key: str, sealed: bytes) -> None:
@@ -114,12 +166,12 @@ class LocalFileStore(FileStore):
         target = Path(self._path(key))
         draft = self._partial / uuid.uuid4().hex
         with mapped(f"saving {key!r} to {self.name}"):
+            self._check_present()
             if not self._made:
                 _make_folder(self._partial)
                 self._made = True
-            self._check_present()
             try:
-                with draft.open("xb") as file:
+                with open(draft, "xb", opener=_open_private) as file:
                     file.write(sealed)
                     file.flush()
                     os.fsync(file.fileno())
@@ -129,12 +181,8 @@ class LocalFileStore(FileStore):
                 draft.unlink(missing_ok=True)
             _sync_folder(target.parent)
 
-    def get(self, key: str) -> bytes | None:
-        """The file's content; that there is none counts only while the directory is there."""
-        found = super().get(key)
-        if found is None:
-            self._check_present()
-        return found
+    def _confirm_missing(self, error: FileNotFoundError | None = None) -> None:
+        self._check_present()
 
     def remove(self, key: str) -> None:
         """Remove the file for good; its folder stays for those who write there right now."""
@@ -157,19 +205,24 @@ class LocalFileStore(FileStore):
 
     def _check_present(self) -> None:
         """Raises :class:`Unavailable` where the directory that was there is not any more."""
-        present = self._partial.is_dir()
-        if self._made and not present:
-            raise Unavailable(
-                f"the tier at {self.name} is gone: {self._partial} was there and is missing; mount "
-                "its disk, or restart this process to begin an empty one"
-            )
-        self._made = present
+        was_made = self._made  # read first: another thread may be saving the first value
+        if self._partial.is_dir():
+            self._made = True
+        elif was_made:
+            raise vanished(self.name, self._partial)
+        elif self._must_exist and not self._has_content():
+            raise vanished(self.name, "its content")
+
+    def _has_content(self) -> bool:
+        # A copy of a tier may lack the folder of drafts, which is empty.
+        return any(self._directory.rglob(f"*{SUFFIX}"))
 
     def sweep(self, older_than: timedelta) -> int:
         """Remove unfinished files that were not written to for so long."""
         freed = 0
         with mapped(f"sweeping {self.name}"):
-            for draft in self._partial.iterdir():
+            self._check_present()
+            for draft in self._partial.glob("*"):
                 with contextlib.suppress(FileNotFoundError):
                     status = draft.stat()
                     if time.time() - status.st_mtime >= older_than.total_seconds():
@@ -178,25 +231,8 @@ class LocalFileStore(FileStore):
         return freed
 
 
-@contextmanager
-def mapped(doing: str) -> Iterator[None]:
-    """Raises what a file system raises in the block as Headwater's errors."""
-    try:
-        yield
-    except HeadwaterError:
-        raise
-    except Exception as error:  # each file system has errors of its own
-        raise to_headwater(error, doing) from error
-
-
-def to_headwater(error: Exception, doing: str) -> HeadwaterError:
-    """The Headwater error for ``error``, met while ``doing`` something."""
-    text = f"{doing}: {str(error) or type(error).__name__}"
-    if isinstance(error, _AMISS):
-        return ConfigError(f"{text}; check the path, the credentials and the access rights")
-    if isinstance(error, OSError):
-        return Unavailable(f"{text}; the call can be made again")
-    return TerminalError(f"{text} ({type(error).__name__})")
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
 
 
 def _make_folder(folder: Path, root: Path | None = None) -> None:
@@ -206,7 +242,7 @@ def _make_folder(folder: Path, root: Path | None = None) -> None:
     if folder == root or folder.is_dir():
         return
     _make_folder(folder.parent, root)
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(mode=0o700, exist_ok=True)
     _sync_folder(folder.parent)
 
 
@@ -237,7 +273,7 @@ def _time_ms(info: dict[str, Any]) -> int | None:
 
 def _masked(url: str) -> str:
     """The URL without what may be secret: what stands before an @, and the query."""
-    scheme, separator, rest = url.partition("://")
+    scheme, separator, rest = without_password(url).partition("://")
     if not separator:
         return url
     _, at, shown = rest.partition("?")[0].rpartition("@")

@@ -7,6 +7,19 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Protocol
 
+from headwater.errors import Unavailable
+
+TIMEOUT_S = 30.0
+"""How long a call may take, unless the tier's address has a ``call_timeout``."""
+
+
+def vanished(name: str, part: object) -> Unavailable:
+    """The error for storage that must exist, and of which ``part`` is missing."""
+    return Unavailable(
+        f"the tier at {name} is gone: {part} is missing; check the address and mount its disk, or "
+        "restart the process that writes it to begin an empty one"
+    )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierEntry:

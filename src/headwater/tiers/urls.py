@@ -6,19 +6,26 @@ import os
 import re
 from pathlib import Path
 
+from headwater._compat import deprecated
+from headwater.config import Config
+from headwater.config.durations import parse_duration
 from headwater.errors import ConfigError
+from headwater.text import install_hint, without_password
+from headwater.tiers.bounded import BoundedStore
 from headwater.tiers.memory import MemoryStore
-from headwater.tiers.store import ByteStore
+from headwater.tiers.store import TIMEOUT_S, ByteStore
 from headwater.tiers.tier import Tier
 
 # One letter and a colon would be a drive of Windows.
 _SCHEME = re.compile(r"([a-z][a-z0-9]+)(\+[a-z0-9]+)?:", re.IGNORECASE)
-_CREDENTIALS = re.compile(r"://[^/@]*:[^/]*@|[?&][^=]*(password|secret|token|key)", re.IGNORECASE)
+_TIMEOUT = re.compile(r"(?<=[?&])call_timeout=([^&]*)&?")
 _SQLITE_FILE = re.compile(r"(sqlite[^:]*:///)(?!file:)(.+)")
-_DATABASES = frozenset({"mariadb", "mssql", "mysql", "oracle", "postgresql", "sqlite"})
+_DATABASES = frozenset({"mariadb", "mssql", "mysql", "oracle", "postgres", "postgresql", "sqlite"})
 
 
-def open_tier(url: str | os.PathLike[str]) -> Tier:
+def open_tier(
+    url: str | os.PathLike[str], config: Config | None = None, *, must_exist: bool = False
+) -> Tier:
     """The storage tier at an address; close it, or use it in a ``with`` statement.
 
     ========================================  ====================================================
@@ -29,7 +36,10 @@ def open_tier(url: str | os.PathLike[str]) -> Tier:
     ``postgresql://user:password@host/name``  a database; any that SQLAlchemy knows, by its URL
     ========================================  ====================================================
 
-    A database takes ``?table=NAME``.
+    A database takes ``?table=NAME``. A call may take 30 s, or as long as ``?call_timeout=5m`` says.
+    The first save creates a missing directory, file or table. Until then the tier is empty, or with
+    ``must_exist`` raises :class:`Unavailable`. ``config`` is for the deprecated ``kafka:`` tier.
+
     Raises :class:`ConfigError` for an address that cannot be used, or where a package is missing.
     """
     text = os.fspath(url)
@@ -38,13 +48,31 @@ def open_tier(url: str | os.PathLike[str]) -> Tier:
     if scheme == "memory":
         name = text.partition(":")[2].strip("/")
         return Tier(MemoryStore(name), name and f"memory:{name}")
-    store = _database(text) if scheme in _DATABASES else _files(text)
+    if scheme == "kafka":
+        from headwater.tiers.kafka import KafkaStore
+
+        deprecated("the Kafka tier", "use files, an object store or a database")
+        return Tier(KafkaStore(text, config, must_exist), text)
+    address, timeout_s = _split_timeout(text)
+    connect = _database if scheme in _DATABASES else _files
+    store = BoundedStore(address, timeout_s, lambda: connect(address, timeout_s, must_exist))
     return Tier(store, shareable(text))
+
+
+def _split_timeout(url: str) -> tuple[str, float]:
+    """The address without its ``call_timeout``, and the time limit in seconds."""
+    found = _TIMEOUT.search(url)
+    if found is None:
+        return url, TIMEOUT_S
+    timeout_s = parse_duration(found[1]).total_seconds()
+    if not 0 < timeout_s <= 86_400:
+        raise ConfigError(f"call_timeout must be more than 0 and at most 1d, not {found[1]}")
+    return _TIMEOUT.sub("", url).rstrip("?&"), timeout_s
 
 
 def shareable(url: str) -> str:
     """An address that means the same in every directory; empty if it contains credentials."""
-    if _CREDENTIALS.search(url):
+    if without_password(url) != url:
         return ""
     if not _SCHEME.match(url):
         return str(Path(url).expanduser().absolute())
@@ -53,21 +81,21 @@ def shareable(url: str) -> str:
     return url
 
 
-def _files(url: str) -> ByteStore:
+def _files(url: str, timeout_s: float, must_exist: bool) -> ByteStore:
     try:
         from headwater.tiers.files import open_files
     except ModuleNotFoundError as error:
         raise _missing(error, "tiers") from error
-    return open_files(url)
+    return open_files(url, timeout_s, must_exist)
 
 
-def _database(url: str) -> ByteStore:
+def _database(url: str, timeout_s: float, must_exist: bool) -> ByteStore:
     try:
         from headwater.tiers.database import DatabaseStore
     except ModuleNotFoundError as error:
         raise _missing(error, "tiers") from error
-    return DatabaseStore(url)
+    return DatabaseStore(url, timeout_s, must_exist)
 
 
 def _missing(error: ModuleNotFoundError, extra: str) -> ConfigError:
-    return ConfigError(f"the package {error.name} is missing: pip install 'headwater[{extra}]'")
+    return ConfigError(f"the package {error.name} is missing: {install_hint(extra)}")

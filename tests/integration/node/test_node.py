@@ -112,6 +112,7 @@ def failures(fleet: NodeFleet, agent: str) -> int:
     return fleet.report("bombs", agent).restarts if fleet.has("bombs", agent) else 0
 
 
+@pytest.mark.long
 def test_a_process_that_a_step_forks_is_no_node(fleet: NodeFleet) -> None:
     """It ends with the step, whichever way that ends there."""
     program = fleet.running_node("forks", "tests.support.bombs")

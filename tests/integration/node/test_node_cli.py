@@ -117,6 +117,7 @@ def test_an_agent_that_keeps_making_invalid_states_is_paused_with_the_reason(
     fleet.await_route("i-1", "n1", "DONE")
 
 
+@pytest.mark.long
 def test_agents_of_a_dead_node_are_shown_as_down(fleet: NodeFleet, config: Config) -> None:
     """A command to it gets no answer."""
     dead = fleet.running_node("n2")

@@ -93,6 +93,7 @@ def owner(fleet: NodeFleet, agent: str) -> int:
     return fleet.report("n3", agent).epoch if fleet.has("n3", agent) else 0
 
 
+@pytest.mark.long
 def test_a_drained_node_hands_over_and_one_that_returns_picks_up(fleet: NodeFleet) -> None:
     """SIGTERM: agents go to peers and the exit code is 0. What nobody took goes on when the node
     is there again, paused if it was; a DRAIN of before is not obeyed again.
@@ -154,6 +155,7 @@ def test_nodes_that_end_together_do_not_wait_for_each_other(
         assert time.monotonic() - began_s < 10
 
 
+@pytest.mark.long
 def test_a_node_that_crashes_is_started_again(fleet: NodeFleet) -> None:
     """By its supervisor, at once and under its name: it goes on with its agents."""
     supervisor = fleet.running_node("n7", "--supervise")

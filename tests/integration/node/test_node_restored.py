@@ -17,6 +17,7 @@ from tests.support.stage import compacting
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
 
 
+@pytest.mark.long
 def test_agents_run_again_on_other_nodes(
     config: Config, headwater_kafka: Kafka, tmp_path: Path
 ) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException, TopicPartition
+from confluent_kafka.admin import ConfigEntry
 
 from tests.simulation.broker.client import Client, failure
 from tests.simulation.broker.partition import NO_LEADER, Partition
@@ -17,6 +19,15 @@ _TIMEOUT_S = 60.0
 
 class AdminClient(Client):
     """In place of confluent_kafka.admin.AdminClient."""
+
+    def __init__(self, conf: Mapping[str, Any], **more: Any) -> None:
+        super().__init__(conf, **more)
+        if conf.get("debug") == "feature":
+            line = "ApiKey ConsumerGroupHeartbeat (68) Versions 0..1"
+            more["logger"].log(logging.DEBUG, "%s [%s] %s", "APIVERSION", "admin", line)
+
+    def poll(self, timeout: float = 0) -> int:
+        return 0
 
     def _future(self, call: Callable[[], Any]) -> Future[Any]:
         """What a request comes to; one after another, unlike librdkafka's."""
@@ -71,12 +82,26 @@ class AdminClient(Client):
             if name not in self.cluster.topics:
                 return KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
             settings = self.cluster.topics[name][0].settings
-            return {key: SimpleNamespace(name=key, value=value) for key, value in settings.items()}
+            return {key: ConfigEntry(key, value) for key, value in settings.items()}
 
         def request(name: str) -> Future[Any]:
             return self._future(lambda: self._request(lambda: entries(name), request_timeout))
 
         return {resource: request(resource.name) for resource in resources}
+
+    # Groups.
+
+    def describe_consumer_groups(
+        self, names: Iterable[str], request_timeout: float = _TIMEOUT_S
+    ) -> dict[str, Future[Any]]:
+        def describe(name: str) -> SimpleNamespace:
+            members = self.cluster.groups[name]._members
+            return SimpleNamespace(members=[SimpleNamespace(member_id=m) for m in members])
+
+        def request(name: str) -> Future[Any]:
+            return self._future(lambda: self._request(lambda: describe(name), request_timeout))
+
+        return {name: request(name) for name in names}
 
     # Offsets.
 

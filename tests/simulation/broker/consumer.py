@@ -113,7 +113,7 @@ class Fetcher:
             view = position.partition.view(self._node)
             if view is None or not view.start <= at <= view.high:
                 return True
-            if at < (view.last_stable_offset if client.committed else view.high):
+            if at < (view.last_stable_offset if client.reads_committed else view.high):
                 return True
         return False
 
@@ -148,11 +148,11 @@ class Fetcher:
             if view is None:
                 found.append((position, version, None, [], 0))
                 continue
-            end = view.last_stable_offset if client.committed else view.high
+            end = view.last_stable_offset if client.reads_committed else view.high
             messages: list[Message] = []
             behind = at
             if view.start <= at < end:
-                messages, behind = partition.read(at, end, client.committed, client.max_fetch)
+                messages, behind = partition.read(at, end, client.reads_committed, client.max_fetch)
             found.append((position, version, (view.start, view.high, end), messages, behind))
         self._since = 0.0
         number = client.connection(self._node)
@@ -195,7 +195,7 @@ class Consumer(Client):
         super().__init__(conf, **more)
         get = self.conf.get
         self.lock = threading.RLock()
-        self.committed = get("isolation.level") != "read_uncommitted"
+        self.reads_committed = get("isolation.level") != "read_uncommitted"
         self.max_fetch = get("fetch.message.max.bytes", 1 << 20)
         self._min_queued = get("queued.min.messages", 100_000)
         self._max_queued = get("queued.max.messages.kbytes", 1 << 16) * 1024
@@ -206,6 +206,7 @@ class Consumer(Client):
         self._positions: dict[Partition, Position] = {}
         self._queue: deque[Fetched] = deque()
         self._watermarks: dict[Partition, tuple[int, int]] = {}
+        self._returned: dict[Partition, int] = {}
         self._waiting: kernel.Thread | None = None
         self._member: Member | None = None
 
@@ -322,6 +323,8 @@ class Consumer(Client):
         return found
 
     def _delivered(self, position: Position, taken: list[Message]) -> None:
+        if taken[-1].error() is None:
+            self._returned[position.partition] = (taken[-1].offset() or 0) + 1
         if taken[-1].error() is not None:
             return
         full = (
@@ -382,7 +385,7 @@ class Consumer(Client):
         if at == OFFSET_BEGINNING or (at == OFFSET_INVALID and earliest):
             return partition.start
         if at == OFFSET_END or self._reset != "error":
-            return partition.last_stable_offset if self.committed else partition.high
+            return partition.last_stable_offset if self.reads_committed else partition.high
         return -1
 
     @staticmethod
@@ -393,6 +396,7 @@ class Consumer(Client):
         )  # fmt: skip
 
     def _remove(self, partition: Partition) -> None:
+        self._returned.pop(partition, None)
         position = self._positions.pop(partition, None)
         if position is not None:
             position.version += 1
@@ -477,7 +481,7 @@ class Consumer(Client):
         if cached:
             return self._watermarks.get(partition, (OFFSET_INVALID, OFFSET_INVALID))
         view = self._ask_leader(partition, partition.view, timeout)
-        end = view.last_stable_offset if self.committed else view.high
+        end = view.last_stable_offset if self.reads_committed else view.high
         return view.start, end
 
     @serial
@@ -489,7 +493,10 @@ class Consumer(Client):
             partition = self.partition(place.topic, place.partition)
 
             def look(node: int, at: int = place.offset, partition: Partition = partition) -> Any:
-                return None if partition.view(node) is None else partition.offset_since(at)
+                view = partition.view(node)
+                if view is not None and at == OFFSET_END:
+                    return view.last_stable_offset if self.reads_committed else view.high
+                return None if view is None else partition.offset_since(at)
 
             offset = self._ask_leader(partition, look, timeout)
             found.append(TopicPartition(place.topic, place.partition, offset))
@@ -517,6 +524,9 @@ class Consumer(Client):
             groups[name] = Group(self.cluster)
         self._member = Member(self, groups[name], topics, on_assign, on_revoke, on_lost)
 
+    def memberid(self) -> Any:
+        return self._member
+
     @serial
     def commit(
         self, message: Any = None, offsets: list[TopicPartition] | None = None,
@@ -533,6 +543,24 @@ class Consumer(Client):
             raise failure(error)
         return places
 
+    @serial
+    def consumer_group_metadata(self) -> tuple[Member, int]:
+        assert self._member is not None
+        return self._member, self._member.epoch
+
+    @serial
+    def position(self, places: list[TopicPartition]) -> list[TopicPartition]:
+        return _at(places, {(p.topic, p.number): at for p, at in self._returned.items()})
+
+    @serial
+    def committed(self, places: list[TopicPartition], timeout: float = -1) -> list[TopicPartition]:
+        group, end_s = self.cluster.groups[self.conf["group.id"]], deadline(timeout)
+        while (found := self.ask(self.any_node, lambda _: group.stable(), timeout)) is None:
+            if kernel.sim.now > end_s:
+                raise failure(KafkaError._TIMED_OUT)
+            kernel.sim.sleep(0.1)
+        return _at(places, found)
+
     def close(self) -> None:
         with self.lock:
             if self.closed:
@@ -544,3 +572,8 @@ class Consumer(Client):
             for fetcher in self._fetchers.values():
                 fetcher.reset()
             self.die()
+
+
+def _at(places: list[TopicPartition], known: Mapping[tuple[str, int], int]) -> list[TopicPartition]:
+    keys = [(place.topic, place.partition) for place in places]
+    return [TopicPartition(*key, known.get(key, OFFSET_INVALID)) for key in keys]

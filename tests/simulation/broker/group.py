@@ -28,6 +28,8 @@ class Member:
         self.known = False
         """Whether the coordinator counts it as a member."""
         self.heard_at = self.polled_at = kernel.sim.now
+        self.epoch = 0
+        """Rises when it joins, or returns partitions."""
         self.revoking = False
         self.outdated = False
         """Whether it could not be told of a change of its assignment."""
@@ -108,6 +110,12 @@ class Group:
         self._targets: dict[Place, Member] = {}
         self._watching = False
         self.offsets: dict[Place, int] = {}
+        self.undecided: dict[int, list[TopicPartition]] = {}
+        """The offsets in open transactions, by producer id."""
+
+    def stable(self) -> dict[Place, int] | None:
+        """The committed offsets; None while a transaction may change them."""
+        return None if self.undecided else dict(self.offsets)
 
     def owned(self, member: Member) -> list[Place]:
         return [place for place, owner in self._owners.items() if owner is member]
@@ -121,6 +129,7 @@ class Group:
 
     def join(self, member: Member) -> None:
         member.known, member.revoking = True, False
+        member.epoch += 1
         member.heard_at = kernel.sim.now
         self._members.append(member)
         for topic in member.topics:
@@ -144,6 +153,7 @@ class Group:
         """A member has returned partitions."""
         if member.known:
             member.revoking = False
+            member.epoch += 1
             for place in places:
                 if self._owners[place] is member:
                     self._owners[place] = None

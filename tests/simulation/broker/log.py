@@ -229,7 +229,7 @@ class Log:
         for record in self.records:
             if record.offset >= self.high:
                 break
-            if record.ts_ms >= ts_ms and record.state != MARKER:
+            if record.offset >= self.start and record.ts_ms >= ts_ms and record.state != MARKER:
                 return record.offset
         return -1
 
@@ -239,10 +239,13 @@ class Log:
         """Move the start of the log."""
         if offset > self.start:
             self.start = min(offset, self.high)
-            i = bisect_left(self.offsets, self.start)
+            i = bisect_left(self.offsets, self._oldest_served())
             del self.records[:i], self.offsets[:i]
             while len(self._segments) > 1 and self._segments[1].base <= self.start:
                 del self._segments[0]
+
+    def _oldest_served(self) -> int:
+        return self.start
 
     def expire(self, now_ms: int) -> None:
         """Delete the segments in which every record is older than the topic keeps them."""

@@ -58,6 +58,8 @@ class Partition(Log):
         self.leader_epoch = 0
         self.fetches: dict[FetchRequest, None] = {}
         self._cluster = cluster
+        self.stale_answers = 0
+        """How often a former leader has answered."""
         self._deposed: dict[int, View] = {}
         """What former leaders still answer, as they do not know that they were replaced."""
         self._former_leader: int | None = None
@@ -73,7 +75,12 @@ class Partition(Log):
         """What a broker answers; None if it knows that it does not lead."""
         if node == self.leader:
             return View(self.start, self.high, self.last_stable_offset)
+        self.stale_answers += node in self._deposed
         return self._deposed.get(node)
+
+    def _oldest_served(self) -> int:
+        """A former leader has its own copy of the log, from which the new one deletes nothing."""
+        return min([self.start, *(view.start for view in self._deposed.values())])
 
     def leader_known_to(self, node: int) -> int | None:
         """The leader that a broker names; None while it has not heard of the topic."""

@@ -389,24 +389,31 @@ class Producer(Client):
             raise KafkaException(self._fatal)
         while self._reports:
             partition, batch, error, offset = self._reports.popleft()
-            self._unreported -= len(batch.messages)
             served += 1
-            raised = None
-            for number, sent in enumerate(batch.messages):
-                self._queued_bytes -= sent.size
-                if sent.on_delivery is None:
-                    continue
-                message = Message(
-                    topic=partition.topic, partition=partition.number, key=sent.key,
-                    value=sent.value, offset=offset if error else offset + number,
-                )  # fmt: skip
-                try:
-                    sent.on_delivery(error, message)
-                except Exception as problem:  # noqa: BLE001 - the others are called, too
-                    raised = raised or problem
-            if raised is not None:
-                raise raised
+            try:
+                self._call_back(partition, batch, error, offset)
+            finally:  # another thread's flush() counts a record until its callback has ended
+                self._unreported -= len(batch.messages)
         return served
+
+    def _call_back(
+        self, partition: Partition, batch: Batch, error: KafkaError | None, offset: int
+    ) -> None:
+        raised = None
+        for number, sent in enumerate(batch.messages):
+            self._queued_bytes -= sent.size
+            if sent.on_delivery is None:
+                continue
+            message = Message(
+                topic=partition.topic, partition=partition.number, key=sent.key,
+                value=sent.value, offset=offset if error else offset + number,
+            )  # fmt: skip
+            try:
+                sent.on_delivery(error, message)
+            except Exception as problem:  # noqa: BLE001 - the others are called, too
+                raised = raised or problem
+        if raised is not None:
+            raise raised
 
     def _wait(self, seconds: float) -> None:
         sim = kernel.sim
@@ -589,6 +596,24 @@ class Producer(Client):
                 messages = list(line.queue)
                 line.queue.clear()
                 self._report(line.partition, Batch(messages), error, -1001)
+
+    def send_offsets_to_transaction(self, places: Any, metadata: Any, timeout: float = -1) -> None:
+        self._expect("in transaction")
+        transaction, (member, epoch) = self._transaction, metadata
+        assert transaction is not None
+        limit_s = self.conf.get("transaction.timeout.ms", 60_000) / 1000
+
+        def answer() -> int:
+            if not member.known or member.epoch != epoch:
+                return -int(KafkaError.ILLEGAL_GENERATION)
+            return transaction.add_offsets(self._epoch, member.group, places, limit_s)
+
+        found = self._coordinate(answer, deadline(timeout))
+        if found == FENCED:
+            self._fence()
+            raise KafkaException(self._fatal)
+        if found:
+            raise failure(-found, txn_requires_abort=True)
 
     def commit_transaction(self, timeout: float = -1) -> None:
         self._expect("in transaction", "broken")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, TopicPartition
 
 from tests.simulation import kernel
+from tests.simulation.broker.group import Group
 from tests.simulation.broker.log import ABORTED
 from tests.simulation.broker.partition import Partition
 
@@ -35,6 +36,7 @@ class Transaction:
         self.partitions: dict[Partition, None] = {}
         self._unmarked = 0
         self._begun = 0
+        self._groups: dict[Group, None] = {}
 
     def initialise(self) -> int:
         """Fence earlier producers; the new one's epoch, or an error code."""
@@ -48,6 +50,19 @@ class Transaction:
 
     def add(self, epoch: int, partition: Partition, timeout_s: float) -> int:
         """Make a partition part of the transaction; 0 or an error code."""
+        if not (error := self._begin(epoch, timeout_s)):
+            self.partitions[partition] = None
+        return error
+
+    def add_offsets(
+        self, epoch: int, group: Group, places: list[TopicPartition], timeout_s: float
+    ) -> int:
+        """The same for offsets of a group."""
+        if not (error := self._begin(epoch, timeout_s)):
+            self._groups[group], group.undecided[self.pid] = None, places
+        return error
+
+    def _begin(self, epoch: int, timeout_s: float) -> int:
         if epoch != self.epoch:
             return FENCED
         if self._unmarked:
@@ -56,7 +71,6 @@ class Transaction:
             self.ongoing = True
             self._begun += 1
             kernel.sim.after(timeout_s, self._expire, self._begun)
-        self.partitions[partition] = None
         return 0
 
     def end(self, epoch: int, state: int) -> int:
@@ -79,6 +93,11 @@ class Transaction:
 
     def _decide(self, state: int) -> None:
         self.ongoing = False
+        while self._groups:
+            group, _ = self._groups.popitem()
+            places = group.undecided.pop(self.pid)
+            if state != ABORTED:
+                group.commit(None, places)
         partitions, self.partitions = self.partitions, {}
         self._unmarked = len(partitions)
         for partition in partitions:

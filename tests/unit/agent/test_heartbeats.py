@@ -113,7 +113,11 @@ class FakeFeed:
         """All of them."""
         return [
             SimpleNamespace(
-                topic=str, value=lambda v=v: v, partition=lambda: 0, offset=lambda o=o: o
+                topic=str,
+                headers=list,
+                value=lambda v=v: v,
+                partition=lambda: 0,
+                offset=lambda o=o: o,
             )
             for o, v in enumerate(self._values)
         ]

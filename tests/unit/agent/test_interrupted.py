@@ -20,8 +20,8 @@ import headwater
 from headwater import EVENTUAL, STRONG, WEAK, Level
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.reads import ReadOptions, Reads
 from headwater.errors import ChangesDropped, Conflict, RetryableError
-from headwater.reads import ReadOptions, Reads
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 
@@ -29,7 +29,10 @@ HOME = Path(headwater.__file__).parent
 # What a session runs by itself; a recovery that is interrupted has no state to show.
 CODE = tuple(
     f"{HOME}/{name}"
-    for name in ("agent/", "effects", "reads", "state/draft", "state/views", "state/seq")
+    for name in (
+        *("agent/", "threads", "client/reads", "state/draft", "state/views", "state/seq"),
+        *("recovery/agent_log", "kafka/follower"),
+    )
 )
 
 
@@ -151,7 +154,7 @@ def open_with_a_message(
     process: MemoryProcess, *, claim: bool = True
 ) -> Session | UnclaimedSession:
     """A session over an empty log."""
-    process.log.records.clear()
+    process.log.clear()
     session = process.open() if claim else process.open_unclaimed()
     with session.change() as state:
         state.messages.append("kept")
@@ -186,7 +189,7 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
         # What replace() would write holds no change that was interrupted before it was sent; and
         # reading the state of a session in doubt does not take its change back.
         copied = session.copy()
-        assert session.needs_settling or copied == process.log.look(AGENT).state, where
+        assert session._needs_settling or copied == process.log.look(AGENT).state, where
         try:
             with session.change():
                 pass

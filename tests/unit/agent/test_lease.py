@@ -101,7 +101,7 @@ class FakeProducer:
         self._delivered: list[Callable[[KafkaError | None, Any], None]] = []
 
     def produce(
-        self, topic: str, value: bytes, key: bytes, partition: int, delivered: Any = None
+        self, topic: str, value: bytes, key: bytes, partition: int, delivered: Any = None, *_: Any
     ) -> None:
         """Take a heartbeat, as librdkafka does."""
         if len(value) > 1_000_000:

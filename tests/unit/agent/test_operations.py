@@ -12,9 +12,9 @@ import pytest
 
 from headwater import Config, InDoubt
 from headwater.agent.operations import OperationRecorder
+from headwater.config.levels import BOUNDED, STRONG, WEAK
 from headwater.errors import ConfigError
 from headwater.fleet.records import ClientOperation, OperationKind
-from headwater.levels import BOUNDED, STRONG, WEAK
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 

@@ -55,7 +55,6 @@ def test_what_follows_a_failure_is_in_doubt_though_acknowledged() -> None:
     report(c)
     assert a.settled and not b.settled and not c.settled
     assert flying.doubt is b and flying.reported and not flying.calm()
-    assert not flying.only_unproven
 
 
 def test_an_acknowledgement_after_the_lease_proves_nothing() -> None:
@@ -66,7 +65,7 @@ def test_an_acknowledgement_after_the_lease_proves_nothing() -> None:
     lease.held = True
     report(b)
     assert a.delivery is Delivery.UNPROVEN and not b.settled
-    assert flying.only_unproven and not flying.calm()
+    assert not flying.calm()
 
 
 def test_waiters_are_told_of_settling_and_of_doubt() -> None:
@@ -87,7 +86,7 @@ def test_a_suspected_record_that_is_settled_after_all_leaves_no_doubt() -> None:
     flying.suspect(a)
     assert flying.doubt is a and not flying.calm()
     report(a)
-    assert flying.doubt is a and not flying.only_unproven
+    assert flying.doubt is a
     assert flying.calm() and flying.doubt is None
 
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from headwater import STRONG, WEAK, AgentState, InDoubt
-from headwater.agent.ownlog import watch
-from headwater.aio import AsyncSession
+from headwater.agent.async_session import AsyncSession
+from headwater.client.watching import StateWatch
 from headwater.errors import ChangeRejected, ChangesDropped, Conflict, Fenced, InvalidState
 from headwater.recovery.travel import PastState
 from headwater.state.draft import StateView
@@ -93,12 +93,12 @@ def test_an_invalid_state_is_refused_when_it_is_made(
     """The error names the check, the change is withdrawn, and the session continues."""
     session = process.open() if claim else process.open_unclaimed()
     append(session, "one")
-    before = len(process.log.records)
+    before = process.log.look(AGENT).head
     with pytest.raises(InvalidState) as caught, session.change() as state:
         state.messages.append("refused")
         spoil(state)
     assert caught.value.check == check
-    assert (session.version, len(process.log.records)) == (1, before)
+    assert (session.version, process.log.look(AGENT).head) == (1, before)
     assert session.state.messages == ["one"]
     append(session, "two")
     assert process.log.look(AGENT).state.messages == ["one", "two"]
@@ -121,7 +121,7 @@ def test_an_invalid_state_of_the_log_is_restored_and_reported(process: MemoryPro
     session = process.open()
     append(session, "one")
     document = session.copy().to_document()
-    session.put({**document, "step": 5, "max_steps": 4})
+    session._put({**document, "step": 5, "max_steps": 4})
     found = process.log.look(AGENT)
     assert found.invalid is not None and found.invalid.check == "max_steps"
     PastState(recovered=found).check_usable()
@@ -251,7 +251,7 @@ def test_an_owner_cancelled_at_any_await(process: MemoryProcess) -> None:
     """Nothing of the cancelled call runs beside the next change, and none is lost or doubled."""
 
     async def run(number: int) -> bool:
-        process.log.records.clear()
+        process.log.clear()
         agent = AsyncSession(process.open())
         work = CancelAt(write(agent), number)
         cancelled = False
@@ -272,7 +272,7 @@ def test_an_owner_cancelled_at_any_await(process: MemoryProcess) -> None:
     number = 1
     while asyncio.run(run(number)):
         number += 1
-    assert number > 5
+    assert number > 4  # an acknowledgement that is there already needs no await
 
 
 def test_a_cancelled_replace_that_waits_for_the_send_buffer_sends_nothing(
@@ -339,11 +339,11 @@ def test_a_watcher_that_is_behind_continues_with_the_newest_version(
 ) -> None:
     """It was given a state, and took longer than events are kept to ask for the next."""
     change_elsewhere(process, 1)
-    recovery: Any = process.log
-    seen = watch(recovery, AGENT, None)
+    process.log.following = False
+    seen = iter(StateWatch(process.context, AGENT, None, lambda found: found))
     assert next(seen).state.messages == [0]
     change_elsewhere(process, 2)
-    process.log.first = len(process.log.records)
+    process.log.first, process.log.following = len(process.log.records), True
     assert next(seen).state.messages == [0, 0, 1]
 
 

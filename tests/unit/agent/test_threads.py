@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from headwater.agent import threads
-from headwater.agent.threads import (
+from headwater import threads
+from headwater.threads import (
     check_cancelled,
     in_session_thread,
     in_thread,

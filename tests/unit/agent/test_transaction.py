@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
+from uuid import UUID
 
 import pytest
 
 from headwater import Conflict, crash
+from headwater.agent import transaction as transactions
+from headwater.agent.async_session import AsyncSession
+from headwater.agent.async_transaction import AsyncTransaction
 from headwater.agent.claim import Claimant
-from headwater.errors import AgentOwned, ChangesDropped, Unavailable
+from headwater.agent.transaction import Transaction
+from headwater.errors import AgentOwned, ChangeRejected, ChangesDropped, Unavailable
+from tests.support.at_once import at_once
 from tests.support.memory_log import AGENT, MemoryProcess, MemoryWriter, memory_process
+from tests.support.processes import eventually
 from tests.support.sessions import append
 
 FREE = "free"
@@ -26,6 +35,27 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryProcess]:
 def messages(process: MemoryProcess) -> list[list[object]]:
     """Those of both agents."""
     return [process.log.look(name).state.messages for name in (AGENT, FREE)]
+
+
+def test_losers_continue_one_at_each_commit(monkeypatch):
+    monkeypatch.setattr(transactions, "_RETRY_S", 600)
+    turn = transactions._CommitTurn("busy", 600)
+    turn.stagger("the first does not wait")
+    losers = [threading.Thread(target=turn.stagger, args=(n,), daemon=True) for n in range(3)]
+    for loser in losers:
+        loser.start()
+    for left in (3, 2, 1, 0):
+        eventually(lambda left=left: len(turn._losers) == left, 60, f"{left} wait")
+        turn.note_commit()
+
+
+def test_a_loser_that_does_not_try_again_holds_no_other_back(monkeypatch):
+    monkeypatch.setattr(transactions, "_RETRY_S", 0.001)
+    monkeypatch.setattr(transactions, "_RETRY_WAITS", 10**9)
+    turn = transactions._CommitTurn("busy", 600)
+    turn.stagger("gives up")
+    turn.stagger("next")
+    assert not turn._losers
 
 
 @pytest.mark.parametrize("asked", [True, False])
@@ -116,3 +146,124 @@ def test_an_agent_of_another_process_is_refused(process: MemoryProcess) -> None:
     process.open()
     with pytest.raises(AgentOwned), process.transaction() as tx:
         tx.change(AGENT)
+
+
+def set_steps(process, **steps):
+    with process.transaction() as tx:
+        for name, step in steps.items():
+            tx.change(name).step = step
+
+
+@pytest.mark.parametrize("writes", [True, False])
+@pytest.mark.parametrize("assigned", [True, False])
+@pytest.mark.parametrize("before", [0, 1], ids=["absent", "present"])
+def test_an_agent_that_is_left_unchanged_is_validated(process, writes, assigned, before):
+    set_steps(process, read=before)
+    with pytest.raises(Conflict, match="'read'") as caught, process.transaction() as tx:
+        state = tx.change("read")
+        if assigned:
+            state.step = before
+        if writes:
+            tx.change(FREE).step = 1
+        set_steps(process, read=2)
+    assert (tx.committed, caught.value.newer.step) == (False, 2)
+    assert not process.log.look(FREE).head.exists
+
+
+def test_readers_neither_conflict_nor_make_versions(process):
+    set_steps(process, read=1)
+    head = process.log.look("read").head
+    with process.transaction() as tx:
+        tx.change(FREE).step = tx.change("read").step
+        set_steps(process, read=1, other=1)
+    assert tx.committed
+    assert process.log.look("read").head == head
+
+
+def test_write_skew_is_found_before_the_rival_has_committed(process, monkeypatch):
+    """The rival has validated its reads already, so only this side can still notice."""
+    second = process.transaction()
+    second._timeout_s = 0
+    second.change("right").step = second.change("left").step + 1
+
+    def commit_second(place):
+        if place == "transaction.before_commit":
+            monkeypatch.setattr(crash, "hook", None)
+            with pytest.raises(Conflict):
+                second.commit()
+
+    monkeypatch.setattr(crash, "hook", commit_second)
+    with process.transaction() as first:
+        first.change("left").step = first.change("right").step + 1
+    assert (first.committed, second.committed) == (True, False)
+
+
+def test_an_owned_agent_that_is_only_read_needs_the_lease(process, monkeypatch):
+    session = process.open()
+    with pytest.raises(Unavailable, match="lease"), process.transaction() as tx:
+        tx.change(FREE).step = tx.change(session).step + 1
+        monkeypatch.setattr(process.log, "holds", lambda generation: False)
+    assert not process.log.look(FREE).head.exists
+
+
+def test_an_exception_about_states_that_never_existed_together_is_a_conflict(process):
+    set_steps(process, left=1, right=1)
+    with pytest.raises(Conflict) as caught, process.transaction() as tx:
+        left = tx.change("left").step
+        set_steps(process, left=2, right=2)
+        if left != tx.change("right").step:
+            raise LookupError("they differ")
+    assert isinstance(caught.value.__context__, LookupError)
+
+
+def test_a_uuid_names_the_same_agent_as_its_text(process):
+    name = UUID(int=7)
+    with process.transaction() as tx:
+        tx.change(name, session=name).step += 1
+        tx.change(str(name)).step += 1
+    state = process.log.look(str(name)).state
+    assert (state.step, state.session_id) == (2, str(name))
+
+
+def test_more_tasks_than_threads_run_transactions_on_one_session(process):
+    agent = AsyncSession(process.open())
+
+    async def count():
+        async with AsyncTransaction(process.transaction()) as tx:
+            for each in (agent, FREE):
+                for state in await asyncio.gather(tx.change(each), tx.change(each)):
+                    state.messages.append(len(state.messages))
+
+    async def main():
+        await asyncio.gather(*(count() for _ in range(70)))
+
+    asyncio.run(main())
+    assert messages(process) == [list(range(140))] * 2
+
+
+def test_threads_that_add_the_same_agent_get_one_draft(process, monkeypatch):
+    look, both = process.log.look, threading.Barrier(2)
+    monkeypatch.setattr(process.log, "look", lambda name: (both.wait(30), look(name))[1])
+    tx = process.transaction()
+    first, second = at_once([lambda: tx.change(FREE)] * 2)
+    assert first is second
+
+
+def test_a_session_that_joins_too_late_is_left_free(process):
+    session = process.open()
+
+    async def main():
+        async with session.change(), AsyncTransaction(process.transaction()) as tx:
+            late = asyncio.create_task(tx.change(AsyncSession(session)))
+            await asyncio.sleep(0)
+        with pytest.raises(ChangeRejected, match="ended"):
+            await late
+        append(session, "after")
+
+    asyncio.run(main())
+    assert messages(process) == [["after"], []]
+
+
+def test_both_classes_have_the_same_methods():
+    sync, async_ = ({n for n in dir(c) if n[0] != "_"} for c in (Transaction, AsyncTransaction))
+    assert sync == async_ - {"committed"}

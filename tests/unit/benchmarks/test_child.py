@@ -1,4 +1,5 @@
-from typing import Any
+import threading
+import time
 
 import pytest
 
@@ -19,9 +20,17 @@ def test_a_side_that_fails_is_told_with_its_output() -> None:
 
 
 def test_a_meter_counts_cpu_of_all_threads_and_wall_time() -> None:
-    """Sleeping costs no CPU time, working does."""
-    meter = Meter()
+    """Another thread's work counts as CPU time; sleeping adds to the wall time."""
+
+    def work():
+        while time.thread_time() < 0.03:
+            pass
+        time.sleep(0.03)
+
+    meter, worker = Meter(), threading.Thread(target=work)
     meter.start()
-    result: dict[str, Any] = meter.stop()
-    assert 0 <= result["cpu_s"] < 1
-    assert result["wall_s"] >= 0
+    worker.start()
+    worker.join()
+    result = meter.stop()
+    assert 0.02 < result["cpu_s"] < 1
+    assert result["wall_s"] > 0.05

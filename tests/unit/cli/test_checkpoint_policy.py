@@ -48,3 +48,7 @@ def test_a_wrong_setting_is_named_with_its_table(configured: list[str]) -> None:
     result = CliRunner().invoke(cli, configured)
     assert result.exit_code == Exit.USAGE
     assert '[checkpoints."a-*"] trigger must be one of time, state, step, hybrid' in result.stderr
+
+
+def test_the_policy_of_an_agent_says_that_its_own_settings_are_left_out(configured):
+    assert "--own" in CliRunner().invoke(cli, [*configured, "a"]).stderr

@@ -59,7 +59,7 @@ def test_every_command_and_option_is_documented(name: str) -> None:
     if name.startswith("headwater drill "):
         text += section(page, "`headwater drill node-failure`")
     for parameter in command.params:
-        if isinstance(parameter, click.Option):
+        if isinstance(parameter, click.Option) and not parameter.hidden:
             for option in parameter.opts:
                 assert f"`{option}" in text, f"{option} of `{name}` is not in docs/cli.md"
 

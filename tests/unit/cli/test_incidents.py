@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from headwater.cli.failures import Incident, _incident_fields, find, timeline
+from headwater.cli.failures import _incident_fields, incident_json
 from headwater.errors import PointNotFound
+from headwater.fleet.incidents import Incident, find, timeline
 from headwater.fleet.records import (
     AuditRecord,
     Escalation,
@@ -96,7 +97,7 @@ def test_an_incident_is_open_while_recovery_or_escalation_is(
 ) -> None:
     """It is closed once the recovery has finished and the escalation is resolved."""
     assert (incident.status, incident.open) == (status, is_open)
-    shown = incident.to_json()
+    shown = incident_json(incident)
     assert (shown["component"], shown["type"]) == ("node:a", "NODE_FAILURE")
 
 
@@ -147,3 +148,11 @@ def test_all_agents_of_a_recovery_are_counted() -> None:
     assert (
         shown["agents"] == "9,999 of 10,000 recovered, a on b, a on b, a on b, a on b, a on b, ..."
     )
+
+
+@pytest.mark.parametrize(("status", "failed"), [("SUCCEEDED", False), ("ESCALATED", True)])
+def test_only_a_failed_recovery_is_called_failed(status, failed):
+    opened = escalation(EscalationStatus.OPEN)
+    found = Incident(failure_id="abc1", outcome=outcome(RecoveryStatus(status)), escalation=opened)
+    assert ("failed" in found.advice, "acknowledge" in found.advice) == (failed, not failed)
+    assert ("next" in dict(_incident_fields(found))) is not failed

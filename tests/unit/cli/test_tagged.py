@@ -14,9 +14,9 @@ from zoneinfo import ZoneInfo
 import pytest
 from hypothesis import given
 
-from headwater.cli.tagged import from_tagged, to_tagged
 from headwater.errors import UndecodableRecord
 from headwater.state.special import RecordedZone
+from headwater.state.tagged import from_tagged, to_tagged
 from headwater.state.values import same
 from tests.property.strategies import values
 

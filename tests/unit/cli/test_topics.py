@@ -9,10 +9,10 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from headwater.access import ROLES
 from headwater.cli import cli
 from headwater.cli.kafka_tools import KafkaTools
-from headwater.topics import ALL, FLEET, TopicProblem
+from headwater.kafka.access import ROLES
+from headwater.kafka.topics import ALL, FLEET, TopicProblem
 
 ENVIRONMENT = {"HEADWATER_BOOTSTRAP_SERVERS": "kafka:9092", "HEADWATER_PREFIX": "shop."}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -12,6 +13,8 @@ from click.testing import CliRunner
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.local import backup_address, existing_kafka, missing_services
+from headwater.fleet.processes import live_by_role
+from headwater.fleet.records import ProcessRole
 from headwater.local import data_dir
 from headwater.local.layout import Cluster, make_directory, new_id, write_cluster, write_running
 from headwater.local.process import Identity, began_at
@@ -81,8 +84,8 @@ def test_a_service_that_cannot_run_is_named_with_what_to_do(
     assert "HEADWATER_BACKUP" in without.pop("backup") and not without
     monkeypatch.setattr("headwater.cli.local.find_spec", lambda name: None)
     assert missing_services(config) == {
-        "backup": "pip install 'headwater[tiers]'",
-        "insights": "pip install 'headwater[streams]'",
+        "backup": "run `pip install '.[tiers]'` in a clone of Headwater",
+        "insights": "run `pip install '.[streams]'` in a clone of Headwater",
     }
 
 
@@ -91,6 +94,8 @@ def test_a_service_that_cannot_run_is_named_with_what_to_do(
     [
         ({"HEADWATER_SNAPSHOT_STRATEGY": "best"}, "unknown strategy 'best'"),
         ({"HEADWATER_SNAPSHOT_STRATEGY": "budget"}, "--rto-ms"),
+        ({"HEADWATER_WEBHOOK": "no-scheme"}, "begins with http"),
+        ({"HEADWATER_SLACK_WEBHOOK": "no-scheme"}, "begins with http"),
         ({"HEADWATER_CHAIN_LONGEST": "few"}, "few"),
     ],
 )
@@ -101,3 +106,17 @@ def test_a_wrong_snapshot_strategy_is_reported_first(
     done = CliRunner().invoke(cli, ["up"], env=variables)
     assert done.exit_code != 0
     assert problem in done.stderr and "Running" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("address", "warns"), [(ADDRESS, False), ("localhost:29092", False), ("127.0.0.1:2909", True)]
+)
+def test_only_another_kafka_is_warned_of(address, warns):
+    variables = {"HEADWATER_BOOTSTRAP_SERVERS": address}
+    result = CliRunner().invoke(cli, ["kafka", "status"], env=variables)
+    assert (result.exit_code, "not this Kafka" in result.output) == (0, warns)
+
+
+def test_a_restarted_service_is_listed_once():
+    process = SimpleNamespace(node_id="b", role=ProcessRole.BACKUP, is_live=True)
+    assert live_by_role([process, process])[ProcessRole.BACKUP] == ["b"]

@@ -75,3 +75,14 @@ def test_plan_survives_its_file(tmp_path: Path) -> None:
 def test_names_compare_as_indexes_do() -> None:
     """Dots, dashes, underscores and case do not make another distribution."""
     assert normalised("Foo._Bar") == normalised("foo-bar")
+
+
+def test_incomplete_metadata_is_tolerated(tmp_path, monkeypatch):
+    """Python 3.15 raises for a missing field or file; 3.12 warns."""
+    for name in ("bare", "broken"):
+        (tmp_path / f"{name}-1.dist-info").mkdir()
+    (tmp_path / "bare-1.dist-info/METADATA").write_text("Name: bare\n")
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.path", [str(tmp_path)])
+        patch.delattr("importlib.metadata.Distribution.metadata")
+        assert [(each.name, each.version) for each in installed_packages()] == [("bare", "")]

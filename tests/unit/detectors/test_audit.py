@@ -16,14 +16,22 @@ from consumers.detectors.node_failure import unseen_nodes
 from consumers.detectors.service import GuardedTask
 from consumers.detectors.state_corruption import (
     StatusChange,
+    TransitionHistory,
     agent_of,
     is_declared,
-    undeclared,
     validate_snapshot,
 )
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable, UndecodableRecord
-from headwater.fleet.records import AgentResult, FailureType, Route, Severity
+from headwater.fleet.records import (
+    AgentResult,
+    FailureType,
+    Heartbeat,
+    KindReport,
+    ProcessRole,
+    Route,
+    Severity,
+)
 from headwater.fleet.routes import RouteTable
 from headwater.log.fold import new_agent
 from headwater.log.sealing import seal
@@ -94,12 +102,36 @@ def test_only_declared_transitions_are_valid() -> None:
     assert is_declared(ways, "done", "done")
     assert not is_declared(ways, "acting", "done")
     assert not is_declared(ways, "done", "thinking")
-    changes = [
-        StatusChange(version=3, before="acting", after="done"),
-        StatusChange(version=5, before="done", after="acting"),
-    ]
-    assert [c.version for c in undeclared(changes, ways, 0)] == [3, 5]
-    assert [c.version for c in undeclared(changes, ways, 4)] == [5]
+
+
+@pytest.mark.parametrize(
+    ("writer", "made_at", "forbidden"),
+    [
+        (b"old", 150, False),
+        (b"new", 150, True),
+        (b"unknown", 250, False),
+        (b"client", 50, False),
+        (b"client", 150, False),
+        (b"client", 250, True),
+        (None, 250, True),
+    ],
+)
+def test_a_change_is_judged_by_the_transitions_of_its_time(writer, made_at, forbidden):
+    """Two releases overlap from 100 to 200."""
+    history = TransitionHistory()
+
+    def beat(name, at, **fields):
+        history.take(
+            Heartbeat(node_id="n", incarnation=name, sequence=1, lease_ms=1, sent_at=at, **fields)
+        )
+
+    for name, after, times in ((b"old", "paid", (0, 200)), (b"new", "review", (100, 300))):
+        kinds = [KindReport(kind="Order", transitions={"cart": [after]})]
+        for at in times:
+            beat(name, at, role=ProcessRole.NODE, kinds=kinds)
+    beat(b"client", 0)
+    change = StatusChange(version=2, before="cart", after="paid", writer=writer, made_at=made_at)
+    assert history.forbids("Order", change) is forbidden
 
 
 def test_a_copy_is_compared_with_the_replay() -> None:

@@ -7,7 +7,6 @@ from pathlib import Path
 from headwater.drill.step_log import (
     BEGUN,
     DONE,
-    SPOILED,
     StepLog,
     StepRecord,
     losses,
@@ -47,19 +46,6 @@ def test_missing_changes_are_lost_and_repeated_ones_doubled() -> None:
     notes = [*done("a", "v", 1, 1.0), *done("a", "v", 2, 2.0), *done("b", "v", 1, 1.0)]
     found = losses(notes, {"a": [1, 1]})
     assert (found.lost, found.doubled) == (2, 1)
-
-
-def test_changes_after_a_spoiled_step_are_not_lost() -> None:
-    """Recovery from the invalid state may undo them."""
-    notes = [
-        *done("a", "v", 1, 1.0),
-        StepRecord(SPOILED, "a", "v", 2, 2.0),
-        *done("a", "v", 3, 3.0),
-        *done("a", "v", 2, 4.0),
-    ]
-    found = losses(notes, {"a": [1, 2]})
-    assert (found.lost, found.doubled, found.repeated) == (0, 0, 0)
-    assert losses(notes, {"a": [2]}).lost == 1
 
 
 def test_an_incomplete_last_line_is_ignored(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ def test_a_summary_comes_when_the_lines_have_ended(
     log = ClientLog(target, window_s=0.05)
     refuse(log, "127.0.0.1:9092", 1, attempts=3)
     eventually(lambda: "2 more lines like this one" in caplog.text, 10, "the summary")
-    eventually(lambda: not log.repeating, 10, "the end of it")
+    eventually(lambda: not log._kinds, 10, "the end of it")
     before = len(caplog.records)
     refuse(log, "127.0.0.1:9092", 2)
     assert "producer-2" in caplog.records[before].getMessage()

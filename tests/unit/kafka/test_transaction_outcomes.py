@@ -10,9 +10,9 @@ import pytest
 from confluent_kafka import Message
 
 from headwater.errors import Unavailable, Unprovable
-from headwater.kafka import transactions
+from headwater.kafka import outcomes as transactions
+from headwater.kafka.outcomes import HEADER, TransactionOutcomes, transactional_id
 from headwater.kafka.reader import LogEndsEarlier
-from headwater.kafka.transactions import HEADER, TransactionOutcomes, transactional_id
 
 
 class Partition:
@@ -107,6 +107,9 @@ def test_a_header_of_another_application_is_no_error() -> None:
     class Foreign:
         def headers(self) -> None:
             raise SystemError
+
+        def set_headers(self, headers):
+            self.headers = lambda: headers
 
     foreign: Any = Foreign()
     assert transactional_id(foreign) is None

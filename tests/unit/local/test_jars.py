@@ -56,8 +56,8 @@ def small_kafka(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, by
         f"{hashlib.sha256(data).hexdigest()} {len(data):>8} g:{name[0]}:{name[2]}\n"
         for name, data in contents.items()
     )
-    monkeypatch.setattr(jars, "_lock_text", lambda: lock)
-    monkeypatch.setattr(jars, "locked_jars", lambda: parse_lock(lock))
+    monkeypatch.setattr(jars, "_lock_text", lambda _: lock)
+    monkeypatch.setattr(jars, "locked_jars", lambda _: parse_lock(lock))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return contents
 
@@ -149,7 +149,7 @@ def test_without_jgo_it_says_what_to_install(
 ) -> None:
     """The light installation names the extra that is missing."""
     monkeypatch.setitem(sys.modules, "jgo.maven", None)
-    with pytest.raises(LocalKafkaError, match=r"needs jgo; .*headwater\[local\]"):
+    with pytest.raises(LocalKafkaError, match=r"needs jgo; .*\.\[local\]"):
         ensure_kafka()
 
 

@@ -50,7 +50,7 @@ def test_versions_are_read(text: str, expected: tuple[str, int] | None) -> None:
 
 def test_no_java_says_what_to_install() -> None:
     """The message holds the command that mends it."""
-    with pytest.raises(LocalKafkaError, match=r"there is none; .*pip install 'headwater\[local\]'"):
+    with pytest.raises(LocalKafkaError, match=r"there is none; .*pip install '.\[local\]'"):
         find_java()
 
 

@@ -132,3 +132,10 @@ def test_running_processes_are_noted_and_forgotten(tmp_path: Path) -> None:
     assert layout.read_running(tmp_path) == {1: ours}
     layout.write_running(tmp_path, {})
     assert layout.read_running(tmp_path) == {}
+
+
+def test_only_the_owner_can_read_the_data(tmp_path: Path) -> None:
+    """Also in a directory that others could read before."""
+    tmp_path.chmod(0o755)
+    write_cluster(tmp_path, cluster(), {})
+    assert {path.stat().st_mode & 0o077 for path in (tmp_path, *tmp_path.iterdir())} == {0}

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.compression import CODECS, LIMIT_BYTES, Codec, compress
 from headwater.errors import CorruptData, DecompressionBomb, InvalidState, UnsupportedFormat
 from headwater.log.checkpoints import Checkpoint, encode_checkpoint, mark
 from headwater.log.exports import decode_export, encode_export
@@ -20,6 +19,7 @@ from headwater.log.sealing import Sealed
 from headwater.log.snapshots import full_snapshot
 from headwater.state.model import new_document, state_hash
 from headwater.state.values import same
+from headwater.wire.compression import CODECS, LIMIT_BYTES, Codec, compress
 from tests.property.strategies import documents
 
 

@@ -11,6 +11,7 @@ import pytest
 from headwater.fleet.records import AgentMode
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot, back_off_s
 from headwater.node.hosted import HostedAgent, kind_of
+from headwater.state.model import new_document
 
 
 class Worker(HostedAgent):
@@ -22,6 +23,8 @@ class Worker(HostedAgent):
 
 class FakeSession:
     """The fields that a slot reads."""
+
+    _document = new_document()
 
     def __init__(self, epoch: int = 1, version: int = 0) -> None:
         self.epoch, self.version, self.size_bytes = epoch, version, 100

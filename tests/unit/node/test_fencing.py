@@ -15,7 +15,7 @@ from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.fencing import LeaseGuard, save_session
 from headwater.node.hosted import HostedAgent, kind_of
-from headwater.state.model import AgentState
+from headwater.state.model import AgentState, new_document
 from headwater.tiers.files import open_files
 from tests.support.processes import eventually
 from tests.unit.node.test_agent_slot import ManualClock
@@ -32,16 +32,19 @@ class FakeSession:
     session_id = "s"
     _hash = bytes(32)
     _sequence = 3
+    _document = new_document()
     epoch, version, size_bytes = 1, 3, 10
 
     def __init__(self, agent_id: str) -> None:
         self.agent_id = agent_id
         self.invalidated: list[HeadwaterError] = []
 
-    def copy(self) -> AgentState:
-        return AgentState(self.agent_id, session_id="s", status="working", data={"n": 3})
+    def _copy_document(self):
+        return AgentState(
+            self.agent_id, session_id="s", status="working", data={"n": 3}
+        ).to_document()
 
-    def invalidate(self, error: HeadwaterError) -> None:
+    def _invalidate(self, error: HeadwaterError) -> None:
         self.invalidated.append(error)
 
     def _made(self, *args: Any) -> Any:
@@ -67,7 +70,7 @@ class FakeHost:
     def abandon_all(self, error: HeadwaterError) -> list[Any]:
         runs = [run for slot in self.slots.values() if (run := slot.abandon()) is not None]
         for run in runs:
-            run.session.invalidate(error)
+            run.session._invalidate(error)
         return [run.session for run in runs]
 
 
@@ -223,14 +226,14 @@ def test_a_full_disk_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     """A state that changes during the copy is copied again."""
     tier, session = open_files(str(tmp_path)), FakeSession("a")
     tries = iter([RuntimeError("dictionary changed size during iteration"), None])
-    plain = session.copy
+    plain = session._copy_document
 
-    def copy() -> AgentState:
+    def copy():
         if (error := next(tries, None)) is not None:
             raise error
         return plain()
 
-    session.copy = copy  # type: ignore[method-assign]
+    session._copy_document = copy  # type: ignore[method-assign]
     assert save_session(tier, session, "why")  # type: ignore[arg-type]
 
     def full(key: str, sealed: bytes) -> None:
@@ -238,3 +241,17 @@ def test_a_full_disk_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(tier, "put", full)
     assert not save_session(tier, session, "why")  # type: ignore[arg-type]
+
+
+def test_a_stall_during_a_step_is_explained_and_an_outage_is_not(tmp_path):
+    for checks in (1, 50):
+        stage = Stage(tmp_path)
+        stage.host.read_only = True
+        busy, idle = stage.host.slots.values()
+        stage.beat()
+        stage.at(0)
+        busy.begin_step(busy.run)
+        for _ in range(checks):
+            stage.at(5 / checks)
+        assert stage.host.fenced and not idle.last_error
+        assert ("GIL" in busy.last_error and "subprocess" in busy.last_error) == (checks == 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -18,18 +17,20 @@ from headwater.errors import (
     HeadwaterError,
     InvalidState,
     SessionClosed,
+    TooLarge,
     Unavailable,
     Unprovable,
 )
 from headwater.fleet.records import Command, CommandKind, NodeMode, RouteStatus
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.commands import CommandExecutor
-from headwater.node.host import AgentHost, pause_after
-from headwater.node.hosted import DONE, HostedAgent, kind_of
+from headwater.node.host import AgentHost
+from headwater.node.hosted import HostedAgent, kind_of
+from headwater.state.model import new_document
 
 
 class Worker(HostedAgent):
-    pause = timedelta(hours=1)
+    pause = timedelta(seconds=1)
 
     async def step(self, agent: Any) -> None:
         """Nothing."""
@@ -40,7 +41,8 @@ class FakeSession:
 
     version, size_bytes = 1, 10
     recovered = None
-    effect = SimpleNamespace(pending=list)
+    _document = new_document()
+    effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
     def __init__(self, agent_id: str, epoch: int) -> None:
         self.agent_id = agent_id
@@ -49,13 +51,16 @@ class FakeSession:
     ended = False
     given_up: ClassVar[list[str]] = []
 
-    def invalidate(self, error: HeadwaterError) -> None:
+    def _invalidate(self, error: HeadwaterError) -> None:
         self.ended = True
+
+    def _on_message(self, notify):
+        """None arrives."""
 
     def release(self) -> None:
         self.ended = True
 
-    def give_up(self) -> None:
+    def _release_claims(self) -> None:
         self.given_up.append(self.agent_id)
 
 
@@ -65,7 +70,7 @@ class FakeClient:
     def __init__(self) -> None:
         self.errors: dict[str, HeadwaterError] = {}
 
-    def open_many(self, names: list[str], **_: Any) -> Iterator[Opened]:
+    def _open_many(self, names: list[str], **_: Any) -> Iterator[Opened]:
         for name in names:
             error = self.errors.get(name)
             session: Any = None if error is not None else FakeSession(name, 9)
@@ -137,6 +142,39 @@ def test_an_agent_whose_steps_keep_making_invalid_states_is_paused(host: AgentHo
     assert fails(invalid)
 
 
+def steps_until_paused(host, slot, problem):
+    for attempt in range(1, 10):
+        list(host.reclaim([slot]))
+        if problem is None:
+            slot.stepping, slot.step_started_s = True, -1e9
+            host.time_out(slot)
+        else:
+            host._step_failed(slot, slot.run, problem)
+        if slot.paused:
+            return attempt
+    return None
+
+
+@pytest.mark.parametrize(
+    ("problem", "max_attempts", "attempts", "reason"),
+    [
+        (TooLarge("a page", 2, 1), None, 3, "a page"),
+        (ExceptionGroup("tools", [OSError(), TooLarge("a page", 2, 1)]), 5, 3, "a page"),
+        (TooLarge("a page", 2, 1), 1, 1, "a step failed"),
+        (ValueError("no quota"), 5, 5, "no quota"),
+        (None, 2, 2, "took longer"),
+        (ValueError("no quota"), None, None, ""),
+    ],
+)
+def test_an_agent_is_paused_after_its_last_attempt(host, problem, max_attempts, attempts, reason):
+    slot = abandoned(host, "a", epoch=4)
+    slot.kind = kind_of(type("Limited", (slot.kind.cls,), {"max_attempts": max_attempts}))
+    for _ in range(2):
+        assert steps_until_paused(host, slot, problem) == attempts
+        assert reason in slot.pause_reason
+        slot.set_mode(paused=False)
+
+
 def test_an_agent_with_undecided_effects_takes_no_step_until_it_is_released(
     host: AgentHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,27 +224,6 @@ def test_an_agent_claimed_without_a_lease_starts_when_the_lease_holds(host: Agen
     assert slot.run is not None
 
 
-class Unprintable:
-    """A step's result whose repr raises."""
-
-    def __repr__(self) -> str:
-        raise SystemExit
-
-
-def test_the_result_of_a_step_says_when_the_next_one_is_due() -> None:
-    """Pauses that no thread could wait for are shortened; any other result is an error."""
-    kind = kind_of(Worker)
-    assert pause_after(kind, None) == 3600
-    assert pause_after(kind, timedelta(seconds=-5)) == 0
-    longest_s = pause_after(kind, timedelta.max)
-    assert longest_s is not None and longest_s < threading.TIMEOUT_MAX
-    assert pause_after(kind, DONE) is None
-    with pytest.raises(TypeError, match="not 5"):
-        pause_after(kind, 5)
-    with pytest.raises(SystemExit):
-        pause_after(kind, Unprintable())
-
-
 def test_a_node_is_writable_once_no_partition_isolates_it(host: AgentHost) -> None:
     """Partitions overlap when nodes change sides. A person's command ends all of them."""
     kind = next(iter(host.kinds.values()))
@@ -214,7 +231,7 @@ def test_a_node_is_writable_once_no_partition_isolates_it(host: AgentHost) -> No
     unused: Any = None
     execute = CommandExecutor(
         host, unused, unused, route=unused, replicas=unused, memory_used=unused,
-        preceded_crash=unused, wake=lambda: None, end=unused,
+        peer=unused, preceded_crash=unused, wake=lambda: None, end=unused,
     )  # fmt: skip
     reply: Any = SimpleNamespace(add=lambda _: None)
 

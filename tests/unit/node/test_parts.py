@@ -12,9 +12,10 @@ import pytest
 
 import headwater
 from headwater.clock import wall_ms
+from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.latency import bucket_of, quantile_ms
-from headwater.node.health import PeerHealth, parse_address
+from headwater.node.health import PeerHealth
 from headwater.node.hosted import HostedAgent, StepStatistics, kind_of, load_kinds
 from headwater.node.resources import cpu_limit, groups, memory_limit
 
@@ -128,11 +129,11 @@ def test_control_groups_are_found_for_both_versions(
 
 
 def test_addresses() -> None:
-    assert parse_address("127.0.0.1:0") == ("127.0.0.1", 0)
-    assert parse_address("[::1]:8080") == ("::1", 8080)
+    assert as_address("127.0.0.1:0", "listen") == ("127.0.0.1", 0)
+    assert as_address("[::1]:8080", "listen") == ("::1", 8080)
     for bad in ("", "8080", "host:", "host:http", ":80", "host:70000"):
         with pytest.raises(ConfigError):
-            parse_address(bad)
+            as_address(bad, "listen")
 
 
 def test_a_neighbour_is_unreachable_after_three_failures() -> None:

@@ -9,6 +9,7 @@ from headwater.fleet.records import Heartbeat, NodeMode
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.node.report import HeartbeatReporter
+from headwater.state.model import new_document
 from headwater.wire import codec
 
 
@@ -18,6 +19,7 @@ class Worker(HostedAgent):
 
 
 class FakeSession:
+    _document = new_document()
     epoch, size_bytes = 2, 100
 
     def __init__(self, version: int = 5) -> None:
@@ -180,3 +182,23 @@ def test_a_node_counts_only_changes_made_on_it() -> None:
     now[0] += 1
     (kind,) = beat(reporter).kinds
     assert (kind.agents, kind.failing, kind.changes) == (1, 0, 6)
+
+
+def test_waiting_agents_are_listed_in_turn_and_busy_ones_always():
+    host, now = FakeHost(1000), [0.0]
+    for slot in host.slots.values():
+        slot.waiting = slot.agent_id != "a500"
+    reporter, seen = HeartbeatReporter(host, clock=lambda: now[0]), {}
+    for now[0] in (1.0, 2.0, 3.0, 4.0):
+        found = beat(reporter)
+        assert Heartbeat.decode(found.encode()) == found
+        listed = {each.agent_id: (each.state, each.step) for each in found.agents}
+        assert len(listed) <= 251 and listed.pop("a500") == ("RUNNING", 0)
+        seen |= listed
+    assert len(seen) == 999 and set(seen.values()) == {("WAITING", 1)}
+
+
+def test_an_agent_counts_only_once_it_is_claimed():
+    host = FakeHost(2)
+    host.slots["wanted"] = AgentSlot("wanted", host.kinds["Worker"])
+    assert beat(HeartbeatReporter(host)).kinds[0].agents == 2

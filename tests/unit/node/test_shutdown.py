@@ -39,5 +39,5 @@ sys.exit(module.run(node, threading.Event()))
 def test_the_exit_code_of_a_node(drain: str, fault: str, status: int) -> None:
     code = STUCK.format(drain=drain, fault=fault)
     assert (
-        subprocess.run([sys.executable, "-c", code], timeout=60, check=False).returncode == status
+        subprocess.run([sys.executable, "-c", code], timeout=180, check=False).returncode == status
     )

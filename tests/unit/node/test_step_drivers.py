@@ -36,16 +36,24 @@ class Log:
         return slot.steps < self._steps
 
 
-class FakeSession:
+NO_WAITS = SimpleNamespace(
+    due_in_s=float, begin=lambda: True, end=lambda r: r, end_async=lambda r: asyncio.sleep(0, r)
+)
+
+
+class FakeSession(str):
+    __slots__ = ("__weakref__",)
     epoch = version = size_bytes = 1
-    effect = SimpleNamespace(pending=list)
+    effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
 
 def hosted(agent_id: str, step: Callable[..., Any]) -> tuple[AgentSlot, AgentRun]:
     """An agent with this step, and its run."""
     made = type("Made", (HostedAgent,), {"step": step})
     slot = AgentSlot(agent_id, kind_of(made))
-    run = AgentRun(FakeSession(), made, agent_id)  # type: ignore[arg-type]
+    run = AgentRun(FakeSession(agent_id), made, agent_id, NO_WAITS)
+    if not slot.kind.is_async:
+        run.handle = run.session
     assert slot.start_run(run)
     return slot, run
 

@@ -248,11 +248,11 @@ def test_unsupported_values_are_named_and_change_nothing(
         (lambda: data.__setitem__("k", bad), ("data", "k")),
         (lambda: data.__setitem__("k", {"x": [bad]}), ("data", "k", "x", 0)),
         (lambda: data.__setitem__("k", [data["m"], bad]), ("data", "k", 1)),
-        (lambda: data.__setitem__("text", "x" * 100 + "\ud800"), ("data", "text")),
-        (lambda: data.__setitem__(1, 2), ("data",)),  # type: ignore[index]
-        (lambda: data.__setitem__("\ud800", 2), ("data",)),
+        (lambda: setattr(state, "status", "x\ud800"), ("status",)),
+        (lambda: data.__setitem__(1.5, 2), ("data",)),
+        (lambda: data.__setitem__(True, 2), ("data",)),
         (lambda: data.update(good=1, k=bad), ("data", "k")),
-        (lambda: data.update({1: 2}), ("data",)),
+        (lambda: data.update({None: 2}), ("data",)),
         (lambda: data.setdefault("k", bad), ("data", "k")),
         (lambda: data["m"]["k"].update(x=bad), ("data", "m", "k", "x")),
         (lambda: setattr(state, "data", {**data, "k": bad}), ("data", "k")),
@@ -308,7 +308,7 @@ def test_assigning_what_is_there_keeps_how_to_undo_what_came_before(
     assert canonical(recorder.document) == before
 
 
-def test_a_key_of_another_type_is_refused_beside_known_values(
+def test_a_key_of_a_subclass_is_text_beside_known_values(
     recorder: Recorder, state: StateView
 ) -> None:
     """Also if it equals the key that has the value."""
@@ -317,8 +317,8 @@ def test_a_key_of_another_type_is_refused_beside_known_values(
         PLAN = "plan"
 
     state.data["plan"] = [1]
-    with pytest.raises(UnsupportedValue, match="Key"):
-        state.data = {Key.PLAN: state.data["plan"], "other": 1}
+    state.data = {Key.PLAN: state.data["plan"], "other": 1}
+    assert [type(key) for key in recorder.document["data"]] == [str, str]
 
 
 def test_an_argument_that_changes_the_state_is_read_first(

@@ -48,6 +48,12 @@ class OldRecords:
         """Nothing is open."""
 
 
+@pytest.fixture(autouse=True)
+def no_consumer(monkeypatch):
+    unused = SimpleNamespace(start=lambda: None, close=lambda: None)
+    monkeypatch.setattr(fleet_view, "shared_consumer", lambda _: unused)
+
+
 def test_a_started_agent_is_found_though_its_node_restarted_before_this_instance(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -104,6 +104,7 @@ class Stage:
             fleet=SimpleNamespace(
                 outcomes=lambda _=None: list(self.outcomes.values()), outcome=self.outcomes.get,
                 escalation=self.escalations.get, outcomes_read=lambda _: 0,
+                escalations=lambda: list(self.escalations.values()),
                 wait_for=self._wait_for, wake=lambda: None, nodes=lambda: nodes,
                 processes=dict, process=lambda *_: None, replies=self._replies, lease_s=3.0,
             ),
@@ -125,7 +126,7 @@ class Stage:
     def _send(self, topic: str, key: str, record: Any, **_: Any) -> None:
         if topic == "outcomes":
             self.outcomes[key] = RecoveryResult.decode(record.encode())
-        elif topic == "escalations":
+        elif topic == "escalations" and record is not None:
             self.escalations[key] = record
         elif topic == "commands":
             self.commands.append(record)

@@ -122,6 +122,19 @@ def test_what_a_strategy_changed_is_undone_though_the_failure_has_cleared(
     assert strategy.attempts == attempts
 
 
+def test_a_healing_attempt_is_repeated_though_the_failure_has_cleared():
+    strategy = Freezing(1, must_finish=False)
+    run = run_of(strategy, first_result(FAILURE, 1), resumed=False)
+    outcomes = iter([False, True])
+
+    def heal(failure, context):
+        context.clear()
+        return StrategyResult(success=next(outcomes), message="thawing", healing=True)
+
+    strategy.recover = heal
+    assert ended(run).status is RecoveryStatus.SUCCEEDED
+
+
 def test_an_escalated_change_is_undone_once_the_failure_clears() -> None:
     """Another instance may do it, from the record alone."""
     escalated = ended(

@@ -16,7 +16,7 @@ from consumers.strategies.journal import failure_of, first_result
 from consumers.strategies.notifiers import WebhookNotifier, alert
 from consumers.strategies.recovery_partition import FailureQueue
 from consumers.strategies.strategy import StrategyResult, check_names, choose, user_strategies
-from headwater import plugins
+from headwater import loader as plugins
 from headwater.errors import ConfigError
 from headwater.fleet.records import (
     Escalation,
@@ -190,3 +190,21 @@ def test_a_webhooks_password_is_not_in_its_name() -> None:
     assert WebhookNotifier("http://me:secret@host:9093").name == "webhook http://host:9093"
     with pytest.raises(ConfigError):
         WebhookNotifier("host:9093")
+
+
+@pytest.mark.parametrize(
+    ("priority", "chosen"), [(10, "mine"), (99, "mine"), (101, "node-failure")]
+)
+def test_a_strategy_below_100_replaces_the_built_in_one(priority, chosen):
+    mine = type("Mine", (UserStrategy,), {"priority": priority})()
+    assert choose([*built_in(), mine], FailureType.NODE_FAILURE).name == chosen
+
+
+def test_recoveries_of_equal_severity_start_by_priority():
+    queues = FailureQueue()
+    types = "PERFORMANCE_DEGRADATION", "TIMEOUT", "STATE_CORRUPTION", "NODE_FAILURE"
+    for number, name in enumerate(types):
+        event = msgspec.structs.replace(failure(number, f"node:{number}"), type=FailureType(name))
+        queues.add(event, number)
+    waiting = sorted(dict(queues.heads((), lambda _: False, built_in())), key=lambda w: w.rank)
+    assert [(each.number, each.priority) for each in waiting] == [(2, 1), (3, 1), (1, 2), (0, 3)]

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
-from headwater.effects import LEDGER, RecordedEffect
 from headwater.fleet.effects import unknown_effects_failure
+from headwater.state.ledger import LEDGER, RecordedEffect
 
 
 @pytest.mark.parametrize("ended_at", [None, 7])

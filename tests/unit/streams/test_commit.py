@@ -428,7 +428,7 @@ def test_a_commit_counts_what_it_took_in() -> None:
     assert (record["refused"], record["dead_letters"], record["agents"]) == (1, 1, 2)
     assert record["written_bytes"] == counts.snapshot_bytes + counts.index_bytes
     assert record["event_bytes"] > len(first) + len(second)
-    assert record["took_ms"] >= 0 and record["node_id"] == "compactor-1"
+    assert record["took_ms"] > 0 and record["node_id"] == "compactor-1"
     # Only that of the state itself counts; `say` sets it too, so that the state is valid.
     assert record["status_changes"] == 2
 

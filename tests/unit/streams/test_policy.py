@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.checkpoint_policy import TRIGGERS, CheckpointPolicies, CheckpointPolicy
+from headwater.config.checkpoint_policy import TRIGGERS, CheckpointPolicies, CheckpointPolicy
+from headwater.config.tables import encode_own_policy
 from headwater.errors import ConfigError
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
-from headwater.log.notes import Forget, Note, encode_note
+from headwater.log.notes import Forget, Note, PolicyNote, encode_note
 from headwater.log.snapshots import decode_entry
 from headwater.state.patch import APPEND, REMOVE, SET, encode_patch
 from headwater.state.values import pack
@@ -41,7 +42,9 @@ class PolicyRig(Rig):
     def _taken_over(self) -> Ledger:
         committed = self.store.take_over()
         entries = dict(committed.entries)
-        return Ledger(0, 1, committed.position, entries, self.limit, self.policies)
+        return Ledger(
+            0, 1, committed.position, entries, self.limit, self.policies, None, committed.policies
+        )
 
     def pass_ms(self, duration_ms: int) -> None:
         """Let time pass, remind, and commit."""
@@ -274,3 +277,34 @@ def test_off_means_off() -> None:
     (kept,) = map(decode_checkpoint, rig.store.checkpoints.values())
     assert isinstance(kept, Checkpoint)
     assert isinstance(rig.store, MemoryStore)
+
+
+def own_policy(author, stored=None, **settings):
+    note = encode_note(PolicyNote(policy=stored or encode_own_policy(settings)))
+    return Author(author.agent_id).raw("BARRIER", note)
+
+
+def test_an_own_policy_replaces_the_schedule_and_survives_a_takeover():
+    rig, a = PolicyRig(CheckpointPolicy(interval=10 * SECOND)), Author("a")
+    rig.say(a, a.claim(), a.say("one"))
+    rig.say(a, own_policy(a, enabled=False))
+    rig.pass_ms(20_000)
+    rig.ledger = rig._taken_over()
+    rig.say(a, a.say("two"))
+    rig.pass_ms(20_000)
+    assert rig.checkpoints == []
+    rig.say(a, own_policy(a, interval="1m"))
+    rig.pass_ms(19_000)
+    assert rig.checkpoints == []
+    rig.pass_ms(1_000)
+    assert rig.checkpoints == [("automatic-2", 2)]
+
+
+def test_an_own_policy_applies_from_before_the_first_change_until_the_deletion():
+    rig, a = PolicyRig(CheckpointPolicy(enabled=False)), Author("a")
+    rig.say(a, own_policy(a, enabled=True, trigger="STATE"), a.claim(), a.say("1"), a.say("2"))
+    rig.say(a, own_policy(a, b'{"trigger": "moon"}'), own_policy(a, b"\xff"), a.say("3"))
+    assert len(rig.store.dead_letters) == 2
+    rig.say(a, a.raw("DELETE"), a.claim(), a.say("a new agent"))
+    assert [version for _, version in rig.checkpoints] == [1, 2, 3]
+    assert not rig.store.take_over().policies

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from headwater.throttle import Throttle
+from headwater.text import Throttle
 from streams.snapshots.__main__ import main
 from streams.snapshots.commit import Counts
 from streams.snapshots.lag import Lag

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater import plugins
+from headwater import loader as plugins
 from headwater.errors import ConfigError
 from headwater.log.snapshots import Pointer
 from headwater.recovery.predict import Rates, Reading

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from headwater import HeadwaterError, TerminalError, Unavailable
+from headwater import HeadwaterError, Unavailable
 from headwater.errors import ConfigError, KeyNotFound
 from headwater.tiers import Tier, open_tier
-from headwater.tiers.files import PARTIAL, FileStore, open_files, to_headwater
+from headwater.tiers.file_errors import to_headwater
+from headwater.tiers.files import PARTIAL, FileStore, open_files
 from headwater.tiers.keys import path_of
 
 
@@ -115,7 +116,7 @@ def test_files_of_others(tmp_path: Path) -> None:
         (OSError(errno.EIO, "bad disk"), Unavailable),
         (TimeoutError(), Unavailable),
         (ConnectionResetError("reset"), Unavailable),
-        (RuntimeError("a bug"), TerminalError),
+        (RuntimeError("a client's own"), Unavailable),
     ],
 )
 def test_errors(error: Exception, kind: type[HeadwaterError]) -> None:
@@ -133,3 +134,34 @@ def test_secrets_stay_out_of_names(monkeypatch: pytest.MonkeyPatch) -> None:
     shown = repr(Tier(open_files("ftp://user:hidden@host/a?token=hidden")))
     assert "hidden" not in shown
     assert "ftp://***@host/a" in shown
+
+
+@pytest.mark.parametrize("url", ["{}/tier", "sqlite:///{}/tier"])
+def test_only_the_owner_has_access(url, tmp_path):
+    with open_tier(url.format(tmp_path)) as tier:
+        tier.save("a/b", b"1")
+    assert {path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")} == {0}
+
+
+@pytest.mark.parametrize("denied", ["/bucket/tier", "/bucket/tier/a"])
+def test_a_denied_listing_is_not_empty(denied, elsewhere, monkeypatch):
+    elsewhere.save("a/b", b"1")
+    allowed = MemoryFileSystem.ls
+
+    def ls(fs, path, **options):
+        if path == denied:
+            raise PermissionError(path)
+        return allowed(fs, path, **options)
+
+    monkeypatch.setattr(MemoryFileSystem, "ls", ls)
+    with pytest.raises(ConfigError):
+        list(elsewhere.list())
+
+
+def test_a_vanished_bucket_is_not_empty(elsewhere):
+    elsewhere.save("a", b"1")
+    MemoryFileSystem().rm("/bucket", recursive=True)
+    for call in (lambda: elsewhere.load("a"), lambda: list(elsewhere.list())):
+        with pytest.raises(Unavailable, match="is gone"):
+            call()
+    MemoryFileSystem().mkdir("/bucket")

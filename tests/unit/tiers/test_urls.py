@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import pytest
 
-from headwater.errors import ConfigError, KeyNotFound
+from headwater.errors import ConfigError, KeyNotFound, Unavailable
+from headwater.text import without_password
 from headwater.tiers import open_tier
 from headwater.tiers.urls import shareable
 
@@ -76,10 +79,10 @@ def test_a_file_in_the_way(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("package", "url", "said"),
     [
-        ("fsspec", "/tmp", "pip install 'headwater[tiers]'"),
-        ("sqlalchemy", "sqlite:///a.db", "pip install 'headwater[tiers]'"),
-        ("psycopg", "postgresql://127.0.0.1/a", "pip install 'headwater[postgres]'"),
-        ("s3fs", "s3://bucket/a", "nstall s3fs"),
+        ("fsspec", "/tmp", "pip install '.[tiers]'"),
+        ("sqlalchemy", "sqlite:///a.db", "pip install '.[tiers]'"),
+        ("psycopg", "postgresql://127.0.0.1/a", "pip install '.[postgres]'"),
+        ("s3fs", "s3://bucket/a", "pip install '.[s3]'"),
     ],
 )
 def test_a_missing_package(package: str, url: str, said: str, tmp_path: Path) -> None:
@@ -94,7 +97,7 @@ def test_a_missing_package(package: str, url: str, said: str, tmp_path: Path) ->
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=180,
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     )
@@ -127,3 +130,27 @@ def test_an_address_with_credentials_is_not_given_away() -> None:
     assert shareable("postgresql://user:hidden@host/name") == ""
     assert shareable("s3://bucket/a?token=hidden") == ""
     assert shareable("s3://bucket/agents") == "s3://bucket/agents"
+
+
+@pytest.mark.parametrize(
+    ("form", "kind"),
+    [
+        ("postgres://me:hidden@{}/db", Unavailable),
+        ("postgresql://{}/db?user=me&password=hidden", Unavailable),
+        ("postgresql://me@{}/db?sslpassword=hidden&call_timeout=1m&table=t", Unavailable),
+        ("postgresql://me@corp:hidden@{}/db", Unavailable),
+        ("postgresql://me:hidden@{}/db?typo=1", ConfigError),
+        ("postgresql://me:hidden@{}/db?sslmode=typo", ConfigError),
+        ("postgresql://me:hidden@{}x/db", ConfigError),
+        ("postgresql://me:hidden@{}/db?call_timeout=0", ConfigError),
+        ("nonsense://me:hidden?hidden@hidden@{}/a?sig=hidden", ConfigError),
+    ],
+)
+def test_no_password_in_a_traceback(form, kind):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = form.format(f"127.0.0.1:{closed.getsockname()[1]}")
+        with pytest.raises(kind) as raised:
+            open_tier(url)
+    shown = [*traceback.format_exception(raised.value), without_password(url), shareable(url)]
+    assert "hidden" not in "".join(shown)

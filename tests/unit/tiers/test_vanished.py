@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from headwater import Unavailable
 from headwater.errors import KeyNotFound
-from headwater.tiers import Tier, open_tier
+from headwater.tiers import open_tier
+from tests.support.tiers import CALLS
 
 PLACES = {"file": "{}/tier", "sqlite": "sqlite:///{}/tier"}
-CALLS: dict[str, Callable[[Tier], object]] = {
-    "save": lambda tier: tier.save("b", b"2"),
-    "load": lambda tier: tier.load("a"),
-    "list": lambda tier: list(tier.list()),
-    "delete": lambda tier: tier.delete("a"),
-}
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -63,3 +57,27 @@ def test_reading_makes_nothing(tmp_path: Path) -> None:
         assert tier.load("a") == b"1"
         tier.save("b", b"2")
         assert [entry.key for entry in tier.list()] == ["a", "b"]
+
+
+@pytest.mark.parametrize("kind", PLACES)
+def test_storage_that_must_exist(kind, tmp_path):
+    url = PLACES[kind].format(tmp_path)
+    with open_tier(url) as tier:
+        assert (list(tier.list()), tier.delete("a"), tier.sweep()) == ([], None, 0)
+        with pytest.raises(Unavailable, match="is gone"):
+            open_tier(url, must_exist=True)
+        assert not any(tmp_path.iterdir())
+        tier.save("a", b"1")
+    with open_tier(url, must_exist=True) as tier, pytest.raises(KeyNotFound):
+        tier.load("b")
+
+
+def test_a_mount_point_is_told_from_a_copy_without_empty_folders(tmp_path):
+    (tmp_path / "lost+found").mkdir()
+    with pytest.raises(Unavailable, match="is gone"):
+        open_tier(tmp_path, must_exist=True)
+    with open_tier(tmp_path) as tier:
+        tier.save("a/b", b"1")
+    (tmp_path / ".partial").rmdir()
+    with open_tier(tmp_path, must_exist=True) as tier:
+        assert tier.load("a/b") == b"1"

@@ -1,0 +1,176 @@
+# promtool test rules compose/prometheus/rules.test.yml
+# Each input is healthy for ten minutes, bad for ten, and then healthy again.
+rule_files: [rules.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_kafka_reachable{instance="a"}', values: 1x9 0x9 1x30}
+      - {series: 'headwater_kafka_reachable{instance="b"}', values: 0x50}
+    alert_rule_test:
+      - {alertname: HeadwaterBrokersUnreachable, eval_time: 9m}
+      - alertname: HeadwaterBrokersUnreachable
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: No process can write to Kafka.
+              runbook: docs/monitoring.md#brokersunreachable
+      - {alertname: HeadwaterBrokersUnreachable, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_compactor_lag_seconds{partition="3"}', values: 1x9 90x9 1x30}
+    alert_rule_test:
+      - {alertname: HeadwaterCompactorLag, eval_time: 9m}
+      - alertname: HeadwaterCompactorLag
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: Events wait for the compactor for more than a minute.
+              runbook: docs/monitoring.md#compactorlag
+      - {alertname: HeadwaterCompactorLag, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_compactor_parked{partition="3"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterPartitionParked, eval_time: 9m}
+      - alertname: HeadwaterPartitionParked
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high, partition: "3"}
+            exp_annotations:
+              summary: A partition of events is parked.
+              runbook: docs/monitoring.md#partitionparked
+      - {alertname: HeadwaterPartitionParked, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_backup_failed_passes', values: 1x9 2+6x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterBackupFailing, eval_time: 9m}
+      - alertname: HeadwaterBackupFailing
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: The backup cannot copy, or its location is gone.
+              runbook: docs/monitoring.md#backupfailing
+      - {alertname: HeadwaterBackupFailing, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_backup_complete_timestamp_seconds', values: -85800x19 1200x30}
+    alert_rule_test:
+      - {alertname: HeadwaterBackupStale, eval_time: 9m}
+      - alertname: HeadwaterBackupStale
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: The backup has not been complete for a day.
+              runbook: docs/monitoring.md#backupstale
+      - {alertname: HeadwaterBackupStale, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="AgentFailing"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterAgentFailing, eval_time: 9m}
+      - alertname: HeadwaterAgentFailing
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: The steps of an agent keep failing.
+              runbook: docs/monitoring.md#agentfailing
+      - {alertname: HeadwaterAgentFailing, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="AgentPaused"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterAgentPaused, eval_time: 9m}
+      - alertname: HeadwaterAgentPaused
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: A node has paused an agent.
+              runbook: docs/monitoring.md#agentpaused
+      - {alertname: HeadwaterAgentPaused, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="EffectUnknown"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterEffectUnknown, eval_time: 9m}
+      - alertname: HeadwaterEffectUnknown
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: An agent waits for a decision on an effect.
+              runbook: docs/monitoring.md#effectunknown
+      - {alertname: HeadwaterEffectUnknown, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="headwater",service="compactor",instance="c"}', values: 1x9 0x9 1x30}
+      - {series: 'up{job="headwater",service="compactor",instance="d"}', values: 0x50}
+    alert_rule_test:
+      - {alertname: HeadwaterServiceDown, eval_time: 9m}
+      - alertname: HeadwaterServiceDown
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high, service: "compactor"}
+            exp_annotations:
+              summary: No instance of a service answers.
+              runbook: docs/monitoring.md#servicedown
+      - {alertname: HeadwaterServiceDown, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{job="headwater",service="compactor",instance="c"}', values: 0x5 360x3 600+60x9 1200x30}
+    alert_rule_test:
+      - {alertname: HeadwaterServiceCrashLooping, eval_time: 9m}
+      - alertname: HeadwaterServiceCrashLooping
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high, service: "compactor"}
+            exp_annotations:
+              summary: A process restarted three times in five minutes.
+              runbook: docs/monitoring.md#servicecrashlooping
+      - {alertname: HeadwaterServiceCrashLooping, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_ready{instance="c"}', values: 1x9 0x9 1x30}
+      - {series: 'headwater_kafka_reachable{instance="c"}', values: 1x50}
+    alert_rule_test:
+      - {alertname: HeadwaterServiceStalled, eval_time: 9m}
+      - alertname: HeadwaterServiceStalled
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high, instance: "c"}
+            exp_annotations:
+              summary: A process reaches Kafka, but does no work.
+              runbook: docs/monitoring.md#servicestalled
+      - {alertname: HeadwaterServiceStalled, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="Escalation"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterEscalation, eval_time: 9m}
+      - alertname: HeadwaterEscalation
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: A failure needs a person.
+              runbook: docs/monitoring.md#escalation
+      - {alertname: HeadwaterEscalation, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_notifications_waiting', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterNotificationsFailing, eval_time: 9m}
+      - alertname: HeadwaterNotificationsFailing
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Alerts do not reach a webhook or command.
+              runbook: docs/monitoring.md#notificationsfailing
+      - {alertname: HeadwaterNotificationsFailing, eval_time: 30m}

@@ -1,0 +1,91 @@
+# docs/monitoring.md says what to do about each. Targets need the job "headwater" and the label "service".
+groups:
+  - name: headwater
+    rules:
+      - alert: HeadwaterBrokersUnreachable
+        expr: max(headwater_kafka_reachable) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No process can write to Kafka.
+          runbook: docs/monitoring.md#brokersunreachable
+      - alert: HeadwaterCompactorLag
+        expr: max(headwater_compactor_lag_seconds unless headwater_compactor_parked == 1) > 60
+        for: 1m
+        labels: {severity: medium}
+        annotations:
+          summary: Events wait for the compactor for more than a minute.
+          runbook: docs/monitoring.md#compactorlag
+      - alert: HeadwaterPartitionParked
+        expr: max by (partition) (headwater_compactor_parked) == 1
+        for: 30s
+        labels: {severity: high}
+        annotations:
+          summary: A partition of events is parked.
+          runbook: docs/monitoring.md#partitionparked
+      - alert: HeadwaterBackupFailing
+        expr: max(headwater_backup_failed_passes) > 1
+        for: 30s
+        labels: {severity: high}
+        annotations:
+          summary: The backup cannot copy, or its location is gone.
+          runbook: docs/monitoring.md#backupfailing
+      - alert: HeadwaterBackupStale
+        expr: time() - max(headwater_backup_complete_timestamp_seconds) > 86400
+        for: 1m
+        labels: {severity: high}
+        annotations:
+          summary: The backup has not been complete for a day.
+          runbook: docs/monitoring.md#backupstale
+      - alert: HeadwaterAgentFailing
+        expr: max(headwater_alerts{alert="AgentFailing"}) > 0
+        for: 1m
+        labels: {severity: medium}
+        annotations:
+          summary: The steps of an agent keep failing.
+          runbook: docs/monitoring.md#agentfailing
+      - alert: HeadwaterAgentPaused
+        expr: max(headwater_alerts{alert="AgentPaused"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: A node has paused an agent.
+          runbook: docs/monitoring.md#agentpaused
+      - alert: HeadwaterEffectUnknown
+        expr: max(headwater_alerts{alert="EffectUnknown"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: An agent waits for a decision on an effect.
+          runbook: docs/monitoring.md#effectunknown
+      - alert: HeadwaterServiceDown
+        expr: max by (service) (up{job="headwater"}) == 0
+        for: 30s
+        labels: {severity: high}
+        annotations:
+          summary: No instance of a service answers.
+          runbook: docs/monitoring.md#servicedown
+      - alert: HeadwaterServiceCrashLooping
+        expr: max by (service) (changes(process_start_time_seconds{job="headwater"}[5m])) >= 3
+        labels: {severity: high}
+        annotations:
+          summary: A process restarted three times in five minutes.
+          runbook: docs/monitoring.md#servicecrashlooping
+      - alert: HeadwaterServiceStalled
+        expr: max by (instance) (headwater_ready == 0 and on (instance) headwater_kafka_reachable == 1)
+        for: 2m
+        labels: {severity: high}
+        annotations:
+          summary: A process reaches Kafka, but does no work.
+          runbook: docs/monitoring.md#servicestalled
+      - alert: HeadwaterEscalation
+        expr: max(headwater_alerts{alert="Escalation"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: A failure needs a person.
+          runbook: docs/monitoring.md#escalation
+      - alert: HeadwaterNotificationsFailing
+        expr: sum(headwater_notifications_waiting) > 0
+        for: 5m
+        labels: {severity: high}
+        annotations:
+          summary: Alerts do not reach a webhook or command.
+          runbook: docs/monitoring.md#notificationsfailing

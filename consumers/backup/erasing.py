@@ -1,0 +1,145 @@
+"""Removes erased agents from a backup: rewrites the segments that have their records.
+
+It needs only the record of the erasure, not retention's tombstones. The tier has, for each
+partition, the offset in ``checkpoints`` below which all erasures are done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from headwater.backup.archive import Archive
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Item, Kept
+from headwater.backup.merge import clean
+from headwater.backup.names import ROOT, SegmentName
+from headwater.backup.source import decode_replica, replica_key
+from headwater.crash import crash_point
+from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord
+from headwater.log.checkpoints import decode_checkpoint, decode_state, is_state_key
+from headwater.log.deletions import decode_deletion, is_deletion_key
+from headwater.log.snapshots import decode_entry
+from headwater.tiers import Tier
+
+Versions = Mapping[bytes, int]
+"""By the key of an agent, its first version that is not erased."""
+
+
+class BackupEraser:
+    """The erasures of one partition."""
+
+    def __init__(self, archive: Archive, partition: int, replica: Tier | None) -> None:
+        self._archive = archive
+        self._partition = partition
+        self._replica = replica
+        self._key = f"{ROOT}/erased/p{partition:04}"
+        self._done_below: int | None = None
+        self._done: dict[bytes, int] = {}
+        self._pending: dict[bytes, tuple[int, int]] = {}
+
+    def take(self, records: Iterable[Kept]) -> None:
+        """Note the erasures among records of checkpoints."""
+        for kept in records:
+            if kept.value is None or not is_deletion_key(kept.key):
+                continue
+            if (deletion := decode_deletion(kept.value)).erases:
+                if kept.offset < self._progress():
+                    self._done[_agent(kept)] = deletion.version
+                else:
+                    self._pending[_agent(kept)] = deletion.version, kept.offset
+
+    def has_removed(self, kept: Kept) -> bool:
+        """Whether a record must not be copied, although Kafka still has it."""
+        return bool(self._done) and _is_erased(kept, self._done)
+
+    def run(self) -> bool:
+        """Carry out the erasures that the backup's index includes; whether any were pending."""
+        if not self._pending:
+            return False
+        archive, damage = self._archive, list[CorruptData]()
+        clean(archive, self._partition)
+        indexed: dict[bytes, int] = {}
+        affected = []
+        for name in sorted(archive.all(self._partition)):
+            try:
+                found = self._of_pending(name)
+            except CorruptData as error:
+                damage.append(error)
+                continue
+            indexed |= {kept.key: _version(kept) or 0 for kept in found if kept.topic == INDEX}
+            affected += [name] if found else []
+        # An older entry lists snapshots, without which the backup could not be restored.
+        due = {key: v for key, (v, _) in self._pending.items() if indexed.get(key, 0) >= v}
+        for key, version in due.items():
+            self._remove_replica(key.decode(), version)
+        for name in affected if due else ():
+            self._rewrite(name, due)
+        if damage:
+            raise damage[0]
+        self._finish(due)
+        return True
+
+    def _of_pending(self, name: SegmentName) -> list[Kept]:
+        segment = self._archive.read(name)
+        found = segment.values(lambda number: _agent(segment.items[number]) in self._pending)
+        return [Kept(i.topic, i.offset, i.timestamp, i.key, value) for i, value in found]
+
+    def _rewrite(self, name: SegmentName, due: Versions) -> None:
+        segment = self._archive.read(name)
+        left = [kept for kept in segment.records() if not _is_erased(kept, due)]
+        if len(left) < len(segment.items):
+            # Even generations stay even: they mark a merge of all segments.
+            generation = name.generation + 2 if name.generation else 1
+            self._archive.write(name.partition, name.first, name.after, left, generation)
+            crash_point("backup.erased")
+            self._archive.replace([name])
+
+    def _remove_replica(self, agent_id: str, version: int) -> None:
+        if self._replica is not None:
+            with suppress(KeyNotFound, CorruptData):
+                if decode_replica(self._replica.load(replica_key(agent_id))).to_version >= version:
+                    return
+            self._replica.delete(replica_key(agent_id))
+
+    def _finish(self, due: Versions) -> None:
+        for tier in filter(None, (self._archive.tier, self._replica)):
+            tier.sweep()
+        left = {key: each for key, each in self._pending.items() if key not in due}
+        end = max(offset for _, offset in self._pending.values()) + 1
+        below = min((offset for _, offset in left.values()), default=end)
+        self._archive.tier.save(self._key, b"%d" % below)
+        self._done.update(due)
+        self._pending, self._done_below = left, below
+
+    def _progress(self) -> int:
+        if self._done_below is None:
+            try:
+                self._done_below = int(self._archive.tier.load(self._key))
+            except (KeyNotFound, CorruptData):
+                self._done_below = 0
+        return self._done_below
+
+
+def _agent(record: Item | Kept) -> bytes:
+    return record.key.partition(b"\0")[0]
+
+
+def _is_erased(kept: Kept, versions: Versions) -> bool:
+    first = versions.get(_agent(kept))
+    return first is not None and (version := _version(kept)) is not None and version < first
+
+
+def _version(kept: Kept) -> int | None:
+    """The newest version in a record; None for a tombstone, or if it is unknown."""
+    if kept.value is None:
+        return None
+    try:
+        if kept.topic == SNAPSHOTS:  # ID, FROM-TO, and more for chunks
+            return int(kept.key.split(b"\0")[1].partition(b"-")[2])
+        if kept.topic != CHECKPOINTS:
+            return decode_entry(kept.value).head.version
+        if is_state_key(kept.key):
+            return decode_state(kept.value).version
+        return decode_checkpoint(kept.value).version
+    except (UndecodableRecord, IndexError, ValueError):
+        return None

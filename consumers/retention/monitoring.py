@@ -1,0 +1,55 @@
+"""The results of retention's passes: its metrics, and whether the backup is stale."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+
+from headwater.backup.pin import BackupPin
+from headwater.fleet.conditions import Condition
+from headwater.process.endpoint import MetricFamily, counter, gauge
+
+
+class RetentionMetrics:
+    """Retention reads the backup's progress in each pass, also while no backup service runs."""
+
+    def __init__(self) -> None:
+        self._passes = self._deleted_bytes = 0
+        self._failed = 0, ""
+        self._complete_s: float | None = None
+        self._stale: list[Condition] | None = None
+
+    def succeeded(self, deleted_bytes: int, pins: Sequence[BackupPin], now_ms: int) -> None:
+        """Count a pass, which has read these progress records."""
+        self._passes += 1
+        self._deleted_bytes += deleted_bytes
+        self._failed = 0, ""
+        oldest = min(pins, key=lambda pin: pin.complete_at, default=None)
+        self._complete_s = None if oldest is None else oldest.complete_at / 1000
+        self._stale = [_stale(oldest)] if oldest is not None and oldest.is_stale(now_ms) else []
+
+    def failed(self, error: Exception) -> None:
+        """Count a pass that failed."""
+        self._failed = self._failed[0] + 1, str(error)
+
+    def problem(self) -> str:
+        """The last error, from the second failed pass in a row on."""
+        passes, error = self._failed
+        return f"its passes fail: {error}" if passes > 1 else ""
+
+    def conditions(self) -> list[Condition] | None:
+        """A stale backup; None before the first pass."""
+        return self._stale
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        """Its totals, and the time of the backup."""
+        yield counter("retention_passes", "Passes that completed.", self._passes)
+        yield counter("retention_deleted_bytes", "Bytes that were deleted.", self._deleted_bytes)
+        about = "When the backup last recorded that it was complete."
+        yield gauge("backup_complete_timestamp_seconds", about, self._complete_s)
+
+
+def _stale(pin: BackupPin) -> Condition:
+    complete = datetime.fromtimestamp(pin.complete_at / 1000, UTC)
+    message = f"the backup was last complete at {complete:%Y-%m-%d %H:%M} UTC"
+    return Condition("BackupStale", "fleet", message)

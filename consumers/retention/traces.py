@@ -1,0 +1,170 @@
+"""Removes what erased agents have left outside of their snapshots and checkpoints.
+
+Dead letters hold their events; failures and the audit hold the text of their exceptions. Also,
+brokers delete and compact closed segments only, and close one only when a record arrives that is
+``segment.ms`` newer than its first. So idle partitions get a record that means nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from functools import partial
+
+from confluent_kafka import Message
+from msgspec.structs import replace
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
+from headwater.fleet.components import agent_named
+from headwater.fleet.feed import decoded, partitions_of
+from headwater.fleet.records import AuditRecord, Escalation, FailureEvent, RecoveryResult
+from headwater.kafka import clients
+from headwater.kafka.offsets import delete_before
+from headwater.kafka.rewritten import copy_headers, in_first_order
+from headwater.kafka.topics import find_problems
+from headwater.kafka.writer import Writer
+from headwater.log.deadletters import MESSAGE_BYTES, decode_letter, encode_letter
+from headwater.log.records import READERS, Encoder
+
+from .kafka import Broker
+
+log = logging.getLogger("headwater.retention")
+
+Erased = Mapping[str, int]
+"""By agent id, the time (ms since 1970) up to which records about it are the erased agent's."""
+
+_FILLER_KEY = b"!erasure"
+_FAILURES = (
+    ("recovery", FailureEvent, "first_symptom_at"),
+    ("outcomes", RecoveryResult, "started_at"),
+    ("escalations", Escalation, "opened_at"),
+)
+_SETTINGS = ("segment.ms", "max.compaction.lag.ms", "retention.ms")
+_OF_THE_DELETION = ("agent.deleted", "agent.erased")
+# Ages in units of segment.ms. A record is redacted once its copy is certain to be in a later
+# segment. A rewrite begins later than that, so that it includes all copies of the one before.
+_REDACT_AT, _REWRITE_AT = 1.5, 2.0
+
+
+def redact_audit(erased: Erased, value: bytes) -> bytes:
+    """An audit record; of one about an erased agent only who did what, and when."""
+    record = AuditRecord.decode(value)
+    is_erased = record.at <= erased.get(agent_named(record.component) or "", -1)
+    if not is_erased or record.action in _OF_THE_DELETION:
+        return value
+    return replace(record, message="(erased)", detail={}, reason="").encode()
+
+
+def redact_letter(erased: Erased, value: bytes) -> bytes:
+    """A dead letter; an erased agent's without its content."""
+    letter = decode_letter(value)
+    is_erased = letter.found_at <= erased.get(letter.agent_id, -1)
+    return encode_letter(letter.erased()) if is_erased else value
+
+
+class TraceRemover:
+    """Every call does all that is due, so an interrupted one needs no recovery. Not thread-safe."""
+
+    def __init__(self, config: Config, broker: Broker) -> None:
+        self._config = config
+        self._broker = broker
+        self._due_ms = 0
+
+    def run(self, erased: Erased, partitions: Iterable[int], now_ms: int) -> None:
+        """Remove the traces of agents, which are in ``partitions``, unless that was done lately.
+        A topic that fails is logged, and does not hold up the others.
+        """
+        if not erased or now_ms < self._due_ms:
+            return
+        config, failed = self._config, False
+        producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
+        with closing(Writer(producer, config.send_timeout.total_seconds(), "erasing")) as writer:
+            for step in self._steps(writer, erased, list(partitions)):
+                try:
+                    step()
+                    writer.settle()
+                except HeadwaterError as error:
+                    log.error("erased content may stay for longer than erase_within: %s", error)
+                    failed = True
+        self._due_ms = 0 if failed else now_ms + config.erase_step_ms // 2
+
+    def _steps(
+        self, writer: Writer, erased: Erased, partitions: list[int]
+    ) -> Iterator[Callable[[], None]]:
+        yield partial(self._rewrite, writer, "dead-letters", partial(redact_letter, erased))
+        yield partial(self._rewrite, writer, "audit", partial(redact_audit, erased))
+        for topic in ("events", "snapshots", "checkpoints", "index"):
+            yield partial(self._fill, writer, topic, partitions)
+        cluster = clients.metadata(clients.admin(self._config), self._config)
+        if self._config.topic("routes") in cluster.topics:
+            yield partial(self._delete_failures, writer, erased)
+            for topic in ("routes", "recovery", "outcomes", "escalations"):
+                yield partial(self._fill, writer, topic, range(partitions_of(topic)))
+        yield self._check_settings
+
+    def _rewrite(self, writer: Writer, topic: str, redact: Callable[[bytes], bytes]) -> None:
+        """Copy a topic to its own end without the erased content, and delete the originals."""
+        now_ms = wall_ms()
+        end = self._broker.ends(topic, [0])[0]
+
+        def value_of(message: Message, age: float) -> bytes | None:
+            value = message.value()
+            if value and now_ms - message.timestamp()[1] > age * self._config.erase_step_ms:
+                with suppress(UndecodableRecord, UnsupportedFormat):
+                    return redact(value)
+            return value
+
+        read = partial(self._broker.read, topic, 0, None, end)
+        if not sum(value_of(message, _REWRITE_AT) != message.value() for message in read()):
+            return
+        self._delete(topic, self._broker.starts(topic, [0]))  # fails without the right
+        for message in in_first_order(read()):
+            value, headers = value_of(message, _REDACT_AT), copy_headers(message)
+            writer.put(self._config.topic(topic), 0, message.key(), value, headers=headers)
+        writer.settle()
+        self._delete(topic, {0: end})
+
+    def _delete(self, topic: str, below: Mapping[int, int]) -> None:
+        config, timeout_s = self._config, self._config.read_timeout.total_seconds()
+        delete_before(clients.admin(config), config.topic(topic), below, timeout_s)
+
+    def _delete_failures(self, writer: Writer, erased: Erased) -> None:
+        gone: set[bytes | None] = set()
+        for topic, cls, began in _FAILURES:
+            for partition, end in self._broker.ends(topic, range(partitions_of(topic))).items():
+                newest = {m.key(): m for m in self._broker.read(topic, partition, None, end)}
+                for key, message in newest.items():
+                    if (record := decoded(cls, message)) is None:
+                        continue
+                    until_ms = erased.get(agent_named(record.component) or "", -1)
+                    if key in gone or getattr(record, began) <= until_ms:
+                        gone.add(key)
+                        writer.put(self._config.topic(topic), partition, key, None)
+
+    def _fill(self, writer: Writer, topic: str, partitions: Iterable[int]) -> None:
+        record = (READERS.encode(), self._barrier()) if topic == "events" else (_FILLER_KEY, None)
+        for partition in partitions:
+            writer.put(self._config.topic(topic), partition, *record)
+
+    def _barrier(self) -> bytes:
+        encoder = Encoder(
+            agent_id=READERS,
+            epoch=0,
+            nonce=None,
+            session_id="",
+            request_id=None,
+            node_id=self._config.node_id,
+            incarnation=bytes(16),
+            lease_ms=0,
+        )
+        return encoder.record("BARRIER", bytes(32), 0, b"", wall_ms())
+
+    def _check_settings(self) -> None:
+        if wrong := [each for each in find_problems(self._config) if each.setting in _SETTINGS]:
+            log.error(
+                "erased content may stay for longer than erase_within: %s; run `headwater doctor "
+                "--fix`", wrong[0],
+            )  # fmt: skip

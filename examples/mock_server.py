@@ -1,0 +1,132 @@
+"""What the examples need in order to run offline: a mock of OpenAI's chat API, and a Kafka.
+
+=========================== =====================================================================
+OPENAI_API_KEY, _BASE_URL   a real endpoint instead of the mock; OPENAI_MODEL names its model
+HEADWATER_BOOTSTRAP_SERVERS a Kafka that outlives the run; payments then go to ./payments.txt
+=========================== =====================================================================
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from headwater.local import LocalKafka
+
+
+def pay_invoices(messages):
+    """The mock's next message: it pays the numbers in the task, one sentence at a time."""
+    task = messages[0]["content"]
+    turn = sum(message["role"] == "assistant" for message in messages)
+    batches = [numbers for part in task.split(".") if (numbers := re.findall(r"\d+", part))]
+    if turn >= len(batches):
+        paid = sum(message.get("content") == "paid" for message in messages)
+        return {"role": "assistant", "content": f"{paid} invoices are paid."}
+    calls = [
+        {
+            "id": f"call_{number}",
+            "type": "function",
+            "function": {"name": "Pay", "arguments": json.dumps({"invoice": int(number)})},
+        }
+        for number in batches[turn]
+    ]
+    return {"role": "assistant", "content": None, "tool_calls": calls}
+
+
+def echo(messages):
+    """The mock's next message: it repeats the last question, and any notes."""
+    question = [each["content"] for each in messages if each["role"] == "user"][-1]
+    notes = sorted(each["content"] for each in messages if each["role"] == "system")
+    return {"role": "assistant", "content": " ".join(["About:", question, *notes])}
+
+
+def chunks(completion):
+    """A completion's text as server-sent events: word by word, or as an iterator yields it."""
+    content = completion["choices"][0]["message"]["content"]
+    for piece in re.findall(r"\s*\S+", content) if isinstance(content, str) else content:
+        choices = [{"index": 0, "delta": {"content": piece}, "finish_reason": None}]
+        chunk = completion | {"object": "chat.completion.chunk", "choices": choices}
+        yield f"data: {json.dumps(chunk)}\n\n"
+    yield "data: [DONE]\n\n"
+
+
+class ChatHandler(BaseHTTPRequestHandler):
+    """Answers each request with the message that the server's ``reply`` makes of its messages."""
+
+    def do_POST(self):
+        """A chat completion."""
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        message = self.server.reply(request["messages"])
+        reason = "tool_calls" if message.get("tool_calls") else "stop"
+        completion = {
+            "id": f"chatcmpl-{len(request['messages'])}",
+            "object": "chat.completion",
+            "created": 0,
+            "model": request["model"],
+            "choices": [{"index": 0, "message": message, "finish_reason": reason}],
+        }
+        streams = request.get("stream")
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream" if streams else "application/json")
+        with suppress(ConnectionError):  # the agent was killed
+            self.end_headers()
+            for text in chunks(completion) if streams else [json.dumps(completion)]:
+                self.wfile.write(text.encode())
+
+    def log_message(self, *_):
+        """Log nothing."""
+
+
+@contextmanager
+def mock_server(reply=pay_invoices):
+    """Serve on a free local port; yields the variables that point the SDK at it."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), ChatHandler) as server:
+        server.reply = reply
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}/v1"
+        try:
+            yield {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": "mock"}
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def local_services():
+    """Start what the environment does not name; yields the model's name and the bank's file."""
+    with ExitStack() as stack:
+        bank = Path("payments.txt")
+        if scratch := _start_missing(stack, pay_invoices):
+            bank = scratch / bank
+        bank.touch()
+        yield os.getenv("OPENAI_MODEL") or "gpt-4o-mini", bank
+
+
+@contextmanager
+def local_fleet(module):
+    """The same, with Headwater's services and a node for the agents in a module."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit())
+    with ExitStack() as stack:
+        if scratch := _start_missing(stack, echo):
+            os.environ["XDG_DATA_HOME"] = scratch  # for the backup and emergency files
+        for words in (["up"], ["node", "run", module]):
+            command = [sys.executable, "-m", "headwater", *words]
+            stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
+        yield
+
+
+def _start_missing(stack, reply):
+    """Returns a directory for files that should go with the Kafka, if that is temporary."""
+    if not (os.getenv("OPENAI_API_KEY") or os.getenv("OPENAI_BASE_URL")):
+        os.environ.update(stack.enter_context(mock_server(reply)))
+    if os.getenv("HEADWATER_BOOTSTRAP_SERVERS"):
+        return None
+    os.environ["HEADWATER_BOOTSTRAP_SERVERS"] = stack.enter_context(LocalKafka()).bootstrap_servers
+    return stack.enter_context(TemporaryDirectory())

@@ -1,0 +1,84 @@
+"""The state before a draft, for callers that must not see the draft."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+from weakref import ref
+
+from headwater.state.draft import Recorder
+from headwater.state.model import Document
+from headwater.state.patch import Undo, roll_back
+from headwater.state.types import Types
+from headwater.state.views import READ_ONLY
+
+Rewind = Callable[[Any, Undo], Any]
+
+
+class Drafting(Protocol):
+    """What a reader needs of its session."""
+
+    _open: bool
+
+    def _hide_draft(self, part: Any, rewind: Rewind) -> Any: ...
+
+    def _read(self, read: Callable[[Any], Any], part: Any = None) -> Any: ...
+
+
+class StateReader(Recorder):
+    """Behind ``agent.state``: its views are live, and show no draft of another caller."""
+
+    __slots__ = ("_session",)
+
+    def __init__(self, session: Drafting, document: Document, types: Types) -> None:
+        super().__init__(document, READ_ONLY, types=types)
+        self._session = ref(session)  # a session that is dropped releases its agent
+
+    def shown(self, container: Any) -> Any:
+        """The container, or a shallow copy from before the draft."""
+        session = self._session()
+        if session is None or not session._open:
+            return container
+        return session._hide_draft(container, container_before_draft)
+
+    def whole(self, container: Any) -> Any:
+        """The container, or a deep copy from before the draft."""
+        session = self._session()
+        if session is None or not session._open:
+            return container
+        return session._hide_draft(container, before_draft)
+
+    def load(self, stored: Any) -> Any:
+        """A plain deep copy, as of one version."""
+        session, load = self._session(), self.types.load
+        return load(stored) if session is None else session._read(load, stored)
+
+
+def container_before_draft(container: Any, undo: Undo) -> Any:
+    """A shallow copy of one container, with its own entries of ``undo`` applied."""
+    copy = container.copy()
+    roll_back([(kind, copy, *rest) for kind, changed, *rest in undo if changed is container])
+    return copy
+
+
+def before_draft(part: Any, undo: Undo) -> Any:
+    """A deep copy of ``part`` with ``undo`` applied. Neither is changed; scalars are shared."""
+    copies: dict[int, tuple[Any, Any]] = {}  # with the original, whose id must stay taken
+
+    def copied(value: Any) -> Any:
+        kind = type(value)
+        if kind is tuple:
+            return tuple(map(copied, value))
+        if kind is not dict and kind is not list and kind is not set:
+            return value
+        if id(value) not in copies:
+            copy = value.copy()  # in one step: another thread may be changing it
+            copies[id(value)] = value, copy
+            if kind is not set:
+                for key in copy if kind is dict else range(len(copy)):
+                    copy[key] = copied(copy[key])
+        return copies[id(value)][1]
+
+    before = copied(part)
+    roll_back(copied(undo))
+    return before

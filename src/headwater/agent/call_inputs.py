@@ -1,0 +1,107 @@
+"""Digests of what a call is given, to tell a repeated call from another one of the same name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from hashlib import sha256
+from types import FunctionType
+from typing import Any
+
+from headwater.errors import ChangeRejected, HeadwaterError
+from headwater.state.draft import StateView
+from headwater.state.types import Types
+from headwater.state.values import canonical
+from headwater.state.views import unwrap
+
+_LARGEST_BYTES = 16 << 20
+_DEEPEST = 4
+# Also from the application's classes, and from a dict that another thread changes.
+_NOT_DATA = (HeadwaterError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
+
+class CallInputs:
+    """The data that a call gets: its arguments, and the variables that its function captures.
+
+    Objects that no state can hold, such as clients, are left out. A call that is given its agent is
+    taken to read the state, and so is an ``idempotent`` one without any input.
+    """
+
+    def __init__(
+        self, call: partial[Any], state: Callable[[], StateView], idempotent: bool
+    ) -> None:
+        self._call, self._state, self._idempotent = call, state, idempotent
+        self._before = self._digests()
+
+    def _digests(self) -> dict[str, bytes]:
+        return {name: found for name, value in _inputs(self._call) if (found := _digest(value))}
+
+    def changed(self) -> tuple[str, ...]:
+        """After the call: the values that it has changed. They are its outputs, such as a log."""
+        after = self._digests()
+        names = self._before.keys() | after.keys()
+        return tuple(sorted(name for name in names if after.get(name) != self._before.get(name)))
+
+    def digest(self, without: Collection[str]) -> bytes:
+        """One digest of the inputs as they were before the call."""
+        inputs = {name: found for name, found in self._before.items() if name not in without}
+        has_agent = any(_is_agent(value) for _, value in _inputs(self._call))
+        if has_agent or (self._idempotent and not inputs):
+            inputs["the state"] = _state_digest(self._state())
+        return sha256(canonical(inputs)).digest()[:16]
+
+
+def _inputs(call: partial[Any]) -> Iterator[tuple[str, Any]]:
+    yield from ((str(index), value) for index, value in enumerate(call.args))
+    yield from call.keywords.items()
+    if isinstance(call.func, FunctionType):
+        yield from ((f"captured {name}", value) for name, value in _captured(call.func))
+
+
+def _captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    if hasattr(function, "__wrapped__"):  # a decorator's variables are not the program's
+        return
+    code = function.__code__
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            yield name, cell.cell_contents
+    if code.co_name == "<lambda>":
+        known = function.__globals__
+        yield from ((name, known[name]) for name in code.co_names if name in known)
+        yield from ((str(index), value) for index, value in enumerate(function.__defaults__ or ()))
+
+
+def _is_agent(value: Any) -> bool:
+    kind = type(value)
+    return kind is StateView or (hasattr(kind, "effect") and hasattr(kind, "state"))
+
+
+def _state_digest(state: StateView) -> bytes:
+    parts = state.task, state.data, state.messages, state.execution_history
+    return b"".join(map(_digest, parts))
+
+
+def _digest(value: Any, depth: int = 0) -> bytes:
+    """Empty for a value that holds no data."""
+    if isinstance(value, str):
+        return sha256(value.encode(errors="surrogatepass")).digest()
+    if isinstance(value, bytes | bytearray):
+        return sha256(value).digest()
+    if _is_agent(value):
+        return b""
+    types = Types.any()
+    types.max_bytes = _LARGEST_BYTES
+    with suppress(*_NOT_DATA):
+        return sha256(canonical(types.store(value)[0])).digest()
+    parts = [_digest(part, depth + 1) for part in _parts(value)] if depth < _DEEPEST else []
+    return sha256(canonical(parts)).digest() if any(parts) else b""
+
+
+def _parts(value: Any) -> Sequence[Any]:
+    """The items of a container that cannot be stored as a whole."""
+    with suppress(ChangeRejected):  # a view of a draft that has ended
+        value = unwrap(value)
+    if isinstance(value, dict):
+        return [part for item in value.copy().items() for part in item]
+    return list(value) if isinstance(value, list | tuple) else ()

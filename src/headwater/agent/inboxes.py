@@ -1,0 +1,277 @@
+"""The inboxes that one connection sends to and receives from."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+from headwater.agent.barriers import Barriers
+from headwater.agent.context import Context
+from headwater.agent.inbox_writer import InboxWriter
+from headwater.agent.receiving import Notify
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge
+from headwater.log.inboxes import InboxLimits, inbox_id, predates
+from headwater.log.records import IdLike, as_id
+from headwater.recovery import Recovered
+from headwater.recovery.bulk import look_many
+from headwater.recovery.inboxes import InboxCopy
+from headwater.state.inbox import StoredMessage
+from headwater.state.types import Types
+
+log = logging.getLogger("headwater.inbox")
+
+MAX_NAME_BYTES = 1024
+
+_MOST_WRITERS, _WRITERS_BYTES = 4096, 64 << 20
+_IDLE_S, _SWEEP_S, _RETRY_S = 60.0, 5.0, 0.5
+_BULK_FROM = 8
+
+
+def new_message(
+    types: Types, payload: Any, topic: str, key: object, sender: object, now_ms: int
+) -> StoredMessage:
+    """A message without an id. Raises :class:`ConfigError` and :class:`UnsupportedValue`."""
+    name = None if key is None else _as_name(str(key) if type(key) is int else key, "key")
+    if name == "":
+        raise ConfigError("key is empty; pass None for a message without one")
+    _, packed = types.store(payload, ("payload",))
+    return StoredMessage(
+        0, _as_name(topic, "topic"), packed, name, _as_name(sender, "sender"), now_ms
+    )
+
+
+def limits_for(config: Config, agent_id: str, message: StoredMessage) -> InboxLimits:
+    """The limits of an inbox; :class:`TooLarge` for a message that no inbox takes."""
+    most = min(config.max_message_bytes, config.max_inbox_bytes)
+    if len(message.payload) > most:
+        raise TooLarge(f"a message to agent {agent_id!r}", len(message.payload), most)
+    return InboxLimits(config.max_inbox_messages, config.max_inbox_bytes)
+
+
+def _as_name(value: object, name: str) -> str:
+    text = as_id(value, name)
+    if (size_bytes := len(text.encode())) > MAX_NAME_BYTES:
+        raise ConfigError(f"{name} has {size_bytes:,} bytes; the limit is {MAX_NAME_BYTES:,}")
+    return text
+
+
+def delete_inherited_inbox(context: Context, found: Recovered) -> None:
+    """Before a deleted agent's id is used again: delete the inbox, if a crash has left it."""
+    recovery, agent_id = context.recovery, found.agent_id
+    if not found.version or found.agent.document["session_id"]:
+        return
+    inbox = recovery.look(inbox_id(agent_id, recovery.partitions)).agent
+    if predates(inbox, found.version) and (last := recovery.deletions.last(agent_id)):
+        context.inboxes.delete(agent_id, last.version, erase=last.erases)
+
+
+class Inboxes:
+    """Implements :class:`InboxStore` on the log. Thread-safe.
+
+    Its thread, which runs only while there is work, reads for callers that must not block, and
+    drops idle writers.
+    """
+
+    def __init__(self, context: Callable[[], Context]) -> None:
+        self._get_context = context
+        self._changed = threading.Condition()
+        self._writers: OrderedDict[str, InboxWriter] = OrderedDict()
+        self._behind: dict[FollowedInbox, None] = {}
+        self._sweep_s = 0.0
+        self._thread: threading.Thread | None = None
+        self._closed = False
+
+    @cached_property
+    def context(self) -> Context:
+        """The connection's resources, of which this is one."""
+        return self._get_context()
+
+    @cached_property
+    def barriers(self) -> Barriers:
+        """Shared by all inboxes."""
+        return Barriers(self.context)
+
+    def open(self, agent_id: str, offset: int, notify: Notify) -> FollowedInbox:
+        """See :class:`InboxStore`."""
+        return FollowedInbox(self, agent_id, offset, notify)
+
+    def send(
+        self,
+        agent_id: str,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: IdLike | int | None = None,
+        sender: IdLike = "",
+        unlimited: bool = False,
+    ) -> int:
+        """See :class:`InboxStore`."""
+        message = new_message(self.context.recovery.types, payload, topic, key, sender, wall_ms())
+        limits = None if unlimited else limits_for(self.context.config, agent_id, message)
+        return self._writer(agent_id).send(message, limits)
+
+    def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
+        """See :class:`InboxStore`."""
+        InboxWriter(self.context, self.barriers, agent_id).delete(version, erase=erase)
+        with self._changed:
+            self._writers.pop(agent_id, None)
+
+    def sent_until(self, agent_id: str) -> int:
+        """The offset after the messages that this connection has recently sent to an agent."""
+        writer = self._writers.get(agent_id)
+        return 0 if writer is None else writer.next_offset
+
+    def read_soon(self, inbox: FollowedInbox) -> None:
+        """Bring an inbox up to date in the background."""
+        with self._changed:
+            self._behind[inbox] = None
+            self._changed.notify()
+            self._start()
+
+    def close(self) -> None:
+        """End the thread."""
+        with self._changed:
+            self._closed = True
+            self._writers.clear()
+            self._changed.notify()
+            thread = self._thread
+        if thread is not None and thread.is_alive():
+            thread.join(_SWEEP_S)  # a read from brokers that do not answer ends by itself
+
+    def _writer(self, agent_id: str) -> InboxWriter:
+        with self._changed:
+            writer = self._writers.get(agent_id)
+            if writer is None:
+                writer = InboxWriter(self.context, self.barriers, agent_id)
+                self._writers[agent_id] = writer
+            self._writers.move_to_end(agent_id)
+            writer.used_s = time.monotonic()
+            if len(self._writers) > _MOST_WRITERS:
+                self._writers.popitem(last=False)  # its callers continue, as rivals of the next one
+            self._start()
+        return writer
+
+    def _start(self) -> None:
+        if not self._closed and (self._thread is None or not self._thread.is_alive()):
+            self._thread = threading.Thread(target=self._run, name="headwater-inboxes", daemon=True)
+            self._thread.start()
+
+    def _run(self) -> None:
+        while inboxes := self._await_work():
+            with suppress(HeadwaterError):  # each reports its own error below
+                self._load([each for each in inboxes if not each.copy.is_loaded])
+            failed = [each for each in inboxes if not (self._closed or each.catch_up())]
+            with self._changed:
+                if failed and not self._behind:
+                    self._changed.wait(_RETRY_S)
+                self._behind |= dict.fromkeys(failed)
+            del inboxes, failed  # an inbox is followed as long as it is referenced
+
+    def _await_work(self) -> list[FollowedInbox]:
+        with self._changed:
+            while not self._closed and (self._behind or self._writers):
+                self._drop_writers()
+                if self._behind:
+                    inboxes, self._behind = self._behind, {}
+                    return list(inboxes)
+                self._changed.wait(_SWEEP_S)
+            self._thread = None
+            return []
+
+    def _drop_writers(self) -> None:
+        now_s, size_bytes = time.monotonic(), 0
+        if now_s < self._sweep_s:
+            return
+        self._sweep_s = now_s + _SWEEP_S
+        for agent_id, writer in list(reversed(self._writers.items())):
+            size_bytes += writer.size_bytes
+            if size_bytes > _WRITERS_BYTES or now_s - writer.used_s > _IDLE_S:
+                del self._writers[agent_id]
+
+    def _load(self, inboxes: Sequence[FollowedInbox]) -> None:
+        """Recover many inboxes with one read of each partition."""
+        if len(inboxes) >= _BULK_FROM:
+            by_id = {each.copy.inbox_id: each for each in inboxes}
+            for found in look_many(self.context.recovery, by_id):
+                if isinstance(found, Recovered):
+                    by_id[found.agent_id].adopt(found)
+
+
+class FollowedInbox:
+    """Implements :class:`InboxFeed` for one session."""
+
+    def __init__(self, inboxes: Inboxes, agent_id: str, offset: int, notify: Notify) -> None:
+        self.copy = InboxCopy(inboxes.context.recovery, agent_id, notify)
+        self._inboxes = inboxes
+        self._agent_id = agent_id
+        self._offset = offset
+        self._notify = notify
+        self._lock = threading.RLock()
+        self._is_broken = self._is_closed = False
+
+    def messages(self) -> Sequence[StoredMessage]:
+        """See :class:`InboxFeed`."""
+        return self._read(max(self._offset, self._inboxes.sent_until(self._agent_id)))
+
+    def _read(self, until: int) -> Sequence[StoredMessage]:
+        with self._lock:
+            try:
+                self.copy.read(until)
+            except BaseException:
+                self._inboxes.read_soon(self)  # it is no longer followed, and others may wait
+                raise
+            self._is_broken = False
+            return self.copy.messages
+
+    def arrived(self) -> Sequence[StoredMessage] | None:
+        """See :class:`InboxFeed`."""
+        if self._is_broken:
+            return None
+        is_current = False
+        try:
+            with suppress(HeadwaterError):
+                is_current = self._lock.acquire(blocking=False) and self.copy.read_arrived()
+        finally:
+            with suppress(RuntimeError):  # another thread has it
+                self._lock.release()
+            if not is_current:
+                self._inboxes.read_soon(self)
+        return self.copy.messages
+
+    def sync(self) -> None:
+        """See :class:`InboxFeed`."""
+        deadline_s = time.monotonic() + self._inboxes.context.config.read_timeout.total_seconds()
+        self._read(self._inboxes.barriers.append(self.copy.partition, deadline_s).offset + 1)
+
+    def adopt(self, found: Recovered) -> None:
+        """Take a recovery of the inbox, unless it was loaded meanwhile."""
+        with self._lock:
+            if not self.copy.is_loaded and found.next_offset >= self.copy.next_offset:
+                self.copy.adopt(found)
+
+    def catch_up(self) -> bool:
+        """Read, and notify the session; False if that has to be tried again."""
+        if self._is_closed:
+            return True
+        try:
+            with self._lock:
+                self.copy.read(self._offset)
+        except HeadwaterError as error:
+            log.warning("agent %s: its inbox cannot be read: %s", self._agent_id, error)
+            if not isinstance(error, TerminalError):
+                return False
+            self._is_broken = True
+        self._notify()
+        return True
+
+    def close(self) -> None:
+        """See :class:`InboxFeed`. The subscription ends with the last reference to it."""
+        self._is_closed = True

@@ -1,0 +1,333 @@
+"""The outcomes of effects, from the moment at which the process knows them until the log has them.
+
+An outcome is noted in `LocalOutcomes` first. Every change of the ledger then carries all outcomes
+that are not sent yet, so none depends on the caller that made the call.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from heapq import heappop, heappush
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+from headwater.agent.change import Change
+from headwater.agent.pending import Pending
+from headwater.agent.turns import Turn
+from headwater.clock import suspended_clock, wall_ms
+from headwater.config import Config
+from headwater.config.levels import WEAK, Level
+from headwater.errors import TooLarge
+from headwater.state.draft import StateView
+from headwater.state.ledger import (
+    LedgerEntries,
+    RecordedEffect,
+    StepCall,
+    StepPosition,
+    Token,
+    age_of,
+    expiry_limits,
+)
+from headwater.threads import current_caller
+
+log = logging.getLogger("headwater.effects")
+
+_MOST_LOCAL = 10_000
+_LONGEST_DRAIN_S, _DRAIN_POLL_S = 5.0, 0.01
+_USUAL_RESULT_BYTES = 64 << 10
+_ENTRY_BYTES = 256
+"""What an entry and its note take, besides key, name and result."""
+_MAKE_ROOM = "shorten effects_keep, raise max_state_bytes, or return references to large results"
+
+OutcomeId = tuple[str, str, Token]
+LedgerEdit = Callable[[LedgerEntries, StateView], None]
+
+
+class EffectOwner(Protocol):
+    """What effects need of the session that owns their agent."""
+
+    @property
+    def agent_id(self) -> str:
+        """The agent."""
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the claim. Within one, the state loses no change that was sent."""
+
+    @property
+    def version(self) -> int:
+        """The version of the state."""
+
+    @property
+    def state(self) -> StateView:
+        """The state, to be read."""
+
+    @property
+    def size_bytes(self) -> int:
+        """About what the state takes."""
+
+    def _has_room(self, size_bytes: int) -> bool:
+        """Within a change: whether the state may grow by so much."""
+
+    def _take_room(self, size_bytes: int) -> bool:
+        """The same for what is then added to the draft."""
+
+    def _peek_ledger(self) -> tuple[LedgerEntries, int]:
+        """The ledger and the state's step, without a wait or a copy."""
+
+    def change(self, *, level: Level | None = None) -> Change:
+        """An exclusive block whose draft becomes one event."""
+
+    async def _send_outcomes_async(self) -> None:
+        """Send the known outcomes, and leave it to the next caller to report dropped changes."""
+
+    def check_ownership(self) -> None:
+        """Raise unless the session certainly owns the agent at this moment."""
+
+    def ensure_ownership(self) -> None:
+        """Claim the agent again if the lease has expired."""
+
+    async def _ensure_ownership_async(self) -> None:
+        """The same without blocking the event loop."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallOutcome:
+    """A call that returned or, if ``effect`` is not finished, one that has not begun."""
+
+    effect: RecordedEffect
+    call: StepCall | None = None
+    size_bytes: int = 0
+    idempotent: bool = False
+    replaces: Token | None = None
+    """The entry that an idempotent call found under its key."""
+
+    def is_missing_from(self, entries: LedgerEntries) -> bool:
+        """Whether the ledger is still as the call left it."""
+        found = entries.get(self.effect.key)
+        if self.idempotent:
+            return found is None or found.token == self.replaces
+        return found is not None and found.token == self.effect.token and not found.finished
+
+
+class LocalOutcomes:
+    """The outcomes that this process knows, from any of its sessions, and the log may lack.
+    Thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[OutcomeId, CallOutcome] = {}
+
+    def get(self, id_: OutcomeId) -> CallOutcome | None:
+        """The outcome, if it is known."""
+        return self._known.get(id_)
+
+    def of_agent(self, agent_id: str) -> list[OutcomeId]:
+        """Those of one agent."""
+        return [id_ for id_ in self._known.copy() if id_[0] == agent_id]
+
+    def put(self, id_: OutcomeId, outcome: CallOutcome) -> None:
+        """Note an outcome."""
+        if len(self._known) >= _MOST_LOCAL:  # forgotten, they are unknown
+            self.forget(*list(self._known.copy())[: _MOST_LOCAL // 10])
+        self._known[id_] = outcome
+
+    def forget(self, *ids: OutcomeId) -> None:
+        """The call begins, or the log has the outcome."""
+        for id_ in ids:
+            self._known.pop(id_, None)
+
+    def forget_once_settled(self, ids: list[OutcomeId], pending: Pending | None) -> None:
+        """Forget outcomes when the change that records them is acknowledged."""
+        if pending is None or not ids:
+            return
+
+        def reported() -> None:
+            if pending.settled:
+                self.forget(*ids)
+
+        pending.notify = reported
+        reported()  # which may have come before
+
+
+class KeyTurn(Turn):
+    """Lets the blocks of one key run one at a time. ``token`` is that of the one that runs."""
+
+    token: Token | None = None
+
+
+class SessionEffects:
+    """What one session keeps about its effects, outside of the state."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        # Weak: an exception from a signal can come between a block's beginning and its end.
+        self._turns: WeakValueDictionary[str, KeyTurn] = WeakValueDictionary()
+        self.returned: dict[str, tuple[StepPosition, int]] = {}
+        """By generated key: the step in which it returned, and the program's changes until then."""
+        self.unsent: set[OutcomeId] = set()
+        self.writes = 0
+        """How many of the session's changes were the ledger's."""
+        self.first_epoch = self.indexed_epoch = 0
+        self.ages: dict[bool, list[tuple[tuple[int, ...], str]]] = {}
+        """Heaps of the finished effects, by whether they have a key."""
+        self.large_results: dict[str, int] = {}
+        """By name, the size of the last result if that was unusual."""
+        self.warned = False
+
+    def turn(self, key: str) -> KeyTurn:
+        """The turn of a key, which exists as long as a block refers to it."""
+        with self._lock:
+            return self._turns.setdefault(key, KeyTurn(f"effect {key!r} is being made"))
+
+    def pauses_until_idle(self) -> Iterator[float]:
+        """How long to sleep each time, until the blocks that other callers have open have ended.
+        Gives up after a while: their effects are then unknown.
+        """
+        with self._lock:
+            held = [(turn, turn.first()) for turn in self._turns.values()]
+        deadline_s = suspended_clock() + _LONGEST_DRAIN_S
+        for turn, first in held:
+            if first is not None and first.caller is not current_caller():
+                while turn.first() is first and suspended_clock() < deadline_s:
+                    yield _DRAIN_POLL_S
+
+    def is_running(self, key: str, token: Token) -> bool:
+        """Whether the block that began this effect is open."""
+        turn = self._turns.get(key)
+        return turn is not None and turn.token == token
+
+
+class LedgerWriter:
+    """Makes the changes of a session's ledger."""
+
+    def __init__(
+        self, session: EffectOwner, mine: SessionEffects, local: LocalOutcomes, config: Config
+    ) -> None:
+        self.session, self.mine, self.local = session, mine, local
+        self._config = config
+
+    def id_of(self, effect: RecordedEffect) -> OutcomeId:
+        """What identifies the outcome of an effect in this process."""
+        return self.session.agent_id, effect.key, effect.token
+
+    def write(self, edit: LedgerEdit | None = None, level: Level | None = WEAK) -> None:
+        """One change: the outcomes that are not sent yet; with ``edit``, also expiry and that."""
+        change = self.session.change(level=level)
+        with change as state:
+            sent = self.draft(state, edit)
+        self.note_sent(sent, change.pending)
+
+    async def write_async(self, edit: LedgerEdit | None = None, level: Level | None = WEAK) -> None:
+        """:meth:`write` without blocking the event loop."""
+        change = self.session.change(level=level)
+        async with change as state:
+            sent = self.draft(state, edit)
+        self.note_sent(sent, change.pending)
+
+    def draft(self, state: StateView, edit: LedgerEdit | None = None) -> list[OutcomeId]:
+        """What :meth:`write` does to its draft; returns the outcomes that it has added."""
+        entries = LedgerEntries(state.tool_contexts)
+        if self.mine.indexed_epoch != self.session.epoch:
+            self._index(entries)
+        unsent = sorted(self.mine.unsent.copy())
+        sent = [id_ for id_ in unsent if self.add_known(entries, id_)]
+        if edit is not None:
+            self._expire(entries, state.step)
+            edit(entries, state)
+        return sent
+
+    def note_sent(self, ids: list[OutcomeId], pending: Pending | None) -> None:
+        """After :meth:`draft`: this is its record."""
+        self.mine.writes += pending is not None
+        self.local.forget_once_settled(ids, pending)
+
+    def _index(self, entries: LedgerEntries) -> None:
+        """After a claim the state is the log's: find what it lacks, and what will expire."""
+        mine, epoch = self.mine, self.session.epoch
+        mine.first_epoch = mine.first_epoch or epoch
+        mine.ages = {False: [], True: []}
+        for effect in entries.effects():
+            self.schedule_expiry(entries, effect)
+        for id_ in self.local.of_agent(self.session.agent_id):
+            outcome = self.local.get(id_)
+            if outcome is None or outcome.effect.epoch > epoch:
+                continue
+            # Without an intent, nothing shows whether another owner has deleted the agent since.
+            outdated = outcome.idempotent and outcome.effect.epoch < mine.first_epoch - 1
+            if outcome.is_missing_from(entries) and not outdated:
+                mine.unsent.add(id_)
+            else:
+                self.local.forget(id_)
+        mine.indexed_epoch = epoch
+
+    def schedule_expiry(self, entries: LedgerEntries, effect: RecordedEffect) -> None:
+        """Let an effect expire in due course, if it is finished."""
+        if effect.finished:
+            heappush(self.mine.ages[effect.step is None], (age_of(entries, effect), effect.key))
+
+    def _expire(self, entries: LedgerEntries, step: int) -> None:
+        oldest_ms = wall_ms() - round(self._config.effects_keep.total_seconds() * 1000)
+        for keyed, limit in expiry_limits(entries, step, oldest_ms).items():
+            heap = self.mine.ages[keyed]
+            while heap and heap[0][0] < limit:
+                age, key = heappop(heap)
+                effect = entries.get(key)
+                if effect is not None and effect.finished and age_of(entries, effect) == age:
+                    entries.expire(effect)
+                    self.mine.returned.pop(key, None)
+
+    def add_known(self, entries: LedgerEntries, id_: OutcomeId) -> bool:
+        """Put an outcome into the draft, if this process knows it and the ledger lacks it.
+
+        It stays among the unsent ones until a later draft finds it: this one may be taken back.
+        """
+        # Before the outcome is read: a call may begin until its block has ended.
+        running = self.mine.is_running(*id_[1:])
+        outcome = self.local.get(id_)
+        if outcome is None or not outcome.is_missing_from(entries):
+            if not running:
+                self.mine.unsent.discard(id_)
+            return False
+        if outcome.effect.finished:
+            entries.put(self._fitted(outcome), outcome.call)
+            self.schedule_expiry(entries, outcome.effect)
+        elif not running:
+            entries.withdraw(outcome.effect)
+        return outcome.effect.finished or not running
+
+    def _fitted(self, outcome: CallOutcome) -> RecordedEffect:
+        """The effect; without its result if the state has no room for that."""
+        effect, size_bytes = outcome.effect, outcome.size_bytes
+        if size_bytes > _USUAL_RESULT_BYTES:
+            self.mine.large_results[effect.name] = size_bytes
+        else:
+            self.mine.large_results.pop(effect.name, None)
+        entry_bytes = _ENTRY_BYTES + len((2 * effect.key + effect.name).encode())
+        if size_bytes < _ENTRY_BYTES or self.session._take_room(size_bytes + entry_bytes):
+            return effect
+        lost = f"the state had no room for its {size_bytes:,} bytes"
+        text = "agent %s: effect %r is recorded without its result: %s; %s"
+        log.warning(text, self.session.agent_id, effect.key, lost, _MAKE_ROOM)
+        return replace(effect, result=None, lost=lost)
+
+    def check_room(self, name: str) -> None:
+        """Before a call: warn of a state that is filling up, and raise :class:`TooLarge` if it has
+        no room for a result like the last one.
+        """
+        session, limit = self.session, self._config.max_state_bytes
+        if not (self.mine.warned or session._has_room(limit // 4)):
+            self.mine.warned = True
+            text = "agent %s: its state has %d of %d bytes, and effects need room for results; %s"
+            log.warning(text, session.agent_id, session.size_bytes, limit, _MAKE_ROOM)
+        usual = min(_USUAL_RESULT_BYTES, limit // 8)
+        wanted = self.mine.large_results.get(name, usual) + 2 * _ENTRY_BYTES
+        if not session._has_room(wanted):
+            what = (
+                f"agent {session.agent_id!r}: effect {name!r} was not made ({_MAKE_ROOM}): with "
+                "room for its result, the state"
+            )
+            raise TooLarge(what, session.size_bytes + wanted, limit)

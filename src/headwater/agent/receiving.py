@@ -1,0 +1,151 @@
+"""A session's access to its agent's messages."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+from headwater.errors import HeadwaterError
+from headwater.state.inbox import StoredMessage
+from headwater.threads import in_session_thread, waker
+
+Notify = Callable[[], None]
+
+
+class InboxFeed(Protocol):
+    """One agent's inbox as this process follows it. Thread-safe."""
+
+    def messages(self) -> Sequence[StoredMessage]:
+        """What has arrived, with all that this connection has sent. Blocks until it is loaded."""
+
+    def arrived(self) -> Sequence[StoredMessage] | None:
+        """The same without blocking: what needs the brokers follows with a notification. None if
+        :meth:`messages` would raise a terminal error.
+        """
+
+    def sync(self) -> None:
+        """Wait for every message that was acknowledged before this call."""
+
+    def close(self) -> None:
+        """Stop following."""
+
+
+class InboxStore(Protocol):
+    """The inboxes of all agents."""
+
+    def open(self, agent_id: str, offset: int, notify: Notify) -> InboxFeed:
+        """Follow an inbox, with at least the records below ``offset``. Does no I/O."""
+
+    def send(
+        self,
+        agent_id: str,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: str | None = None,
+        sender: str = "",
+        unlimited: bool = False,
+    ) -> int:
+        """Store a message, if ``unlimited`` even in a full inbox; returns its id."""
+
+    def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
+        """Delete the inbox of an agent that was deleted at ``version``, but not a successor's."""
+
+
+class SessionInbox:
+    """The source of ``state.inbox``. It follows the inbox from its first use on."""
+
+    __slots__ = ("_feed", "_listeners", "_lock", "_open", "is_expected", "max_attempts")
+
+    def __init__(self, store: InboxStore, agent_id: str, offset: int, max_attempts: int) -> None:
+        self.max_attempts = max_attempts
+        self.is_expected = False
+        """Whether the next change probably takes messages, which are not loaded yet."""
+        self._open = partial(store.open, agent_id, offset)
+        self._feed: InboxFeed | None = None
+        self._listeners: dict[object, Notify] = {}
+        self._lock = threading.RLock()
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the inbox is followed."""
+        return self._feed is not None
+
+    @property
+    def feed(self) -> InboxFeed:
+        """The followed inbox."""
+        with self._lock:
+            if self._feed is None:
+                self._feed = self._open(partial(_call_all, self._listeners.values()))
+            return self._feed
+
+    def messages(self) -> Sequence[StoredMessage]:
+        """See :meth:`InboxFeed.messages`."""
+        self.is_expected = False
+        return self.feed.messages()
+
+    async def load_async(self) -> None:
+        """Load the inbox off the event loop. An error is left to the call that needs messages."""
+        with suppress(HeadwaterError):
+            await in_session_thread(self.messages)
+
+    def listen(self, notify: Notify) -> Callable[[], object]:
+        """Call ``notify``, on any thread, when a message may have arrived or the session has ended.
+        Returns the function that cancels this.
+        """
+        token = object()
+        self._listeners[token] = notify
+        return partial(self._listeners.pop, token, None)
+
+    def wait(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
+        """Wait until ``is_ready()``. False only after the brokers have confirmed that."""
+        deadline_s, wake = time.monotonic() + timeout_s, threading.Event()
+        cancel = self.listen(wake.set)
+        try:
+            while not is_ready():
+                if (left_s := deadline_s - time.monotonic()) <= 0:
+                    self.feed.sync()
+                    return is_ready()
+                wake.wait(left_s if left_s < threading.TIMEOUT_MAX else None)
+                wake.clear()
+        finally:
+            cancel()
+        return True
+
+    async def wait_async(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
+        """:meth:`wait` for a task; it takes no thread meanwhile."""
+        wake = asyncio.Event()
+        cancel = self.listen(partial(waker().wake, wake))
+        try:
+            async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
+                while not is_ready():
+                    await wake.wait()
+                    wake.clear()
+        except TimeoutError:
+            await in_session_thread(self.feed.sync)
+            return is_ready()
+        finally:
+            cancel()
+        return True
+
+    def wake(self) -> None:
+        """Notify the listeners."""
+        _call_all(self._listeners.values())
+
+    def close(self) -> None:
+        """The session has ended. Takes no lock: a finalizer may call this."""
+        feed, self._feed = self._feed, None
+        if feed is not None:
+            feed.close()
+        self.wake()
+
+
+def _call_all(listeners: Iterable[Notify]) -> None:
+    for notify in list(listeners):
+        notify()

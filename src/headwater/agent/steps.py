@@ -1,0 +1,226 @@
+"""What surrounds a hosted agent's step: when it is due, and what its return value means.
+
+No threads and no timers: the caller schedules, and the session's clock tells the time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from headwater.agent.session import Session
+from headwater.config.convert import DurationLike, as_duration
+from headwater.config.levels import EVENTUAL
+from headwater.errors import ConfigError, HeadwaterError
+from headwater.state.inbox import as_topics
+from headwater.state.life import (
+    OUTBOX,
+    REPORTED,
+    START,
+    Done,
+    Failed,
+    NextStep,
+    outcome_of,
+    parent_of,
+    wait_of,
+)
+from headwater.state.runtime import NEXT, runtime_of, set_runtime
+from headwater.threads import in_thread
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+_LONGEST = timedelta(days=365_000)
+_UNSTORED = timedelta(seconds=1)
+"""A pause up to this is not worth a change: a takeover takes about as long."""
+
+
+class DoneType:
+    """The type of :data:`DONE`."""
+
+    def __repr__(self) -> str:
+        return "headwater.DONE"
+
+    def _entry(self) -> dict[str, Any]:
+        return Done()._entry()
+
+
+DONE: Final = DoneType()
+"""A step returns this when the agent's work is finished: the node releases it and calls no further
+step.
+"""
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Wait:
+    """A step returns this to wait for a message of one of the ``topics``, at most ``until`` a time
+    or for a duration. The wait is in the log, so it outlasts the node.
+
+    ``Wait()`` waits for any message. With ``until`` alone, no message ends the wait;
+    ``topics="*"`` means any. A time without a zone is local.
+    """
+
+    topics: tuple[str, ...] | None
+    until: datetime | timedelta | None
+
+    def __init__(
+        self,
+        topics: Iterable[str] | str | None = None,
+        until: datetime | DurationLike | None = None,
+    ) -> None:
+        if topics is None:
+            topics = "*" if until is None else ()
+        several = isinstance(topics, Iterable) and not isinstance(topics, str)  # type: ignore[redundant-expr]
+        names = as_topics(topics if several else [topics])
+        if not names and until is None:
+            raise ConfigError("this wait would never end: pass topics, until, or neither")
+        if not (until is None or isinstance(until, datetime)):
+            until = as_duration(until, "until")
+        object.__setattr__(self, "topics", None if "*" in names else tuple(sorted(names)))
+        object.__setattr__(self, "until", until)
+
+    def _entry(self) -> dict[str, Any]:
+        entry: dict[str, Any] = {"topics": None if self.topics is None else list(self.topics)}
+        if isinstance(until := self.until, datetime):
+            entry["until"] = _ceil_ms((until if until.tzinfo else until.astimezone()) - _EPOCH)
+        elif until is not None:
+            entry["after_ms"] = _ceil_ms(until)
+        return entry
+
+
+def _ceil_ms(duration: timedelta) -> int:
+    return -(-max(timedelta(0), min(duration, _LONGEST)) // _MILLISECOND)
+
+
+class StepCycle:
+    """The steps of one session. Once :meth:`due_in_s` is 0: call the agent's step if :meth:`begin`
+    says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
+
+    With ``failure``, the agent takes no step, and fails for this reason.
+    """
+
+    __slots__ = ("_called", "_failure", "_idle", "_pause", "_session", "_wait", "_woken_by")
+
+    def __init__(self, session: Session, pause_s: float = 0.0, failure: str = "") -> None:
+        self._session = session
+        self._pause = timedelta(seconds=pause_s)
+        self._failure = failure
+        self._called = False
+        self._woken_by: object = None
+        self._wait = None if failure else wait_of(session._document)
+        self._idle = not self._has_duties()
+        """Whether :meth:`end` has nothing to catch up on."""
+
+    def due_in_s(self) -> float:
+        """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
+        wait = self._wait
+        if wait is None or not self._idle:
+            return 0.0
+        try:
+            unread = self._unread()
+        except HeadwaterError:
+            return 0.0  # begin() raises it
+        # A step that left the very messages unread for which it was called would do so forever.
+        if unread and unread != self._woken_by:
+            return 0.0
+        if wait.due_at is None:
+            return math.inf
+        return max(0.0, (wait.due_at - self._session._now_ms()) / 1000)
+
+    def _unread(self) -> object:
+        if self._wait is None or self._wait.topics == ():
+            return None
+        ids = tuple(self._session._unread_ids(self._wait.topics or ()))
+        return ids and (self._wait.topics, ids)
+
+    def begin(self) -> bool:
+        """Whether to call the agent's step; else an earlier one has only to be completed."""
+        document = self._session._document
+        self._called = self._idle and not self._failure and outcome_of(document) is None
+        if self._called:
+            self._woken_by = self._unread()
+            self._session._ended_wait = runtime_of(document).get(NEXT)
+        return self._called
+
+    def end(self, result: Any) -> timedelta | DoneType:
+        """Store what the step returned; :data:`DONE`, or a pause that the caller keeps."""
+        following, pause = self._interpret(result)
+        if following is not None or self._has_ended_wait():
+            with self._session.change(level=EVENTUAL) as state:
+                _store(state, following)
+        if self._look():
+            self._catch_up()
+        return DONE if outcome_of(self._session._document) else pause
+
+    async def end_async(self, result: Any) -> timedelta | DoneType:
+        """:meth:`end` without blocking the event loop."""
+        following, pause = self._interpret(result)
+        if following is not None or self._has_ended_wait():
+            async with self._session.change(level=EVENTUAL) as state:
+                _store(state, following)
+        if self._look():
+            await in_thread(self._catch_up)
+        return DONE if outcome_of(self._session._document) else pause
+
+    def _interpret(self, result: Any) -> tuple[NextStep | None, timedelta | DoneType]:
+        """What to store, and what the caller is left to do."""
+        document, no_pause = self._session._document, timedelta(0)
+        if outcome_of(document) is not None:
+            return None, DONE
+        if not self._called:
+            return Failed(self._failure) if self._failure else None, no_pause
+        if result is None:
+            if wait_of(document) is not None and not self._has_ended_wait():
+                return None, no_pause  # by state.then()
+            result = self._pause
+        if isinstance(result, timedelta):
+            return (Wait(until=result), no_pause) if result > _UNSTORED else (None, result)
+        if result is DONE and (START not in runtime_of(document) or self._session.ended):
+            return None, DONE  # its route says so, and a command may start it again
+        if isinstance(result, Wait | Done | DoneType | Failed):
+            return result, no_pause
+        raise TypeError(
+            f"a step must return None, a timedelta, Wait(), Done() or Failed(), not {result!r}"
+        )
+
+    def _has_ended_wait(self) -> bool:
+        session = self._session
+        entry = runtime_of(session._document).get(NEXT)
+        return entry is not None and entry == session._ended_wait and not session.ended
+
+    def _has_duties(self) -> bool:
+        document = self._session._document
+        return bool(runtime_of(document).get(OUTBOX)) or outcome_of(document) is not None
+
+    def _look(self) -> bool:
+        """Take in the stored wait; whether there is anything to catch up on."""
+        session = self._session
+        self._wait = wait_of(session._document)
+        # A wait from state.then() in a WEAK change may be lost, and no later change would tell.
+        unsettled = self._wait is not None and not session._flight.calm()
+        self._idle = not (unsettled or self._has_duties())
+        return not (self._idle or session.ended)
+
+    def _catch_up(self) -> None:
+        complete_step(self._session)
+        self._idle = True
+
+
+def _store(state: Any, following: NextStep | None) -> None:
+    if following is None:
+        set_runtime(state._recorder, NEXT, None)
+    else:
+        state.then(following)
+
+
+def complete_step(session: Session) -> None:
+    """Start the children that the agent spawned, and send its outcome to its parent."""
+    session.flush()
+    session._start_children()
+    document = session._document
+    if outcome_of(document) and parent_of(document) and REPORTED not in runtime_of(document):
+        session._context.lives.report(session.agent_id, document)
+        with session.change(level=EVENTUAL) as state:
+            set_runtime(state._recorder, REPORTED, True)

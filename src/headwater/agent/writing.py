@@ -1,0 +1,371 @@
+"""The calls by which a program writes to an agent, with a claim or without one.
+
+Each takes the session's turn. The private method of the same name does the work, so that a task
+can wait for the turn on its event loop, and only then takes a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from typing import Any, TypeVar
+
+from headwater.agent.base import SessionBase
+from headwater.agent.change import Change, TracedChange
+from headwater.agent.claim import Claimant
+from headwater.agent.context import Context
+from headwater.agent.notes import Metadata
+from headwater.agent.pending import Pending, Settled
+from headwater.agent.unreported import OutcomeReport, UnreportedOutcomes
+from headwater.config.convert import DurationLike, LevelLike, as_duration
+from headwater.config.levels import EVENTUAL, WEAK, Level
+from headwater.crash import crash_point
+from headwater.errors import HeadwaterError, RetryableError
+from headwater.log.checkpoints import Checkpoint
+from headwater.recovery import Recovered
+from headwater.state.diff import diff
+from headwater.state.draft import StateView
+from headwater.state.inbox import as_topics, note_failure
+from headwater.state.ledger import replace_ledger
+from headwater.state.life import OUTBOX, StartRecord, note_started
+from headwater.state.model import AgentState, Document, document_of
+from headwater.state.patch import encode_patch
+from headwater.state.runtime import keep_runtime, runtime_of
+from headwater.state.values import pack
+from headwater.threads import Caller, current_caller, in_session_thread
+from headwater.tracing import is_tracing, span
+
+log = logging.getLogger("headwater.session")
+
+T = TypeVar("T")
+
+
+class WritingSession(SessionBase, ABC):
+    """A session that any number of threads and tasks may call at once."""
+
+    def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
+        super().__init__(context, who, recovered)
+        self._key = who.agent_id.encode()
+        self._unreported = UnreportedOutcomes()
+
+    def change(
+        self,
+        *,
+        level: LevelLike | None = None,
+        wait: bool | None = None,
+        expected_version: int | None = None,
+    ) -> Change:
+        """A block whose draft becomes one event. Blocks of several threads or tasks take turns.
+
+        It returns once the change is acknowledged; at :data:`STRONG`, once it was seen to be
+        admitted; at :data:`WEAK` at once, and :meth:`flush` settles what is in flight. Without a
+        ``level`` that of the configuration applies. Raises :class:`Fenced` once the agent belongs
+        to another process, :class:`InDoubt` while a change of this caller is undecided,
+        :class:`Conflict` if the state is not at ``expected_version``, and :class:`InvalidState` for
+        a state without a status or with a step beyond ``max_steps``: the session then has the state
+        from before the block.
+
+        Without a claim it raises :class:`Conflict`, with the newer state, if another change came
+        first, even if the block changes nothing or raises; and :class:`AgentOwned` if the agent has
+        an owner.
+        """
+        if is_tracing():
+            return TracedChange(self, self._level_of(level, wait), expected_version, self.agent_id)
+        return Change(self, self._level_of(level, wait), expected_version)
+
+    def replace(
+        self, state: AgentState, *, level: LevelLike | None = None, wait: bool | None = None
+    ) -> None:
+        """Make the state equal to ``state`` in one change: for callers who have whole states."""
+        with span("change", agent_id=self.agent_id):
+            self._in_turn(self._replace, state, self._level_of(level, wait))
+
+    async def _replace_async(
+        self, state: AgentState, *, level: LevelLike | None = None, wait: bool | None = None
+    ) -> None:
+        """:meth:`replace` without blocking the event loop."""
+        with span("change", agent_id=self.agent_id):
+            await self._in_turn_async(self._replace, state, self._level_of(level, wait))
+
+    def _difference(self, state: AgentState) -> tuple[Document, bytes | None]:
+        """``state`` as this session would store it, and the patch to it; None if it is equal."""
+        document = document_of(state, self._types)
+        document["session_id"], document["request_id"] = self.session_id, self._who.request_id
+        self._stamp(document["metadata"])
+        replace_ledger(document, self._document)
+        keep_runtime(document, self._document)
+        self._check_rules(document)
+        ops = diff(self._document, document)
+        if not ops:
+            return document, None
+        self._check_size(document, len(pack(document)))
+        patch = encode_patch(ops)
+        if len(patch) > self._max_change_bytes:
+            raise self._too_large(patch)
+        return document, patch
+
+    def checkpoint(
+        self,
+        type: str = "manual",  # noqa: A002 - the name that the log has for it
+        label: str = "",
+        metadata: Metadata | None = None,
+        *,
+        level: LevelLike | None = None,
+        wait: bool | None = None,
+        self_contained: bool = False,
+    ) -> Checkpoint:
+        """Make a checkpoint: one small event behind all changes so far.
+
+        ``type`` is "manual", "milestone" (kept longest), "emergency" or "automatic". Changes that
+        are in flight are waited for together with it. ``self_contained``: the retention job
+        stores its whole state at the next pass, not after an hour. ``level`` and errors as in
+        :meth:`change`; :class:`TooLarge` for more than 64 KiB of label and metadata.
+        """
+        note = type, label, metadata, self_contained
+        return self._in_turn(self._checkpoint, self._level_of(level, wait), *note)
+
+    def _checkpoint(self, level: Level, *note: Any) -> Checkpoint:
+        made, pending = self._send_checkpoint(*note)
+        if level is not WEAK:
+            self._settle(pending, level)
+        return made
+
+    def flush(self) -> Settled:
+        """Wait for everything in flight. Where something failed, or an exception interrupted the
+        session, the log is read to learn which changes count: returns if they all do, raises
+        :class:`ChangesDropped` (without a claim, :class:`Conflict`) if some do not, and
+        :class:`Unavailable` while the brokers do not answer. The state is then as the log has it.
+
+        After :class:`InDoubt` it answers for the caller's own change alone. A draft that this
+        caller left open is taken back.
+        """
+        self._turn.evict(current_caller())
+        return self._deliver(self._in_turn(self._flush))
+
+    async def _flush_async(self) -> Settled:
+        """:meth:`flush` without blocking the event loop."""
+        self._turn.evict(current_caller())
+        return self._deliver(await self._in_turn_async(self._flush))
+
+    def _flush(self, *, last: bool = False) -> OutcomeReport:
+        self._settle_all()
+        return self._unreported.for_flush(current_caller(), last=last)
+
+    def refresh(self) -> bool:
+        """Read what others have written since this session last read the log; whether there was
+        anything. An owner's state is always the newest. ``state.inbox`` then has every message
+        that was acknowledged before this call.
+        """
+        if self._inbox.is_used:
+            self._sync_inbox()
+        return self._in_turn(self._refresh)
+
+    def _refresh(self) -> bool:
+        return False
+
+    def wait_for_message(self, *topics: str, timeout: DurationLike | None = None) -> bool:
+        """Wait until the agent has an unread message of these topics (none: of any), and take
+        nothing. False after ``timeout``, once the brokers have confirmed that there is none.
+        """
+        return self._inbox.wait(*self._message_wait(topics, timeout))
+
+    def _message_wait(
+        self, topics: Collection[str], timeout: DurationLike | None
+    ) -> tuple[Callable[[], bool], float]:
+        timeout_s = math.inf if timeout is None else as_duration(timeout, "timeout").total_seconds()
+        return partial(self._has_message, as_topics(topics)), timeout_s
+
+    def _has_message(self, topics: Collection[str]) -> bool:
+        self._check_blocked()
+        return bool(self._unread_ids(topics))
+
+    def _unread_ids(self, topics: Collection[str]) -> list[tuple[int, int]]:
+        """Id and attempts of each message that can be taken. Does not wait for the brokers: what
+        has to be read first follows with a call of :meth:`_on_message`'s function.
+        """
+        stored = self._inbox.feed.arrived()
+        if stored is None:
+            stored = self._inbox.messages()
+        cursor = self._reader.inbox._cursor()
+        return [(m.id, cursor.attempts.get(m.id, 0)) for m in cursor.select(stored, topics)]
+
+    def _on_message(self, notify: Callable[[], None]) -> Callable[[], object]:
+        """See :meth:`SessionInbox.listen`."""
+        return self._inbox.listen(notify)
+
+    def _sync_inbox(self) -> None:
+        """Wait for every message that was acknowledged before this call."""
+        self._check_blocked()
+        self._inbox.feed.sync()
+
+    def _count_attempt(self, change: object, error: BaseException, block: bool) -> None:
+        """If a change failed after taking messages, write only that in its place. Cancellations
+        and Headwater's retryable errors say nothing about a message.
+        """
+        taken = self._recorder.taken
+        if not taken or not isinstance(error, Exception) or isinstance(error, RetryableError):
+            return
+        if self.ended or not self._turn.is_held_by(change) or self._draft_was_sent():
+            return
+        if not block:
+            raise BufferError
+        try:
+            self._open_draft()
+            aside = note_failure(self._recorder, taken, self._inbox.max_attempts)
+            if (pending := self._publish(block=True)) is not None:
+                self._settle(pending, EVENTUAL)
+        except HeadwaterError as failure:
+            log.warning("agent %s: a message's attempt was not counted: %s", self.agent_id, failure)
+            return
+        for message_id in aside:
+            log.error(
+                "agent %s: message %d is set aside after %s; `headwater inbox` shows it",
+                self.agent_id, message_id, type(error).__name__,
+            )  # fmt: skip
+
+    def _start_children(self) -> None:
+        """Start the children of the changes that count, and then take them out of the outbox."""
+        if not (outbox := self._in_turn(self._settled_outbox)):
+            return
+        crash_point("spawn.before_start")
+        for agent_id, (entry, task) in outbox.items():
+            start = StartRecord(**entry)._replace(parent=self.agent_id)
+            self._context.lives.start_child(agent_id, start, task)
+        crash_point("spawn.after_start")
+        with self.change(level=EVENTUAL) as state:
+            for agent_id in outbox:
+                note_started(state._recorder, agent_id)
+
+    def _settled_outbox(self) -> dict[str, Any]:
+        self._settle_all()
+        return dict(runtime_of(self._document).get(OUTBOX, ()))
+
+    def _try_children(self) -> None:
+        """Raises nothing, since the caller's change counts; the next change tries again."""
+        try:
+            self._start_children()
+        except HeadwaterError as error:
+            log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
+
+    def _deliver(self, report: OutcomeReport) -> Settled:
+        return report.deliver(self._error_of(report))
+
+    def release(self) -> None:
+        """Wait for the changes of other callers, settle what is in flight, and release the agent,
+        so that others can claim it at once.
+
+        Where that fails, because the brokers do not answer, it is released in the background.
+        """
+        try:
+            self._turn.evict(current_caller())
+            if self._blocked is None:
+                for pause_s in self._pauses_before_release():
+                    time.sleep(pause_s)
+                if self._spawned:
+                    self._try_children()
+                with self._turn():
+                    self._release()
+            else:  # no caller can write any more
+                self._release()
+        finally:
+            self.release_soon()
+
+    async def _release_async(self) -> None:
+        try:
+            self._turn.evict(current_caller())
+            if self._blocked is None:
+                for pause_s in self._pauses_before_release():
+                    await asyncio.sleep(pause_s)
+                if self._spawned:
+                    await in_session_thread(self._try_children)
+                async with self._turn():
+                    await in_session_thread(self._release)
+            else:
+                await in_session_thread(self._release)
+        finally:
+            self.release_soon()
+
+    def _pauses_before_release(self) -> Iterator[float]:
+        """How long to sleep each time, while other callers are making effects."""
+        return iter(())
+
+    async def _settle_async(self, pending: Pending, level: Level) -> None:
+        """:meth:`_settle` without blocking the event loop."""
+        await in_session_thread(self._settle, pending, level)
+
+    def _is_in_use(self) -> bool:
+        """Whether another caller has the turn, and so may be reading the log."""
+        first = self._turn.first()
+        return first is not None and first.caller is not current_caller()
+
+    def _in_turn(self, call: Callable[..., T], *args: Any) -> T:
+        self._check_blocked()
+        with self._turn():
+            return call(*args)
+
+    async def _in_turn_async(self, call: Callable[..., T], *args: Any) -> T:
+        self._check_blocked()
+        async with self._turn():
+            return await in_session_thread(call, *args)
+
+    # What differs with and without a claim; see also Changeable.
+
+    @property
+    @abstractmethod
+    def _needs_settling(self) -> bool:
+        """Whether :meth:`_begin` would have to read the log, or refuse."""
+
+    @abstractmethod
+    def _check_version(self, expected: int) -> None:
+        """Raise :class:`Conflict` unless the state is at this version."""
+
+    @abstractmethod
+    def _begin(self, change: object, caller: Caller | None = None) -> StateView:
+        """Open the draft of ``change``, which has the turn."""
+
+    @abstractmethod
+    def _send_checkpoint(
+        self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
+    ) -> tuple[Checkpoint, Pending]:
+        """With the turn: send the event of :meth:`checkpoint`, and do not wait for it."""
+
+    @abstractmethod
+    def _settle(self, pending: Pending, level: Level) -> None:
+        """With the turn: wait until the event counts at ``level``, or raise."""
+
+    @abstractmethod
+    def release_soon(self) -> None:
+        """End the session without waiting."""
+
+    @abstractmethod
+    def _end_change(
+        self, change: object, error: BaseException | None, level: Level, block: bool
+    ) -> Pending | None: ...
+
+    @abstractmethod
+    def _publish(self, *, block: bool) -> Pending | None: ...
+
+    @abstractmethod
+    def _confirm(self, pending: Pending) -> None: ...
+
+    @abstractmethod
+    async def _confirm_async(self, pending: Pending) -> None: ...
+
+    @abstractmethod
+    def _replace(self, state: AgentState, level: Level) -> None: ...
+
+    @abstractmethod
+    def _release(self) -> None: ...
+
+    @abstractmethod
+    def _settle_all(self) -> None:
+        """Learn the outcome of every record that was sent, without reporting it."""
+
+    @abstractmethod
+    def _error_of(self, report: OutcomeReport) -> HeadwaterError | None:
+        """The error for records that are not in the log; None if all are."""

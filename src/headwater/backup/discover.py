@@ -1,0 +1,60 @@
+"""Backups from which an empty cluster could be restored."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from contextlib import closing
+from glob import escape
+
+from headwater.backup.archive import Archive
+from headwater.config import Config
+from headwater.errors import HeadwaterError
+from headwater.kafka import clients
+from headwater.kafka.reader import Reader
+from headwater.local import backup_dir
+from headwater.text import without_password
+from headwater.tiers import open_tier
+
+log = logging.getLogger("headwater.backup")
+
+
+def restore_advice(config: Config, partitions: int) -> str | None:
+    """How to restore, if the cluster never had an agent and there is a backup with some: the
+    configured one, or else the newest in this machine's default directory. ``partitions`` is 0 if
+    the topics do not exist.
+    """
+    places = [config.backup] if config.backup else _local_places(config.prefix)
+    if not places or not _is_empty(config, partitions):
+        return None
+    place = next((each for each in places if _has_agents(each, config)), None)
+    if place is None:
+        return None
+    return (
+        "this cluster is empty, but there is a backup with agents. To get them back, stop the "
+        "services and, before any agent starts, run "
+        f"`headwater restore-cluster --from {shlex.quote(without_password(place))}`"
+    )
+
+
+def _local_places(prefix: str) -> list[str]:
+    """Newest first: their names end with the time at which the topics were created."""
+    places = map(str, backup_dir("").glob(f"{escape(prefix)}*"))
+    return sorted(places, key=lambda place: place.rpartition("-")[2], reverse=True)
+
+
+def _is_empty(config: Config, partitions: int) -> bool:
+    with closing(Reader(config, clients.UNDECIDED)) as reader:
+        return not any(reader.range(config.topic("events"), p)[1] for p in range(partitions))
+
+
+def _has_agents(place: str, config: Config) -> bool:
+    try:
+        with open_tier(place, config, must_exist=True) as tier:
+            archive = Archive(tier)
+            manifest = archive.manifest()
+            ours = place == config.backup or manifest.prefix == config.prefix
+            return ours and any(archive.reach(p).snapshots for p in range(manifest.partitions))
+    except HeadwaterError as error:
+        log.debug("no backup to restore: %s", error)
+        return False

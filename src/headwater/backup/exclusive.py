@@ -1,0 +1,52 @@
+"""Exclusive use of a cluster's topics during a restore."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+from headwater.clock import suspended_clock
+from headwater.config import Config
+from headwater.errors import Conflict, Unavailable
+from headwater.fleet.nodes import HeartbeatFeed, NodeProcess
+from headwater.fleet.records import ProcessRole
+from headwater.kafka import clients
+from headwater.kafka.access import COMPACTOR
+from headwater.kafka.writer import TransactionalWriter
+
+_HISTORY_S = 120.0
+_POLL_S = 0.05
+_HARMLESS = (ProcessRole.CLIENT, ProcessRole.INSIGHTS)
+
+
+def check_no_services(config: Config) -> None:
+    """Raise :class:`Conflict` if a service runs, which would act on half-written topics. Waits for
+    the lease of one that was killed.
+    """
+    deadline_s = suspended_clock() + config.read_timeout.total_seconds()
+    with closing(HeartbeatFeed(config, history_s=_HISTORY_S)) as feed:
+        feed.read(0)
+        while (services := _with_lease(feed)) or not feed.caught_up:
+            for each in services:
+                if each.read_s > feed.live_since_s:
+                    raise Conflict(
+                        f"{each.beat.role.value.lower()} {each.node_id!r} runs on {config.prefix}*;"
+                        " stop `headwater up` and all services, and run the restore again"
+                    )
+            if not feed.caught_up and suspended_clock() > deadline_s:
+                raise Unavailable("Kafka did not return the heartbeats in time; try again")
+            feed.read(_POLL_S)
+
+
+def _with_lease(feed: HeartbeatFeed) -> list[NodeProcess]:
+    services = (each for each in feed.others.values() if each.beat.role not in _HARMLESS)
+    return [each for each in services if suspended_clock() - each.read_s <= each.lease_s]
+
+
+def fence_compactor(config: Config, partition: int) -> None:
+    """Make the compactor of a partition read the index again before it commits anything."""
+    name = COMPACTOR.transactional_id(config, partition)
+    make = partial(clients.producer, config, transactional_id=name)
+    timeout_s = config.send_timeout.total_seconds()
+    with closing(TransactionalWriter(make, timeout_s, f"fencing {name}")) as writer:
+        writer.take_over(config.topic("index"))

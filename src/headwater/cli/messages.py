@@ -1,0 +1,95 @@
+"""``headwater send`` and ``headwater inbox``: messages to agents."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from headwater.cli.connection import connected, reading
+from headwater.cli.options import agent_argument, json_option
+from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
+from headwater.errors import UndecodableRecord
+
+if TYPE_CHECKING:
+    from headwater.state.inbox import Message
+
+_SHOWN = 60
+
+
+@click.command()
+@agent_argument()
+@click.argument("payload", metavar="PAYLOAD")
+@click.option("--topic", default="", metavar="NAME", help="The topic that the agent takes it by.")
+@click.option("--key", metavar="KEY", help="Send nothing if a message with this key was sent.")
+@click.option("--text", is_flag=True, help="Send PAYLOAD as text, even if it looks like JSON.")
+@json_option
+def send(
+    agent_id: str, payload: str, topic: str, key: str | None, text: bool, as_json: bool
+) -> None:
+    """Send a message to an agent.
+
+    PAYLOAD is JSON or plain text; - reads it from standard input.
+    """
+    if payload == "-":
+        try:
+            payload = click.get_binary_stream("stdin").read().decode("utf-8-sig")
+        except UnicodeDecodeError as error:
+            raise click.UsageError(f"standard input is not UTF-8: {error.reason}") from error
+    value = payload if text else parse_value(payload, "PAYLOAD", "pass --text")
+    with connected() as client:
+        message_id = client.send(agent_id, value, topic=topic, key=key)
+    if as_json:
+        emit_json({"agent_id": agent_id, "id": message_id})
+    else:
+        say(f"{agent_id}: message {message_id} is stored")
+
+
+def parse_value(payload: str, name: str, for_text: str) -> Any:
+    """JSON or plain text. ``for_text`` says how to pass text that begins like JSON."""
+    from headwater.state.tagged import from_tagged
+
+    try:
+        return from_tagged(json.loads(payload))
+    except (ValueError, RecursionError, UndecodableRecord) as error:
+        if payload.lstrip().startswith(("{", "[")):
+            raise click.UsageError(f"{name} is not JSON: {error}; for text, {for_text}") from None
+        return payload
+
+
+@click.command()
+@agent_argument()
+@json_option
+def inbox(agent_id: str, as_json: bool) -> None:
+    """List an agent's unread messages."""
+    from headwater.log.records import check_agent_id
+    from headwater.recovery.inboxes import unread_messages
+
+    with reading() as recovery:
+        messages = unread_messages(recovery, check_agent_id(agent_id))
+    if as_json:
+        emit_json([_to_json(each) for each in messages])
+    elif messages:
+        emit_columns("ID TOPIC SENT STATUS ATTEMPTS PAYLOAD", map(_cells, messages))
+    else:
+        say("no unread messages")
+
+
+def _to_json(message: Message) -> dict[str, Any]:
+    from headwater.state.tagged import to_tagged
+
+    fields = record_json(message, "id topic key sender sent_at attempts set_aside")
+    return {**fields, "payload": to_tagged(message.payload)}
+
+
+def _cells(message: Message) -> dict[str, object]:
+    payload = json.dumps(_to_json(message)["payload"], ensure_ascii=False)
+    return {
+        "ID": str(message.id),
+        "TOPIC": message.topic,
+        "SENT": local_time(round(message.sent_at.timestamp() * 1000)),
+        "STATUS": "SET ASIDE" if message.set_aside else "UNREAD",
+        "ATTEMPTS": message.attempts,
+        "PAYLOAD": payload if len(payload) <= _SHOWN else f"{payload[: _SHOWN - 3]}...",
+    }

@@ -1,0 +1,455 @@
+"""The same client for asyncio: a thin layer that keeps blocking calls off the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Unpack, overload
+
+from headwater._compat import former_members, former_open_many, former_upgrade
+from headwater.agent.async_session import AsyncSession as AsyncSession
+from headwater.agent.async_transaction import AsyncTransaction
+from headwater.agent.claim import ClaimPolicy
+from headwater.agent.current import as_current
+from headwater.agent.lease import Lease
+from headwater.agent.notes import Emergency, Metadata
+from headwater.agent.session import Restored
+from headwater.client import Client
+from headwater.client.arguments import CLAIM_TIMEOUT, EMERGENCY_TIMEOUT
+from headwater.client.reads import ReadOptions, ReadResult
+from headwater.client.repair import Reconstructed, Repaired
+from headwater.client.watching import Update
+from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
+from headwater.config.convert import DurationLike
+from headwater.errors import HeadwaterError
+from headwater.fleet.records import Route
+from headwater.log.checkpoints import Checkpoint
+from headwater.log.records import IdLike
+from headwater.recovery import Failed, Recovered
+from headwater.recovery.derive import Derive
+from headwater.recovery.layers import ALL
+from headwater.recovery.listing import SnapshotInfo
+from headwater.recovery.predict import FleetPrediction, Prediction
+from headwater.recovery.rehearse import Function, Rehearsed
+from headwater.recovery.travel import Moment
+from headwater.shared import LAST_WRITER_WINS, AsyncSharedState, Custom, Resolution
+from headwater.state.compare import Difference
+from headwater.state.inbox import Message
+from headwater.state.life import KindLike, LabelsLike
+from headwater.threads import in_session_thread, in_thread, retire_threads, stepped
+
+log = logging.getLogger("headwater.client")
+
+# A cancelled task ends soon, even while the brokers do not answer.
+_CANCELLED_S = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AsyncOpened:
+    """One agent of :meth:`AsyncClient.open_many`: its session, or why there is none."""
+
+    agent_id: str
+    session: AsyncSession | None
+    error: HeadwaterError | None
+
+
+@former_members
+class AsyncClient:
+    """A connection inside an ``async with``; see :class:`~headwater.client.Client`."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.config = client.config
+        self.partitions = client.partitions
+
+    @property
+    def client(self) -> Client:
+        """The client beneath, for threads."""
+        return self._client
+
+    @property
+    def node_id(self) -> str:
+        """The name under which this process owns agents."""
+        return self._client.node_id
+
+    @property
+    def lease(self) -> Lease:
+        """This process's lease."""
+        return self._client.lease
+
+    async def open(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        request: IdLike | None = None,
+        claim: ClaimPolicy | None = "wait",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+        kind: str = "",
+    ) -> AsyncSession:
+        """:meth:`agent` without the block: end it with ``await release()``."""
+        opened = await in_thread(
+            self._client.open,
+            agent_id,
+            session=session,
+            request=request,
+            claim=claim,
+            timeout=timeout,
+            kind=kind,
+            undo=lambda opened: opened.release_soon(),
+        )
+        return AsyncSession(opened)
+
+    @former_open_many
+    def open_many(
+        self, agent_ids: Iterable[IdLike], *, timeout: DurationLike = CLAIM_TIMEOUT
+    ) -> AsyncIterator[AsyncOpened]:
+        """:meth:`open` for many agents, each as soon as it is free."""
+        return self._open_many(agent_ids, timeout=timeout)
+
+    def _open_many(self, agent_ids: Iterable[IdLike], **options: Any) -> AsyncIterator[AsyncOpened]:
+        def opening() -> Iterator[AsyncOpened]:
+            for each in self._client._open_many(agent_ids, **options):
+                session = None if each.session is None else AsyncSession(each.session)
+                yield AsyncOpened(agent_id=each.agent_id, session=session, error=each.error)
+
+        return stepped(opening)
+
+    @asynccontextmanager
+    async def agent(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        request: IdLike | None = None,
+        claim: ClaimPolicy | None = "wait",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+        kind: str = "",
+    ) -> AsyncIterator[AsyncSession]:
+        """Own an agent for the length of the block; see :meth:`Client.agent`."""
+        agent = await self.open(
+            agent_id, session=session, request=request, claim=claim, timeout=timeout, kind=kind
+        )
+        try:
+            try:
+                with as_current(agent._session):
+                    yield agent
+            except BaseException as error:
+                cancelled = isinstance(error, asyncio.CancelledError)
+                await self._release(agent, _CANCELLED_S if cancelled else None)
+                raise
+            await agent.release()
+        finally:
+            agent._session.release_soon()  # where a cancellation ended the release early
+
+    @staticmethod
+    async def _release(agent: AsyncSession, timeout_s: float | None) -> None:
+        """Release a session whose block raised; what is not done in time, or fails, is done in the
+        background.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                await agent.release()
+        except (HeadwaterError, TimeoutError) as error:
+            # The block's own exception takes precedence.
+            log.warning("agent %s is not released yet: %s", agent.agent_id, error)
+
+    def transaction(self) -> AsyncTransaction:
+        """Changes of several agents, outputs and an input, all or nothing; see
+        :meth:`Client.transaction`.
+        """
+        return AsyncTransaction(self._client.transaction())
+
+    def shared(
+        self,
+        agent_id: IdLike,
+        *,
+        conflicts: Resolution | Custom = LAST_WRITER_WINS,
+        versions: bool = True,
+    ) -> AsyncSharedState:
+        """A state that many processes write; options as in :meth:`Client.shared`."""
+        return AsyncSharedState(
+            self._client.shared(agent_id, conflicts=conflicts, versions=versions)
+        )
+
+    @property
+    def token(self) -> str:
+        """For ``after=`` of a read in another process; see :attr:`Client.token`."""
+        return self._client.token
+
+    @overload
+    async def get(self, agent_id: IdLike, **options: Unpack[ReadOptions]) -> ReadResult: ...
+
+    @overload
+    async def get(self, agent_id: IdLike, *, upgrade: bool) -> Recovered: ...
+
+    async def get(
+        self, agent_id: IdLike, *, upgrade: bool | None = None, **options: Unpack[ReadOptions]
+    ) -> ReadResult | Recovered:
+        """Read an agent without claiming it, at a consistency level; see :class:`ReadOptions`."""
+        if upgrade is not None:
+            return await self.recover(agent_id, upgrade=former_upgrade(upgrade, options))
+        return await in_thread(lambda: self._client.get(agent_id, **options))
+
+    async def recover(
+        self, agent_id: IdLike, *, upgrade: bool = True, layers: Collection[str] = ALL
+    ) -> Recovered:
+        """Read the agent back from index, snapshots and tail, proving each."""
+        return await in_thread(self._client.recover, agent_id, upgrade=upgrade, layers=layers)
+
+    def recover_many(
+        self, agent_ids: Iterable[IdLike] | None = None
+    ) -> AsyncIterator[Recovered | Failed]:
+        """Recover each of ``agent_ids`` (None: every agent), in the log's order."""
+        return stepped(lambda: self._client.recover_many(agent_ids))
+
+    async def start(
+        self,
+        agent_id: IdLike,
+        *,
+        kind: KindLike,
+        task: Any = None,
+        labels: LabelsLike | None = None,
+    ) -> bool:
+        """Have a node run an agent; see :meth:`Client.start`."""
+        return await in_thread(self._client.start, agent_id, kind=kind, task=task, labels=labels)
+
+    async def stop(
+        self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT
+    ) -> None:
+        """Stop a hosted agent until it is started again."""
+        await in_thread(self._client.stop, agent_id, reason=reason, timeout=timeout)
+
+    async def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
+        """Wait for a hosted agent's result; see :meth:`Client.result`."""
+        return await self._client._result(agent_id, timeout).wait_async()
+
+    async def labels(self, agent_id: IdLike) -> dict[str, str]:
+        """An agent's labels."""
+        return await in_thread(self._client.labels, agent_id)
+
+    async def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
+        """Replace the labels of any agent."""
+        await in_thread(self._client.set_labels, agent_id, labels)
+
+    def agents(self, *, labels: LabelsLike | None = None) -> AsyncIterator[str]:
+        """The ids of all agents, or of those with these labels; see :meth:`Client.agents`."""
+        return stepped(lambda: self._client.agents(labels=labels))
+
+    async def send(
+        self,
+        agent_id: IdLike,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: IdLike | int | None = None,
+        sender: IdLike = "",
+    ) -> int:
+        """Send a message to an agent; see :meth:`Client.send`."""
+        send = self._client.send
+        return await in_thread(send, agent_id, payload, topic=topic, key=key, sender=sender)
+
+    async def inbox(self, agent_id: IdLike) -> list[Message]:
+        """The agent's unread messages, oldest first, with those that are set aside."""
+        return await in_thread(self._client.inbox, agent_id)
+
+    async def predict(self, agent_id: IdLike) -> Prediction:
+        """What recovering the agent now would read, and the time that this predicts."""
+        return await in_thread(self._client.predict, agent_id)
+
+    async def predict_fleet(self) -> FleetPrediction:
+        """The prediction for each agent in the index, and for recovering all of them at once."""
+        return await in_thread(self._client.predict_fleet)
+
+    @overload
+    def watch(
+        self, agent_id: IdLike, *, after: None = None, timeout: DurationLike | None = None
+    ) -> AsyncIterator[Recovered]: ...
+
+    @overload
+    def watch(
+        self, agent_id: IdLike, *, after: int | str, timeout: DurationLike | None = None
+    ) -> AsyncIterator[Update]: ...
+
+    def watch(
+        self,
+        agent_id: IdLike,
+        *,
+        after: int | str | None = None,
+        timeout: DurationLike | None = None,
+    ) -> AsyncIterator[Recovered] | AsyncIterator[Update]:
+        """The agent's states or, with ``after``, its changes; see :meth:`Client.watch`. Waiting
+        takes no thread.
+        """
+        return aiter(self._client._watch(agent_id, after, timeout))
+
+    async def at(self, agent_id: IdLike, moment: Moment) -> Recovered:
+        """The agent's state at a moment; see :meth:`Client.at`."""
+        return await in_thread(self._client.at, agent_id, moment)
+
+    async def snapshots(
+        self,
+        agent_id: IdLike | None = None,
+        *,
+        session: IdLike | None = None,
+        limit: int | None = None,
+    ) -> list[SnapshotInfo]:
+        """The agent's snapshots, newest first; see :meth:`Client.snapshots`."""
+        return await in_thread(self._client.snapshots, agent_id, session=session, limit=limit)
+
+    async def diff(self, agent_id: IdLike, a: Moment, b: Moment) -> Difference:
+        """The differences between the states at ``a`` and at ``b``."""
+        return await in_thread(self._client.diff, agent_id, a, b)
+
+    async def fork(
+        self, agent_id: IdLike, at: Moment, new_id: IdLike, *, session: IdLike | None = None
+    ) -> Recovered:
+        """Begin ``new_id`` with the state of ``agent_id`` at a moment; see :meth:`Client.fork`."""
+        return await in_thread(self._client.fork, agent_id, at, new_id, session=session)
+
+    async def restore(
+        self,
+        agent_id: IdLike,
+        moment: Moment,
+        *,
+        session: IdLike | None = None,
+        reason: str = "",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Restored:
+        """Restore an agent to a moment; see :meth:`Client.restore`."""
+        return await in_thread(
+            self._client.restore, agent_id, moment, session=session, reason=reason, timeout=timeout
+        )
+
+    async def before_restore(self, agent_id: IdLike) -> Checkpoint:
+        """The checkpoint of the state before an agent's last restore."""
+        return await in_thread(self._client.before_restore, agent_id)
+
+    async def undo_restore(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        reason: str = "",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Restored:
+        """Restore an agent to its state before the last restore."""
+        return await in_thread(
+            self._client.undo_restore, agent_id, session=session, reason=reason, timeout=timeout
+        )
+
+    async def checkpoint(
+        self,
+        agent_id: IdLike,
+        type: str = "manual",  # noqa: A002 - the name that the log has for it
+        label: str = "",
+        metadata: Metadata | None = None,
+        *,
+        self_contained: bool = False,
+    ) -> Checkpoint:
+        """Make a checkpoint of an agent from outside; see :meth:`Client.checkpoint`."""
+        return await in_thread(
+            self._client.checkpoint, agent_id, type, label, metadata, self_contained=self_contained
+        )
+
+    async def checkpoints(self, agent_id: IdLike) -> list[Checkpoint]:
+        """The agent's checkpoints, newest first."""
+        return await in_thread(self._client.checkpoints, agent_id)
+
+    async def checkpoint_policy(self, agent_id: IdLike) -> CheckpointPolicy:
+        """An agent's policy; see :meth:`Client.checkpoint_policy`."""
+        return await in_thread(self._client.checkpoint_policy, agent_id)
+
+    async def set_checkpoint_policy(
+        self, agent_id: IdLike, **settings: Unpack[PolicySettings]
+    ) -> None:
+        """Override an agent's policy; see :meth:`Client.set_checkpoint_policy`."""
+        await in_thread(self._client.set_checkpoint_policy, agent_id, **settings)
+
+    async def delete_checkpoint(
+        self, agent_id: IdLike, checkpoint_id: str, *, reason: str = ""
+    ) -> Checkpoint:
+        """Delete a checkpoint and return it."""
+        return await in_thread(
+            self._client.delete_checkpoint, agent_id, checkpoint_id, reason=reason
+        )
+
+    async def export_checkpoint(
+        self, agent_id: IdLike, checkpoint_id: str, *, codec: str = "by-size"
+    ) -> bytes:
+        """A checkpoint as a self-contained file."""
+        return await in_thread(self._client.export_checkpoint, agent_id, checkpoint_id, codec=codec)
+
+    async def import_checkpoint(
+        self, data: bytes, new_id: IdLike, *, session: IdLike | None = None
+    ) -> Recovered:
+        """Begin an agent with the state of a checkpoint's file."""
+        return await in_thread(self._client.import_checkpoint, data, new_id, session=session)
+
+    async def emergency(
+        self, reason: str, *, within: DurationLike = EMERGENCY_TIMEOUT
+    ) -> list[Emergency]:
+        """Make a checkpoint of every agent that is open in this process."""
+        return await in_thread(self._client.emergency, reason, within=within)
+
+    def rehearse(
+        self, agent_ids: Iterable[IdLike] | None, function: Function
+    ) -> AsyncIterator[Rehearsed | Failed]:
+        """Replay events through new code, which is called on other threads."""
+        return stepped(lambda: self._client.rehearse(agent_ids, function))
+
+    async def repair(
+        self,
+        agent_id: IdLike,
+        *,
+        dry_run: bool = False,
+        reason: str = "",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Repaired:
+        """Continue from the last proved state; see :meth:`Client.repair`."""
+        return await in_thread(
+            self._client.repair, agent_id, dry_run=dry_run, reason=reason, timeout=timeout
+        )
+
+    async def _rewrite(self, found: Recovered, *, timeout: DurationLike = CLAIM_TIMEOUT) -> int:
+        """Write a recovered state again in full; see :meth:`Client._rewrite`."""
+        return await in_thread(self._client._rewrite, found, timeout=timeout)
+
+    def derive(
+        self,
+        agent_id: IdLike,
+        derive: Derive,
+        *,
+        agents: Iterable[IdLike] = (),
+        topics: Iterable[str] = (),
+    ) -> None:
+        """Declare that an agent's state derives from others; see :meth:`Client.derive`."""
+        self._client.derive(agent_id, derive, agents=agents, topics=topics)
+
+    async def reconstruct(self, agent_ids: Iterable[IdLike] | None = None) -> list[Reconstructed]:
+        """Derive the lost states that :meth:`derive` declared."""
+        return await in_thread(self._client.reconstruct, agent_ids)
+
+    async def locate(self, agent_id: IdLike) -> Route:
+        """Where an agent runs; see :meth:`Client.locate`."""
+        return await in_thread(self._client.locate, agent_id)
+
+    def routes(
+        self, *, follow: bool = False, timeout: DurationLike | None = None
+    ) -> AsyncIterator[Route]:
+        """The route of every agent, and its changes; see :meth:`Client.routes`."""
+        return stepped(lambda: self._client.routes(follow=follow, timeout=timeout))
+
+    async def delete(
+        self, agent_id: IdLike, *, erase: bool = False, timeout: DurationLike = CLAIM_TIMEOUT
+    ) -> None:
+        """Delete an agent; see :meth:`Client.delete`."""
+        await in_thread(self._client.delete, agent_id, erase=erase, timeout=timeout)
+
+    async def close(self) -> None:
+        """Wait for what is in flight, and disconnect."""
+        await in_session_thread(self._client.close)
+        retire_threads()

@@ -1,0 +1,96 @@
+"""``headwater.connect()``: one call for ``with`` and for ``async with``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Unpack
+
+from headwater.client import Client
+from headwater.client.aio import AsyncClient
+from headwater.client.green import check_real_threads
+from headwater.client.migrations import Migrations
+from headwater.config import Config, Settings
+from headwater.errors import ConfigError
+from headwater.threads import in_thread
+
+
+class Connection:
+    """A connection to be: entered by ``with`` it is a :class:`Client`, by ``async with`` an
+    :class:`AsyncClient`.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        follow_index: bool,
+        migrations: Migrations | None = None,
+        types: Iterable[Any] = (),
+    ) -> None:
+        self._types = tuple(types)
+        self._config = config
+        self._migrations = migrations
+        self._follow_index = follow_index
+        self._client: Client | None = None
+
+    def open(self) -> Client:
+        """Connect now; end it with ``close()``."""
+        return Client(
+            self._config,
+            follow_index=self._follow_index,
+            migrations=self._migrations,
+            types=self._types,
+        )
+
+    if not TYPE_CHECKING:  # or type checkers would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(
+                f"the result of connect() has no attribute {name!r}; for a client, write "
+                "`with headwater.connect() as hw` or `hw = headwater.connect().open()`"
+            )
+
+    def __enter__(self) -> Client:
+        self._client = self.open()
+        return self._client
+
+    def __exit__(self, *_: object) -> None:
+        if self._client is not None:
+            self._client.close()
+
+    async def __aenter__(self) -> AsyncClient:
+        self._client = await in_thread(self.open, undo=Client.close)
+        return AsyncClient(self._client)
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._client is not None:
+            await AsyncClient(self._client).close()
+
+
+def connect(
+    config: Config | None = None,
+    *,
+    follow_index: bool = False,
+    migrations: Migrations | None = None,
+    types: Iterable[Any] = (),
+    **settings: Unpack[Settings],
+) -> Connection:
+    """A connection to Headwater's Kafka.
+
+    Without ``config`` it is read from environment and file, see :meth:`Config.load`;
+    ``settings`` override it. ``follow_index`` keeps the index in memory (about 600 bytes an
+    agent), and up to 32 MiB of events that recoveries have read repeatedly, so that others find
+    their snapshots at once and read only newer events.
+    ``migrations`` upgrades states that older code wrote; :class:`ConfigError` where a step of it
+    is missing. ``types`` are the classes whose instances states may hold: Pydantic models,
+    dataclasses, msgspec structs and enums.
+    """
+    check_real_threads()
+    if not isinstance(config, Config | None):
+        raise ConfigError('config must be a Config; name brokers as bootstrap_servers="host:port"')
+    if migrations is not None:
+        migrations.check()
+    if config is None:
+        config = Config.load(**settings)
+    elif settings:
+        config = config.with_(**settings)
+    return Connection(config, follow_index, migrations, types)

@@ -1,0 +1,106 @@
+"""Forks, and checkpoints that are made, deleted, exported and imported outside of a session."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from headwater.agent.context import Context
+from headwater.agent.notes import send_note
+from headwater.agent.owning import releasing
+from headwater.agent.session import Session
+from headwater.errors import (
+    AgentExists,
+    AgentNotFound,
+    AgentOwned,
+    PointNotFound,
+)
+from headwater.log.checkpoints import Checkpoint
+from headwater.log.exports import encode_export
+from headwater.log.notes import MAX_REASON, Forget, Note
+from headwater.log.records import IdLike
+from headwater.recovery import Recovered
+from headwater.recovery.checkpoints import (
+    find_checkpoint,
+    head_of,
+    list_checkpoints,
+)
+from headwater.recovery.travel import Moment, travel
+from headwater.state.model import check_structure
+from headwater.wire.compression import check_codec
+
+
+class AgentHistories:
+    """Implements the calls of :class:`Client` that have the same names. ``own`` claims an agent for
+    a session id, or raises :class:`AgentOwned` at once.
+    """
+
+    def __init__(self, context: Context, own: Callable[[str, IdLike | None], Session]) -> None:
+        self._context = context
+        self._recovery = context.recovery
+        self._own = own
+
+    def fork(self, agent_id: str, at: Moment, new_id: str, session: IdLike | None) -> Recovered:
+        """Begin an agent with a past state of another."""
+        trip = travel(self._recovery, agent_id, at)
+        trip.check_usable()
+        with self._beginning(new_id, session) as opened:
+            opened._put(trip.recovered.agent.document)
+        return self._recovery.recover(new_id)
+
+    def checkpoint(self, agent_id: str, note: Note) -> Checkpoint:
+        """Append a checkpoint's marker, and read it back."""
+        head_of(self._recovery, agent_id)
+        offset = send_note(self._context, agent_id, note)
+        for found in list_checkpoints(self._recovery, agent_id, until=offset + 1):
+            if found.checkpoint_id == note.id:
+                return found
+        raise AgentNotFound(f"agent {agent_id!r} was deleted before its checkpoint was made")
+
+    def delete_checkpoint(self, agent_id: str, checkpoint_id: str, reason: str) -> Checkpoint:
+        """Append a checkpoint's deletion, and read it back."""
+        found, _ = find_checkpoint(self._recovery, agent_id, checkpoint_id)
+        note = Forget(forget=checkpoint_id, reason=reason[:MAX_REASON])
+        offset = send_note(self._context, agent_id, note)
+        list_checkpoints(self._recovery, agent_id, until=offset + 1)
+        return found
+
+    def export_checkpoint(self, agent_id: str, checkpoint_id: str, codec: str) -> bytes:
+        """Encode a checkpoint with its state."""
+        check_codec(codec)
+        trip = travel(self._recovery, agent_id, checkpoint_id)
+        if trip.checkpoint is None:
+            raise PointNotFound(f"agent {agent_id!r}: {checkpoint_id!r} is no checkpoint")
+        return encode_export(trip.checkpoint, trip.recovered.agent.document, codec)
+
+    def import_checkpoint(self, data: bytes, new_id: str, session: IdLike | None) -> Recovered:
+        """Begin an agent with an exported state."""
+        from headwater.upgrade.exports import read_export  # only imports need former formats
+
+        checkpoint, document = read_export(data)
+        check_structure(document, checkpoint.agent_id)
+        with self._beginning(new_id, session) as opened:
+            opened._put(document)
+            origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
+            details = {**checkpoint.details, "imported": origin}
+            opened.checkpoint(checkpoint.type, checkpoint.label, details)
+        return self._recovery.recover(new_id)
+
+    @contextmanager
+    def _beginning(self, new_id: str, session: IdLike | None) -> Iterator[Session]:
+        """Own an agent that did not exist; :class:`AgentExists` if it does."""
+        known = self._recovery.look(new_id).head
+        if known.exists:
+            raise _exists(new_id)
+        try:
+            owned = self._own(new_id, session)
+        except AgentOwned as error:
+            raise _exists(new_id) from error
+        with releasing(owned) as opened:
+            if opened.recovered.head.sequence != known.sequence + 1:
+                raise _exists(new_id)
+            yield opened
+
+
+def _exists(agent_id: str) -> AgentExists:
+    return AgentExists(f"agent {agent_id!r} exists already; delete it, or choose another id")

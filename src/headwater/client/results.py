@@ -1,0 +1,157 @@
+"""Waits for an agent's result."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from headwater.agent.context import Context
+from headwater.client.lives import present_route
+from headwater.errors import AgentFailed, AgentNotFound, ResultTimeout, Unavailable, Unprovable
+from headwater.fleet.records import Route, RouteStatus
+from headwater.log.fold import PATCHING
+from headwater.recovery.agent_log import AgentLog
+from headwater.state.life import Done, StoredWait, outcome_of, start_of, wait_of
+from headwater.state.model import Document
+from headwater.text import utc
+from headwater.threads import check_cancelled, in_thread, waker
+
+_ROUTE_S = 1.0
+"""How often the route is checked: an agent's own log does not say that it is quarantined."""
+_PACE_S = 0.01
+"""The changes of a busy agent are read together."""
+
+
+class ResultWatch:
+    """One wait for a result. ``check`` raises once the client is closed."""
+
+    def __init__(
+        self, context: Context, check: Callable[[], None], agent_id: str, timeout: timedelta | None
+    ) -> None:
+        self._context = context
+        self._check = check
+        self._agent_id = agent_id
+        self._timeout_s = math.inf if timeout is None else timeout.total_seconds()
+        self._deadline_s = time.monotonic() + self._timeout_s
+        self._log: AgentLog | None = None
+        self._route: Route | None = None
+        self._wait: StoredWait | None = None
+        self._has_changed = False
+
+    def wait(self) -> Any:
+        """See ``Client.result``."""
+        wake = threading.Event()
+        with closing(self):
+            while (done := self._look(wake.set)) is None:
+                wake.wait(self._pause_s())
+                time.sleep(_PACE_S)
+                wake.clear()
+                check_cancelled()
+            return done.value
+
+    async def wait_async(self) -> Any:
+        """:meth:`wait`, which holds no thread while nothing happens."""
+        wake = asyncio.Event()
+        with closing(self):
+            while (done := await in_thread(self._look, partial(waker().wake, wake))) is None:
+                pause_s = self._pause_s()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await wake.wait()
+                await asyncio.sleep(_PACE_S)
+                wake.clear()
+            return done.value
+
+    def close(self) -> None:
+        """Stop following the agent."""
+        if self._log is not None:
+            self._log.close()
+            self._log = None
+
+    def _pause_s(self) -> float:
+        if (left_s := self._deadline_s - time.monotonic()) > 0:
+            return min(left_s, _ROUTE_S)
+        raise ResultTimeout(
+            f"agent {self._agent_id!r} has not finished in {self._timeout_s:g} s: "
+            f"{_whereabouts(self._route, None if self._has_changed else self._wait)}"
+        )
+
+    def _look(self, notify: Callable[[], None]) -> Done | None:
+        self._check()
+        try:
+            return self._read(notify) if self._may_have_ended() else None
+        except Unavailable:
+            self.close()
+            if time.monotonic() >= self._deadline_s:
+                raise
+            return None
+
+    def _may_have_ended(self) -> bool:
+        if self._log is None:
+            return True
+        try:
+            kinds = {change.kind for _, change in self._log.read()}
+        except Unprovable:  # retention was faster
+            return True
+        self._has_changed |= not kinds.isdisjoint(PATCHING)
+        if self._has_changed and time.monotonic() >= self._deadline_s:
+            return True  # the error names its present wait
+        released = not kinds.isdisjoint(("RELEASE", "DELETE"))
+        return released or self._context.directory.route(self._agent_id, _ROUTE_S) != self._route
+
+    def _read(self, notify: Callable[[], None]) -> Done | None:
+        context, agent_id = self._context, self._agent_id
+        self.close()
+        self._route = context.directory.route(agent_id)
+        found = context.recovery.look(agent_id)
+        if not found.head.exists:
+            raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
+        context.causality.recovered(found.partition, found.next_offset)
+        self._wait, self._has_changed = wait_of(found.agent.document), False
+        done = self._result(found.agent.document)
+        if done is None:
+            place = found.partition, found.next_offset
+            self._log = AgentLog(context.recovery, agent_id, *place, notify=notify)
+        return done
+
+    def _result(self, document: Document) -> Done | None:
+        if (outcome := outcome_of(document)) is not None:
+            if outcome.error is not None:
+                raise AgentFailed(self._agent_id, outcome.error)
+            return Done(self._context.recovery.types.load(outcome.value))
+        if (route := present_route(self._route, document)) is None:
+            return None
+        if route.given_up:
+            raise AgentFailed(self._agent_id, f"it is {route.status.lower()}: {route.reason}")
+        return Done() if route.status is RouteStatus.DONE and start_of(document) is None else None
+
+
+def describe_wait(wait: StoredWait) -> str:
+    """What an agent waits for, as a clause of an error message."""
+    words = ["it waits"]
+    if wait.topics is None:
+        words.append("for any message")
+    elif wait.topics:
+        words.append(f"for a message of topic {' or '.join(map(repr, wait.topics))}")
+    if wait.due_at is not None:
+        words.append(f"until {utc(wait.due_at) or 'the far future'}")
+    return " ".join(words)
+
+
+def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:
+    if route is None or route.status is RouteStatus.DONE:
+        return "it is not started"
+    if route.pending:
+        return f"it waits for a node that runs kind {route.kind!r}; see `headwater nodes`"
+    if route.status is RouteStatus.RUNNING:
+        if wait is not None:
+            return describe_wait(wait)
+        return "it is running; `headwater nodes --agents` shows whether its steps fail"
+    return f"it is {route.status.lower()}"

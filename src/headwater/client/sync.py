@@ -1,0 +1,905 @@
+"""A process's connection to Headwater: sessions, reads, checkpoints, time travel, repair."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any, Literal, Unpack, overload
+
+from headwater._compat import former_members, former_open_many, former_upgrade
+from headwater.agent.claim import Claimant, Claimer, ClaimPolicy, Taken, Takeover, same_session
+from headwater.agent.context import Context
+from headwater.agent.current import as_current
+from headwater.agent.heartbeats import HeartbeatTracker
+from headwater.agent.inboxes import Inboxes, delete_inherited_inbox
+from headwater.agent.lease import Lease
+from headwater.agent.notes import Emergency, Metadata, new_note, send_emergency, send_policy
+from headwater.agent.operations import OperationRecorder
+from headwater.agent.owning import own, release_or_log, releasing
+from headwater.agent.publisher import Publisher
+from headwater.agent.releasing import Claims
+from headwater.agent.session import Opened, Restored, Session
+from headwater.agent.transaction import Transaction, TransactionWriters
+from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.arguments import (
+    CLAIM_POLICIES,
+    CLAIM_TIMEOUT,
+    EMERGENCY_TIMEOUT,
+    as_ids,
+    claimant,
+    optional_ids,
+    optional_timeout,
+)
+from headwater.client.deleting import AgentDeleter
+from headwater.client.green import check_real_threads
+from headwater.client.history import AgentHistories
+from headwater.client.lifetime import WeakRegistry, follow_process, never_free
+from headwater.client.lives import AgentLives
+from headwater.client.migrations import Migrations, upgrade_session
+from headwater.client.reads import ReadOptions, ReadResult, Reads
+from headwater.client.repair import Reconstructed, Repaired, Repairer
+from headwater.client.results import ResultWatch
+from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
+from headwater.config import Config
+from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
+from headwater.config.convert import (
+    DurationLike,
+    as_choice,
+    as_count,
+    as_duration,
+    as_switch,
+    check_names,
+)
+from headwater.errors import (
+    AgentNotFound,
+    ConfigError,
+    ForkedProcess,
+    HeadwaterError,
+    PointNotFound,
+    SessionClosed,
+)
+from headwater.fleet.directory import AgentDirectory
+from headwater.fleet.records import Route
+from headwater.fleet.routes import follow_routes
+from headwater.kafka.clients import flush_log
+from headwater.kafka.topics import connect_topics
+from headwater.log.checkpoints import Checkpoint
+from headwater.log.fold import Head
+from headwater.log.records import IdLike, as_id, check_agent_id
+from headwater.recovery import Failed, Recovered, Recovery
+from headwater.recovery.bulk import agent_ids, recover_many
+from headwater.recovery.calibrate import Predictor
+from headwater.recovery.checkpoints import before_last_restore, head_of, list_checkpoints, policy_of
+from headwater.recovery.derive import Derivation, Derive
+from headwater.recovery.follower import Replica
+from headwater.recovery.inboxes import unread_messages
+from headwater.recovery.layers import ALL
+from headwater.recovery.listing import SnapshotInfo, list_snapshots
+from headwater.recovery.predict import FleetPrediction, Prediction
+from headwater.recovery.rehearse import Function, Rehearsed, rehearse
+from headwater.recovery.travel import Moment, at, travel
+from headwater.shared import LAST_WRITER_WINS, Custom, Resolution, SharedState, SharedStates
+from headwater.state.compare import Difference, compare
+from headwater.state.inbox import Message
+from headwater.state.life import (
+    KindLike,
+    LabelsLike,
+    StartRecord,
+    as_labels,
+    as_selector,
+    kind_name,
+)
+from headwater.state.types import Types
+
+log = logging.getLogger("headwater.client")
+
+
+@former_members
+class Client:
+    """One process's connection: made by :func:`headwater.connect`, safe for several threads.
+
+    Holds one producer for all agents; heartbeats begin with the first claim.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        follow_index: bool = False,
+        migrations: Migrations | None = None,
+        types: Iterable[Any] = (),
+    ) -> None:
+        check_real_threads()
+        named = Types(types, max_bytes=config.max_state_bytes)
+        self.config = config
+        self._migrations = migrations
+        self.partitions = connect_topics(config)
+        self._lease = Lease(config)
+        self._publisher = Publisher(config)
+        self._recovery = Recovery(config, self.partitions, follow_index, types=named)
+        self._recovery.stay_connected()
+        self._predictor = Predictor(self._recovery)
+        self._claims = Claims(config, self.partitions, self._lease)
+        self._lease.report = self._claims.report
+        self._inboxes = Inboxes(lambda: self._context)
+        self._directory = AgentDirectory(config, self._recovery.scans)
+        self._lives = AgentLives(lambda: self._context)
+        self._deleter = AgentDeleter(lambda: self._context)
+        self._context: Context = Context(
+            config=config,
+            recovery=self._recovery,
+            replica=Replica(self._recovery),
+            lease=self._lease,
+            publisher=self._publisher,
+            claimer=Claimer(self._recovery, self._lease, self._claims),
+            claims=self._claims,
+            directory=self._directory,
+            lives=self._lives,
+            inboxes=self._inboxes,
+            operations=OperationRecorder(config, self._lease.incarnation, self._publisher),
+            delete=self._deleter.delete_owned,
+            state_version=migrations.current if migrations is not None else None,
+        )
+        self._writers = TransactionWriters(self._context)
+        self._reads = Reads(self._context, migrations)
+        self._repairer = Repairer(self._context)
+        self._recovery.rebuild = self._repairer.rebuild
+        self._history = AgentHistories(self._context, partial(self._own, timeout=None))
+        self._sessions = WeakRegistry[Session | UnclaimedSession]()
+        self._shared = SharedStates(self, self._read_shared)
+        self._blocked: HeadwaterError | None = None
+        self._close_lock = threading.Lock()
+        follow_process(self)
+
+    @property
+    def node_id(self) -> str:
+        """The name under which this process owns agents."""
+        return self._lease.node_id
+
+    @property
+    def lease(self) -> Lease:
+        """This process's lease."""
+        return self._lease
+
+    def open(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        request: IdLike | None = None,
+        claim: ClaimPolicy | None = "wait",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+        kind: str = "",
+    ) -> Session | UnclaimedSession:
+        """:meth:`agent` without the block: end it with ``release()``. A session that is dropped
+        instead is released in the background.
+        """
+        opened = self._open(claimant(agent_id, session, request, kind), claim, timeout)
+        if self._migrations is not None:
+            try:
+                upgrade_session(opened, self._migrations)
+            except BaseException:
+                release_or_log(opened)
+                raise
+        return opened
+
+    def _open(
+        self, who: Claimant, claim: ClaimPolicy | None, timeout: DurationLike
+    ) -> Session | UnclaimedSession:
+        self._check()
+        opened: Session | UnclaimedSession
+        if claim is None:
+            if who.kind:
+                raise ConfigError(f"kind={who.kind!r} requires a claim; omit it with claim=None")
+            opened = UnclaimedSession(self._context, who, self._reads.newest(who.agent_id))
+        else:
+            claim = as_choice(claim, "claim", CLAIM_POLICIES)
+            opened = own(self._context, who, claim, as_duration(timeout, "timeout").total_seconds())
+            self._lease.announce(wait=bool(who.kind))  # a node continues only what detectors know
+        self._sessions.add(opened)
+        try:
+            delete_inherited_inbox(self._context, opened.recovered)
+        except BaseException:
+            opened.release_soon()
+            raise
+        return opened
+
+    @former_open_many
+    def open_many(
+        self, agent_ids: Iterable[IdLike], *, timeout: DurationLike = CLAIM_TIMEOUT
+    ) -> Iterator[Opened]:
+        """:meth:`open` for many agents, each as soon as it is free; claims are sent together.
+
+        Each agent keeps its session id. An error with one agent does not delay the others.
+        """
+        return self._open_many(agent_ids, timeout=timeout)
+
+    def _open_many(
+        self,
+        agent_ids: Iterable[IdLike],
+        *,
+        timeout: DurationLike = CLAIM_TIMEOUT,
+        replicas: Mapping[str, Recovered] | None = None,
+        heartbeats: HeartbeatTracker | None = None,
+        ours: bool = False,
+        owner: bytes = b"",
+        objection: Callable[[Head], str] | None = None,
+    ) -> Iterator[Opened]:
+        """For nodes. ``replicas`` were read before; this call takes them over. ``heartbeats`` is a
+        tracker that the caller feeds; without one, the owners' leases count from now. ``ours``:
+        only agents that this process owns by the log, ``owner``: that this incarnation owns.
+        """
+        # For nodes: `replicas` were read before; this call takes them over. `heartbeats` is a
+        # tracker that the caller feeds; without one, the owners' leases count from now. `ours`:
+        # only agents that this process owns by the log; `owner`: that this incarnation owns.
+        self._check()
+        names = dict.fromkeys(map(check_agent_id, as_ids(agent_ids)))
+        takeover = Takeover(
+            self._recovery, self._lease, self._context.claimer, heartbeats, objection
+        )
+        timeout_s = as_duration(timeout, "timeout").total_seconds()
+        taken = takeover.run(names, same_session, timeout_s, replicas or {}, ours=ours, owner=owner)
+        with closing(taken):
+            for each in taken:
+                try:
+                    opened = self._opened(each)
+                except BaseException:
+                    if each.claim is not None:
+                        self._claims.give_up(each.who.agent_id, (each.claim.nonce,))
+                    raise
+                yield opened
+
+    def _opened(self, taken: Taken) -> Opened:
+        agent_id = taken.who.agent_id
+        if taken.claim is None:
+            return Opened(agent_id=agent_id, error=taken.error)
+        session = Session(self._context, taken.who, taken.claim)
+        self._sessions.add(session)
+        try:
+            delete_inherited_inbox(self._context, session.recovered)
+            if self._migrations is not None:
+                upgrade_session(session, self._migrations)
+        except HeadwaterError as error:
+            release_or_log(session)
+            return Opened(agent_id=agent_id, error=error)
+        return Opened(agent_id=agent_id, session=session)
+
+    @overload
+    @contextmanager
+    def agent(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        request: IdLike | None = None,
+        claim: ClaimPolicy = "wait",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+        kind: str = "",
+    ) -> Iterator[Session]: ...
+
+    @overload
+    @contextmanager
+    def agent(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        request: IdLike | None = None,
+        claim: Literal[None],
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Iterator[UnclaimedSession]: ...
+
+    @contextmanager
+    def agent(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        request: IdLike | None = None,
+        claim: ClaimPolicy | None = "wait",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+        kind: str = "",
+    ) -> Iterator[Session | UnclaimedSession]:
+        """Recover an agent, or begin a new one, and own it for the length of the block.
+
+        ``claim="wait"`` waits up to ``timeout`` until its owner releases it or the owner's lease
+        expires, ``"refuse"`` does not wait, ``"steal"`` asks the node that owns it to release it,
+        and waits; all raise :class:`AgentOwned`. ``None`` claims nothing: each change is a
+        compare-and-set. ``session`` defaults to a new id. The end of the block settles what is in
+        flight and releases the agent.
+
+        If this process dies within the block, a node that runs ``kind``, the name of a
+        :class:`HostedAgent`, continues the agent. Without ``kind`` the agent waits until a program
+        opens it again.
+        """
+        with (
+            releasing(
+                self.open(
+                    agent_id,
+                    session=session,
+                    request=request,
+                    claim=claim,
+                    timeout=timeout,
+                    kind=kind,
+                )
+            ) as opened,
+            as_current(opened),
+        ):
+            yield opened
+
+    def send(
+        self,
+        agent_id: IdLike,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: IdLike | int | None = None,
+        sender: IdLike = "",
+    ) -> int:
+        """Send a message to an agent, running or not; returns its id once it is stored. The agent
+        takes it exactly once, by ``state.inbox.take``. A repeated ``key`` sends nothing, and
+        returns the first id.
+
+        Raises :class:`AgentNotFound`, :class:`InboxFull`, :class:`TooLarge` and
+        :class:`Unavailable` if nothing was stored, and :class:`InDoubt` if that is not known.
+        """
+        self._check()
+        agent_id = check_agent_id(agent_id)
+        return self._inboxes.send(agent_id, payload, topic=topic, key=key, sender=sender)
+
+    def inbox(self, agent_id: IdLike) -> list[Message]:
+        """The agent's unread messages, oldest first, with those that are set aside. Takes none.
+
+        Raises :class:`AgentNotFound`.
+        """
+        self._check()
+        return unread_messages(self._recovery, check_agent_id(agent_id))
+
+    def transaction(self) -> Transaction:
+        """``with hw.transaction() as tx``: changes of several agents, records for other topics and
+        the offsets of an input, all or nothing; see :class:`Transaction`.
+        """
+        self._check()
+        upgrade = None if self._migrations is None else partial(self.open, claim=None)
+        return Transaction(self._context, self._writers, upgrade)
+
+    def shared(
+        self,
+        agent_id: IdLike,
+        *,
+        conflicts: Resolution | Custom = LAST_WRITER_WINS,
+        versions: bool = True,
+    ) -> SharedState:
+        """A state that many processes write and none owns. ``conflicts`` decides how concurrent
+        writes are resolved; without ``versions`` they are not detected, and the last one wins.
+        """
+        self._check()
+        return self._shared.open(check_agent_id(agent_id), conflicts, versions)
+
+    def _read_shared(self, agent_id: str) -> Recovered:
+        self._check()
+        return self._reads.existing(agent_id)
+
+    def _own(
+        self, agent_id: IdLike, session: IdLike | None, timeout: DurationLike | None
+    ) -> Session:
+        """Own an agent, its state not upgraded; with ``timeout`` None, only if it has no owner."""
+        claim: ClaimPolicy = "refuse" if timeout is None else "wait"
+        opened = self._open(
+            claimant(agent_id, session), claim, optional_timeout(timeout) or CLAIM_TIMEOUT
+        )
+        assert isinstance(opened, Session)
+        return opened
+
+    @property
+    def token(self) -> str:
+        """For ``after=`` of a read elsewhere: all that this connection has read or changed."""
+        return self._context.causality.past.token
+
+    @overload
+    def get(self, agent_id: IdLike, **options: Unpack[ReadOptions]) -> ReadResult: ...
+
+    @overload
+    def get(self, agent_id: IdLike, *, upgrade: bool) -> Recovered: ...
+
+    def get(
+        self, agent_id: IdLike, *, upgrade: bool | None = None, **options: Unpack[ReadOptions]
+    ) -> ReadResult | Recovered:
+        """Read an agent without claiming it, at a consistency level; see :class:`ReadOptions`.
+
+        Raises :class:`AgentNotFound`, :class:`Unprovable` and :class:`Unavailable`.
+        """
+        self._check()
+        if upgrade is not None:
+            return self.recover(agent_id, upgrade=former_upgrade(upgrade, options))
+        if not options.keys() <= ReadOptions.__optional_keys__:
+            check_names(options, ReadOptions.__annotations__, "options")
+        return self._reads.get(check_agent_id(agent_id), options)
+
+    def recover(
+        self, agent_id: IdLike, *, upgrade: bool = True, layers: Collection[str] = ALL
+    ) -> Recovered:
+        """Read the agent back from index, snapshots and tail, proving each; see
+        :class:`Recovered` for what it says about that.
+
+        A state of an older version is upgraded in memory, nothing is published; without
+        ``upgrade`` it is as the log has it. Searches only ``layers``, of
+        :mod:`headwater.recovery.layers`. Raises :class:`StateTooNew` and :class:`UpgradeFailed`.
+        """
+        self._check()
+        recovered = self._recovery.recover(check_agent_id(agent_id), layers=layers)
+        return self._upgraded(recovered) if upgrade else recovered
+
+    def _upgraded(self, recovered: Recovered) -> Recovered:
+        self._context.causality.recovered(recovered.partition, recovered.next_offset)
+        return recovered if self._migrations is None else self._migrations.upgraded(recovered)
+
+    def recover_many(
+        self, agent_ids: Iterable[IdLike] | None = None
+    ) -> Iterator[Recovered | Failed]:
+        """Recover ``agent_ids`` (None: all) in the log's order; upgraded as in :meth:`recover`."""
+        self._check()
+        migrations = self._migrations
+        found = self._context.causality.noting(
+            recover_many(self._recovery, optional_ids(agent_ids))
+        )
+        return found if migrations is None else (migrations.upgraded_or_failed(f) for f in found)
+
+    def start(
+        self,
+        agent_id: IdLike,
+        *,
+        kind: KindLike,
+        task: Any = None,
+        labels: LabelsLike | None = None,
+    ) -> bool:
+        """Have a node run an agent of ``kind``, with ``task`` in its state; whether this call was
+        its first start. Returns once that is in the log, even if no node runs yet.
+
+        A repeated start keeps the first task and labels. It resumes a stopped agent, but never a
+        finished one. Raises :class:`AgentExists` if the agent is of another kind.
+        """
+        self._check()
+        start = StartRecord(kind_name(kind), as_labels(labels))
+        return self._lives.start(check_agent_id(agent_id), start, task)
+
+    def stop(
+        self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT
+    ) -> None:
+        """Stop a hosted agent until it is started again; a step in progress gets five seconds.
+
+        Raises :class:`AgentNotFound`, and :class:`AgentOwned` after ``timeout``.
+        """
+        self._check()
+        timeout_s = as_duration(timeout, "timeout").total_seconds()
+        self._lives.stop(check_agent_id(agent_id), timeout_s, as_id(reason, "reason"))
+
+    def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
+        """Wait until a hosted agent has finished, and return the value of its :class:`Done`.
+
+        Raises :class:`AgentFailed` if it has failed, is quarantined, or was paused for failing
+        steps; :class:`ResultTimeout` after ``timeout``; and :class:`AgentNotFound`.
+        """
+        return self._result(agent_id, timeout).wait()
+
+    def _result(self, agent_id: IdLike, timeout: DurationLike | None) -> ResultWatch:
+        agent_id = check_agent_id(agent_id)
+        return ResultWatch(self._context, self._check, agent_id, optional_timeout(timeout))
+
+    def labels(self, agent_id: IdLike) -> dict[str, str]:
+        """An agent's labels."""
+        self._check()
+        return self._directory.labels(check_agent_id(agent_id))
+
+    def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
+        """Replace the labels of any agent: hosted, owned by a program, or not written yet."""
+        self._check()
+        self._directory.set_labels(check_agent_id(agent_id), as_labels(labels))
+
+    def agents(self, *, labels: LabelsLike | None = None) -> Iterator[str]:
+        """The ids of all agents, partition by partition; or, sorted, of those that have all these
+        ``labels``, where ``...`` matches any value. Recovers no state.
+        """
+        self._check()
+        if labels is not None and (wanted := as_selector(labels)):
+            return iter(self._directory.find(wanted))
+        return agent_ids(self._recovery)
+
+    def predict(self, agent_id: IdLike) -> Prediction:
+        """What recovering the agent now would read, and the time that this predicts.
+
+        The first prediction of a connection recovers some agents, for about a second, to measure
+        its rates. Raises :class:`AgentNotFound`.
+        """
+        self._check()
+        return self._predictor.predict(check_agent_id(agent_id))
+
+    def predict_fleet(self) -> FleetPrediction:
+        """The prediction for each agent in the index, and for recovering all of them at once."""
+        self._check()
+        return self._predictor.fleet()
+
+    @overload
+    def watch(
+        self, agent_id: IdLike, *, after: None = None, timeout: DurationLike | None = None
+    ) -> Iterator[Recovered]: ...
+
+    @overload
+    def watch(
+        self, agent_id: IdLike, *, after: int | str, timeout: DurationLike | None = None
+    ) -> Iterator[Update]: ...
+
+    def watch(
+        self,
+        agent_id: IdLike,
+        *,
+        after: int | str | None = None,
+        timeout: DurationLike | None = None,
+    ) -> Iterator[Recovered] | Iterator[Update]:
+        """The agent now, and again after each change, until it is deleted; without claiming it.
+
+        With ``after``, a version, it yields an :class:`Update` for each later version instead, so a
+        reader can resume where it was. With ``timeout`` it ends once nothing has changed for so
+        long. Raises :class:`AgentNotFound`, and :class:`SessionClosed` once the connection is.
+        """
+        return iter(self._watch(agent_id, after, timeout))
+
+    def _watch(
+        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None
+    ) -> Watch[Any]:
+        self._check()
+        what = self._context, check_agent_id(agent_id), optional_timeout(timeout)
+        if after is None:
+            return StateWatch(*what, self._upgraded)
+        return UpdateWatch(*what, after)
+
+    def at(self, agent_id: IdLike, moment: Moment) -> Recovered:
+        """The agent's state at ``moment``: a version (0 is before any change), an aware time,
+        text such as ``"10 minutes ago"``, or the id of a checkpoint or snapshot.
+
+        Proved like any recovery; migrations are not applied. Raises :class:`AgentNotFound`,
+        :class:`PointNotFound`, which lists the available moments, and :class:`Unprovable`.
+        """
+        self._check()
+        found = at(self._recovery, check_agent_id(agent_id), moment)
+        self._context.causality.recovered(found.partition, found.next_offset)
+        return found
+
+    def snapshots(
+        self,
+        agent_id: IdLike | None = None,
+        *,
+        session: IdLike | None = None,
+        limit: int | None = None,
+    ) -> list[SnapshotInfo]:
+        """The agent's snapshots that retention keeps, newest first: of each session (or of
+        ``session`` alone) the last ``limit``, by default as many as the setting
+        ``snapshots_listed`` says. Raises :class:`AgentNotFound`.
+
+        With ``session`` and no agent: its last ``limit`` across all agents; reads every snapshot.
+        """
+        self._check()
+        session = None if session is None else as_id(session, "session")
+        limit = None if limit is None else as_count(limit, "limit")
+        agent_id = None if agent_id is None else check_agent_id(agent_id)
+        return list_snapshots(self._recovery, agent_id, session, limit)
+
+    def diff(self, agent_id: IdLike, a: Moment, b: Moment) -> Difference:
+        """The differences between the states at ``a`` and at ``b``; moments as in :meth:`at`."""
+        before, after = self.at(agent_id, a), self.at(agent_id, b)
+        documents = before.agent.document, after.agent.document
+        types = self._recovery.types
+        return compare(*documents, before=before.version, after=after.version, types=types)
+
+    def fork(
+        self, agent_id: IdLike, at: Moment, new_id: IdLike, *, session: IdLike | None = None
+    ) -> Recovered:
+        """Begin the agent ``new_id`` with the state that ``agent_id`` has or had at a moment.
+
+        The state is copied, by one event: the two agents do not depend on each other. Raises
+        :class:`AgentExists` where there is a ``new_id`` already, :class:`InvalidState` for a moment
+        without a state, and errors as :meth:`at`.
+        """
+        self._check()
+        return self._history.fork(check_agent_id(agent_id), at, check_agent_id(new_id), session)
+
+    def restore(
+        self,
+        agent_id: IdLike,
+        moment: Moment,
+        *,
+        session: IdLike | None = None,
+        reason: str = "",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Restored:
+        """Restore an agent to a moment: claims it, waiting as :meth:`agent` does, restores and
+        releases it; see :meth:`Session.restore`.
+        """
+        self._check()
+        # Before the claim, which would create an agent that does not exist.
+        past = travel(self._recovery, check_agent_id(agent_id), moment)
+        with releasing(self._own(agent_id, session, timeout)) as opened:
+            if opened.version > past.recovered.version:  # it may have been erased meanwhile
+                indexed = self._recovery.lookup(opened._partition, opened._key)
+                try:
+                    self._recovery.deletions.check_readable(
+                        opened.agent_id, past.recovered.version, indexed
+                    )
+                except PointNotFound:
+                    if not opened._document["session_id"]:  # the claim has revived it
+                        opened.delete()
+                    raise
+            return opened._restore_to(past, reason=reason)
+
+    def before_restore(self, agent_id: IdLike) -> Checkpoint:
+        """The checkpoint of the state before an agent's last restore; :class:`PointNotFound` if
+        no restore is known.
+        """
+        self._check()
+        return before_last_restore(self._recovery, check_agent_id(agent_id))
+
+    def undo_restore(
+        self,
+        agent_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        reason: str = "",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Restored:
+        """Restore an agent to its state before the last restore. Calling this twice redoes it.
+
+        Raises :class:`PointNotFound` if no restore is known.
+        """
+        kept = self.before_restore(agent_id)
+        return self.restore(
+            agent_id, kept.checkpoint_id, session=session, reason=reason or "undo", timeout=timeout
+        )
+
+    def checkpoint(
+        self,
+        agent_id: IdLike,
+        type: str = "manual",  # noqa: A002 - the name that the log has for it
+        label: str = "",
+        metadata: Metadata | None = None,
+        *,
+        self_contained: bool = False,
+    ) -> Checkpoint:
+        """Make a checkpoint of an agent from outside, without claiming it, even if it hangs.
+
+        It marks the agent's head at the moment when the marker reaches the log; an owner uses
+        :meth:`Session.checkpoint` for an exact version. Returns once readers can see it. Raises
+        :class:`AgentNotFound`, and errors as there.
+        """
+        self._check()
+        note = new_note(type, label, metadata, self_contained=self_contained)
+        return self._history.checkpoint(check_agent_id(agent_id), note)
+
+    def checkpoints(self, agent_id: IdLike) -> list[Checkpoint]:
+        """The agent's checkpoints, newest first. Raises :class:`AgentNotFound`."""
+        self._check()
+        return list_checkpoints(self._recovery, check_agent_id(agent_id))
+
+    def checkpoint_policy(self, agent_id: IdLike) -> CheckpointPolicy:
+        """The policy that this connection's configuration has for an agent, overridden by the
+        agent's own settings. Raises :class:`AgentNotFound`.
+        """
+        self._check()
+        return policy_of(self._recovery, check_agent_id(agent_id))
+
+    def set_checkpoint_policy(self, agent_id: IdLike, **settings: Unpack[PolicySettings]) -> None:
+        """:meth:`Session.set_checkpoint_policy` for any agent, without claiming it. Raises
+        :class:`AgentNotFound`, and errors as there.
+        """
+        self._check()
+        head = head_of(self._recovery, check_agent_id(agent_id))
+        send_policy(self._context, head.agent_id, settings)
+
+    def delete_checkpoint(
+        self, agent_id: IdLike, checkpoint_id: str, *, reason: str = ""
+    ) -> Checkpoint:
+        """Delete a checkpoint and return it. Retention may then delete what only it kept.
+
+        The deletion is a record in the agent's log, with the ``reason`` (up to 1,000 characters).
+        Raises :class:`AgentNotFound` and :class:`PointNotFound`.
+        """
+        self._check()
+        return self._history.delete_checkpoint(check_agent_id(agent_id), checkpoint_id, reason)
+
+    def export_checkpoint(
+        self, agent_id: IdLike, checkpoint_id: str, *, codec: str = "by-size"
+    ) -> bytes:
+        """A checkpoint as a self-contained file.
+
+        ``codec`` compresses the state: gzip, lz4, snappy, none, by-size or adaptive. Raises
+        :class:`AgentNotFound`, :class:`PointNotFound` and :class:`Unprovable`.
+        """
+        self._check()
+        return self._history.export_checkpoint(check_agent_id(agent_id), checkpoint_id, codec)
+
+    def import_checkpoint(
+        self, data: bytes, new_id: IdLike, *, session: IdLike | None = None
+    ) -> Recovered:
+        """Begin the agent ``new_id`` with the state of a checkpoint's file, which is verified
+        before anything is written.
+
+        Raises :class:`AgentExists`, :class:`CorruptData` for a damaged file, and
+        :class:`InvalidState` for a state that no agent can have.
+        """
+        self._check()
+        return self._history.import_checkpoint(data, check_agent_id(new_id), session)
+
+    def emergency(
+        self, reason: str, *, within: DurationLike = EMERGENCY_TIMEOUT
+    ) -> list[Emergency]:
+        """Make a checkpoint of every agent that is open in this process, as before it stops.
+
+        Safe from any thread: a checkpoint contains what its session has sent before. All are sent
+        at once, and waited for no longer than ``within``.
+        """
+        self._check()
+        within = as_duration(within, "within")
+        return send_emergency(self._context, self._open_agents(), reason, within.total_seconds())
+
+    def rehearse(
+        self, agent_ids: Iterable[IdLike] | None, function: Function
+    ) -> Iterator[Rehearsed | Failed]:
+        """Replay the events of agents (None: all) through new code, and find the first version
+        whose state differs; see :func:`headwater.recovery.rehearse.rehearse`.
+
+        ``function(state, event)`` returns the new state, or changes ``state`` in place;
+        ``event.apply(state)`` applies the recorded change. Writes nothing.
+        """
+        self._check()
+        return rehearse(self._recovery, optional_ids(agent_ids), function)
+
+    def _open_agents(self) -> list[str]:
+        return sorted({s.agent_id for s in self._sessions if not s.ended and s.exists})
+
+    def repair(
+        self,
+        agent_id: IdLike,
+        *,
+        dry_run: bool = False,
+        reason: str = "",
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> Repaired:
+        """Continue an agent whose state the log no longer proves from its last proved state.
+
+        Claims it, waiting as :meth:`agent` does, and appends that state as an event of its own;
+        the events that it leaves out go to dead-letters first, and are listed. An agent that can
+        be recovered is left alone. Raises :class:`AgentNotFound`.
+        """
+        self._check()
+        agent_id, timeout = check_agent_id(agent_id), as_duration(timeout, "timeout")
+        return self._repairer.repair(agent_id, dry_run=dry_run, reason=reason, timeout=timeout)
+
+    def _rewrite(self, found: Recovered, *, timeout: DurationLike = CLAIM_TIMEOUT) -> int:
+        """Write a recovered state again in full, so that nothing before it is needed; returns the
+        new version. Adds newer events to ``found``. Raises :class:`Unprovable` if that does not
+        lead to the chain hash in the log.
+        """
+        self._check()
+        return self._repairer.rewrite(found, as_duration(timeout, "timeout"))
+
+    def derive(
+        self,
+        agent_id: IdLike,
+        derive: Derive,
+        *,
+        agents: Iterable[IdLike] = (),
+        topics: Iterable[str] = (),
+    ) -> None:
+        """Declare that an agent's state derives from others: ``derive`` makes it from
+        :class:`Dependencies`, the states of ``agents`` and the records of ``topics``.
+
+        It is called where nothing else proves the state; its result is taken if it is the state
+        that the log names, and :meth:`reconstruct` makes a change of it otherwise. Declared for
+        this connection. Raises :class:`ConfigError` where states would derive from each other.
+        """
+        self._check()
+        self._repairer.declare(
+            Derivation(
+                agent_id=check_agent_id(agent_id),
+                agents=as_ids(agents),
+                topics=as_ids(topics, "topic"),
+                derive=derive,
+            )
+        )
+
+    def reconstruct(self, agent_ids: Iterable[IdLike] | None = None) -> list[Reconstructed]:
+        """Derive the lost states of agents that :meth:`derive` declared (None: all of them), and of
+        the agents that they derive from, in the order of their dependencies.
+
+        An agent is lost if the log does not know it, or nothing proves its state. A failure does
+        not hold up agents that do not derive from the failed one.
+        """
+        self._check()
+        return self._repairer.reconstruct(optional_ids(agent_ids))
+
+    def locate(self, agent_id: IdLike) -> Route:
+        """Where an agent runs: node, its address and the epoch in which it has the agent.
+
+        Nodes write these routes when they have claimed an agent; the highest epoch counts. Raises
+        :class:`AgentNotFound` for an agent that no node ever ran.
+        """
+        self._check()
+        if (route := self._directory.route(check_agent_id(agent_id))) is None:
+            raise AgentNotFound(f"agent {agent_id!r}: no node has run it")
+        return route
+
+    def routes(
+        self, *, follow: bool = False, timeout: DurationLike | None = None
+    ) -> Iterator[Route]:
+        """The route of every agent; with ``follow``, each later change of one as well, until
+        nothing has changed for ``timeout`` (None: without end).
+        """
+        self._check()
+        return follow_routes(self.config, follow=follow, timeout=optional_timeout(timeout))
+
+    def delete(
+        self, agent_id: IdLike, *, erase: bool = False, timeout: DurationLike = CLAIM_TIMEOUT
+    ) -> None:
+        """Delete an agent with its children, inbox and labels. Claims it first, waiting as
+        :meth:`agent` does. A new agent with the same id inherits nothing.
+
+        ``erase`` stops it on its node, and also works after a deletion. Its past is then unreadable
+        at once, and leaves all storage within the setting ``erase_within``. Raises
+        :class:`AgentNotFound`. After any other error, call it again.
+        """
+        self._check()
+        timeout = optional_timeout(timeout) or timedelta(0)
+        self._deleter.delete(check_agent_id(agent_id), as_switch(erase, "erase"), timeout)
+
+    def close(self) -> None:
+        """Wait for what is in flight, and disconnect. The leases of open agents expire."""
+        self._close(self.config.send_timeout.total_seconds())
+
+    def _close(self, timeout_s: float, *, release: bool = False) -> None:
+        with self._close_lock:
+            if self._blocked is not None:
+                return
+            self._block(SessionClosed("this connection was closed"))
+        with ExitStack() as rest:  # done even if a signal ends one of these waits
+            rest.callback(flush_log)
+            for part in (self._recovery, self._reads, self._directory, self._writers):
+                rest.callback(part.close)
+            rest.callback(self._inboxes.close)
+            rest.callback(self._publisher.disconnect)
+            rest.callback(self._lease.close)
+            rest.callback(self._claims.close, self.config.timing.lease.total_seconds())
+            for session in self._sessions if release else ():
+                rest.callback(session.release_soon)
+            if left := self._publisher.close(timeout_s):
+                log.error("%d changes were never acknowledged", left)
+
+    def _at_exit(self) -> None:
+        """Close a connection that the program left open, and release its agents as those of dropped
+        sessions. If the brokers do not answer, the program ends without that.
+        """
+        if self._lease.holds(self._lease.clock.term.generation):
+            self._close(self.config.timing.lease.total_seconds(), release=True)
+
+    def _check(self) -> None:
+        if self._blocked is not None:
+            raise self._blocked
+
+    def _block(self, error: HeadwaterError) -> None:
+        self._blocked = error
+        for session in self._sessions:
+            session._block(error)
+
+    def _after_fork(self) -> None:
+        """Refuse further calls: the connection belongs to the parent."""
+        # librdkafka's threads do not exist in the child, and its sockets are the parent's.
+        never_free((self, *self._sessions))
+        self._block(
+            ForkedProcess(
+                f"this connection belongs to process {os.getppid()}; a forked process "
+                "must make its own with headwater.connect()"
+            )
+        )

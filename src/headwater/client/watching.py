@@ -1,0 +1,303 @@
+"""Watches: an agent's versions as they arrive, as whole states or as changes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, fields, replace
+from datetime import timedelta
+from functools import partial
+from math import inf
+from typing import Any, Generic, TypeVar
+
+from headwater.agent.context import Context
+from headwater.config.convert import as_count
+from headwater.errors import (
+    AgentNotFound,
+    ConfigError,
+    RetryableError,
+    UndecodableRecord,
+    Unprovable,
+)
+from headwater.kafka.follower import Notify
+from headwater.log.fold import RESETTING, VERSIONED, Admission, Agent, fold
+from headwater.log.records import StateChange
+from headwater.recovery import Recovered
+from headwater.recovery.agent_log import AgentLog
+from headwater.recovery.past import Missing
+from headwater.recovery.travel import past_of
+from headwater.state.json_patch import json_patch, replacing
+from headwater.state.patch import decode_patch
+from headwater.threads import check_cancelled, in_watch_thread, waker
+
+log = logging.getLogger("headwater.client")
+
+T = TypeVar("T")
+
+_AGAIN_S = 0.25
+# A watch that resumes from further back begins with the whole state instead.
+_MISSED_VERSIONS = 10_000
+_MISSED_BYTES = 4 << 20
+_MISSED_RECORDS = 200_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Update:
+    """What one version of an agent changed.
+
+    ``patch`` is a JSON Patch with one more operation: ``text`` appends to a string. With ``reset``
+    it replaces the whole state, and versions before it may have been left out. ``restarted`` marks
+    the first change after a claim: the former owner may have left a step unfinished. ``deleted``
+    marks the last update.
+    """
+
+    agent_id: str
+    version: int
+    patch: list[dict[str, Any]]
+    reset: bool = False
+    restarted: bool = False
+    deleted: bool = False
+
+    def to_json(self) -> str:
+        """All fields as one line of JSON, as for the data of a server-sent event."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        return json.dumps(values, separators=(",", ":"))
+
+
+class Watch(ABC, Generic[T]):
+    """One watch, to be iterated once, by a thread or a task. A task takes a thread only while it
+    needs the brokers.
+    """
+
+    def __init__(self, context: Context, agent_id: str, timeout: timedelta | None) -> None:
+        self._recovery = context.recovery
+        self._replica = context.replica
+        self._agent_id = agent_id
+        self._timeout_s = inf if timeout is None else timeout.total_seconds()
+        self._deadline_s = inf
+        self._found: Recovered | None = None
+        self._log: AgentLog | None = None
+        self._ready: deque[T] = deque()
+        self._ended = False
+
+    def __iter__(self) -> Iterator[T]:
+        arrived = threading.Event()
+        with closing(self):
+            while True:
+                check_cancelled()
+                arrived.clear()
+                self._read(arrived.set, block=True)
+                if self._ready:
+                    yield self._ready.popleft()
+                elif (left_s := self._left_s()) > 0:
+                    arrived.wait(min(left_s, _AGAIN_S))
+                else:
+                    return
+
+    async def __aiter__(self) -> AsyncIterator[T]:
+        arrived = asyncio.Event()
+        notify = partial(_wake_once, waker().wake, arrived, armed := [None])
+        with closing(self):
+            while True:
+                arrived.clear()
+                armed[:] = [None]
+                is_done = self._read(notify, block=False)
+                is_done = is_done or await in_watch_thread(self._read, notify, block=True)
+                if self._ready:
+                    yield self._ready.popleft()
+                    await asyncio.sleep(0)  # a backlog must not keep other tasks waiting
+                elif (left_s := self._left_s()) > 0:
+                    left_s = left_s if is_done else min(left_s, _AGAIN_S)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(None if left_s == inf else left_s):
+                            await arrived.wait()
+                else:
+                    return
+
+    def close(self) -> None:
+        """Stop following."""
+        if self._log is not None:
+            self._log.close()
+            self._log = None
+
+    def _left_s(self) -> float:
+        return 0.0 if self._ended else self._deadline_s - time.monotonic()
+
+    def _read(self, notify: Notify, *, block: bool) -> bool:
+        """Prepare the next item, if it has arrived. False if that needs the brokers, without
+        ``block``, or they do not answer.
+        """
+        try:
+            while not (self._ready or self._ended):
+                if self._log is not None and self._found is not None:
+                    with suppress(Unprovable):  # the watcher was slower than events are kept
+                        return self._fold_next(self._log, self._found, block)
+                    self.close()
+                if not block:
+                    return False
+                self._recover(notify)
+        except RetryableError as error:
+            if self._found is None:
+                raise
+            log.info("agent %s is not watched for now: %s", self._agent_id, error)
+            return False
+        return True
+
+    def _fold_next(self, records: AgentLog, found: Recovered, block: bool) -> bool:
+        for offset, change in records.admitted(found.agent, block=block):
+            self._fold(found, change, offset)
+            if change.kind in VERSIONED:
+                self._ended = found.head.deleted
+                self._deadline_s = time.monotonic() + self._timeout_s
+                break
+        return not records.is_behind
+
+    def _recover(self, notify: Notify) -> None:
+        self._recovery.follower.check()
+        before, found = self._found, self._replica.newest(self._agent_id)
+        if not found.head.exists:
+            if before is None:
+                why = "was deleted" if found.head.deleted else "is not in the log"
+                raise AgentNotFound(f"agent {self._agent_id!r} {why}")
+            self._ended = True
+            self._vanished(before.version + 1)
+            return
+        if before is None or found.version != before.version:
+            self._begin(found, is_first=before is None)
+            self._deadline_s = time.monotonic() + self._timeout_s
+        place = self._agent_id, found.partition, found.next_offset
+        self._found, self._log = found, AgentLog(self._recovery, *place, notify)
+
+    @abstractmethod
+    def _begin(self, found: Recovered, *, is_first: bool) -> None:
+        """Prepare the items that lead to an agent that was recovered."""
+
+    @abstractmethod
+    def _fold(self, found: Recovered, change: StateChange, offset: int) -> None:
+        """Fold an admitted record, and prepare its item if it has one."""
+
+    @abstractmethod
+    def _vanished(self, version: int) -> None:
+        """The agent was deleted, and that record is not kept any more."""
+
+
+def _wake_once(
+    wake: Callable[[asyncio.Event], None], event: asyncio.Event, armed: list[None]
+) -> None:
+    """A task that does not read costs its loop nothing, however many records arrive."""
+    if armed:
+        armed.clear()
+        wake(event)
+
+
+class StateWatch(Watch[Recovered]):
+    """The agent now, and at each later version."""
+
+    def __init__(
+        self,
+        context: Context,
+        agent_id: str,
+        timeout: timedelta | None,
+        upgraded: Callable[[Recovered], Recovered],
+    ) -> None:
+        super().__init__(context, agent_id, timeout)
+        self._upgraded = upgraded
+
+    def _begin(self, found: Recovered, *, is_first: bool) -> None:
+        self._add(found, found.next_offset)
+
+    def _fold(self, found: Recovered, change: StateChange, offset: int) -> None:
+        fold(found.agent, change)
+        if change.kind in VERSIONED and not found.head.deleted:
+            self._add(found, offset + 1)
+
+    def _vanished(self, version: int) -> None:
+        """There is no state to show."""
+
+    def _add(self, found: Recovered, next_offset: int) -> None:
+        still = replace(found, agent=found.agent.share(), next_offset=next_offset)
+        self._ready.append(self._upgraded(still))
+
+
+class UpdateWatch(Watch[Update]):
+    """The changes after a version."""
+
+    def __init__(
+        self, context: Context, agent_id: str, timeout: timedelta | None, after: int | str
+    ) -> None:
+        super().__init__(context, agent_id, timeout)
+        self._after = as_count(after, "after")
+        if self._after < 0:
+            raise ConfigError(f"after={after!r} is not a version; 0 is before the first change")
+        self._seen = context.causality.recovered
+        self._claimed = False
+
+    def _begin(self, found: Recovered, *, is_first: bool) -> None:
+        missed = None
+        if is_first and 0 <= found.version - self._after <= _MISSED_VERSIONS:
+            with suppress(Missing, Unprovable):  # the events were deleted
+                missed = [] if found.version == self._after else self._missed(found)
+        self._seen(found.partition, found.next_offset)
+        self._ready += [_whole(found.agent)] if missed is None else missed
+
+    def _missed(self, found: Recovered) -> list[Update] | None:
+        """The updates up to ``found``; None if they are too many, or do not lead there."""
+        recovery, missed, size_bytes = self._recovery, [], 0
+        point = past_of(recovery, self._agent_id).before(self._after)
+        agent, span = point.agent, (point.next_offset, found.next_offset)
+        if found.next_offset - point.next_offset > _MISSED_RECORDS:
+            return None
+        for event in recovery.events(found.partition, {self._agent_id.encode()}, *span):
+            before = replace(agent)
+            try:
+                change, admission = recovery.fold(agent, event)
+            except UndecodableRecord:
+                continue
+            if admission is not Admission.ADMITTED:
+                continue
+            update = self._update(before, agent, change)
+            if update is not None and update.version > self._after:
+                missed.append(update)
+                size_bytes += len(change.patch)
+                # What came before a deletion belongs to another agent with the same id.
+                if update.deleted or size_bytes > _MISSED_BYTES:
+                    return None
+        return missed if agent.head.hash == found.head.hash else None
+
+    def _fold(self, found: Recovered, change: StateChange, offset: int) -> None:
+        before = replace(found.agent)
+        fold(found.agent, change)
+        if (update := self._update(before, found.agent, change)) is not None:
+            self._seen(found.partition, offset + 1)
+            self._ready.append(update)
+
+    def _vanished(self, version: int) -> None:
+        self._ready.append(Update(agent_id=self._agent_id, version=version, patch=[], deleted=True))
+
+    def _update(self, before: Agent, agent: Agent, change: StateChange) -> Update | None:
+        """The update for a record that was just folded. ``before`` has the same document."""
+        # Only a claim makes a hash other than its digest.
+        self._claimed |= before.head.hash != before.head.record
+        if change.kind not in VERSIONED:
+            return None
+        head, restarted, self._claimed = agent.head, self._claimed, False
+        made = partial(Update, agent_id=head.agent_id, version=head.version)
+        if head.deleted:
+            return made(patch=[], deleted=True)
+        if change.kind in RESETTING or head.version == 1:
+            return _whole(agent)
+        applied = change.patch and agent.inapplicable == before.inapplicable
+        patch = json_patch(decode_patch(change.patch)) if applied else []
+        return made(patch=patch, restarted=restarted)
+
+
+def _whole(agent: Agent) -> Update:
+    head, patch = agent.head, replacing(agent.document)
+    return Update(agent_id=head.agent_id, version=head.version, patch=patch, reset=True)

@@ -1,0 +1,109 @@
+"""Checkpoint policies: when an agent gets automatic checkpoints, and how long all of them are kept.
+
+They are part of the configuration, so that the compactor and retention use the same ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from fnmatch import fnmatchcase
+from typing import TypedDict
+
+from headwater.config.convert import DurationLike
+from headwater.errors import ConfigError
+
+TRIGGERS = ("time", "state", "step", "hybrid")
+
+
+class PolicySettings(TypedDict, total=False):
+    """The fields of :class:`CheckpointPolicy` as keyword arguments; None leaves one unset."""
+
+    enabled: bool | None
+    trigger: str | None
+    interval: DurationLike | None
+    every_steps: int | None
+    keep: DurationLike | None
+    max_kept: int | None
+    compress_after: DurationLike | None
+    compression: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointPolicy:
+    """When automatic checkpoints of an agent are created, and how its checkpoints are kept.
+
+    ``enabled``: whether there are automatic ones. ``trigger``: "time" (when ``interval`` has passed
+    since the first change after the last one), "state" (the status changed), "step" (the step is a
+    multiple of ``every_steps``), or "hybrid" (any of these).
+
+    Checkpoints are kept for the time ``keep``, and ``max_kept`` at most. Each gets its own copy of
+    the state at the age ``compress_after``, compressed as ``compression`` says: one of
+    :data:`~headwater.wire.compression.CODECS`.
+    """
+
+    enabled: bool = True
+    trigger: str = "time"
+    interval: timedelta = timedelta(minutes=5)
+    every_steps: int = 10
+    keep: timedelta = timedelta(days=7)
+    max_kept: int = 20
+    compress_after: timedelta = timedelta(hours=1)
+    compression: str = "by-size"
+
+    def __post_init__(self) -> None:
+        if self.trigger not in TRIGGERS:
+            raise ConfigError(f"trigger must be one of {', '.join(TRIGGERS)}, not {self.trigger!r}")
+        if self.interval <= timedelta(0):
+            raise ConfigError(f"interval must be positive, not {self.interval}")
+        if self.every_steps < 1:
+            raise ConfigError(f"every_steps must be at least 1, not {self.every_steps}")
+        if self.max_kept < 1:
+            raise ConfigError(
+                f"max_kept must be at least 1, not {self.max_kept}: the newest checkpoint is "
+                "always kept"
+            )
+        for name in ("keep", "compress_after"):
+            if getattr(self, name) < timedelta(0):
+                raise ConfigError(f"{name} must not be negative: {getattr(self, name)}")
+        if self.compression != "by-size":
+            # Not for the default, because importing the codecs takes 10 ms.
+            from headwater.wire.compression import check_codec
+
+            check_codec(self.compression)
+
+    @property
+    def interval_ms(self) -> int | None:
+        """Milliseconds between checkpoints; None if time does not trigger them."""
+        if not self.enabled or self.trigger not in ("time", "hybrid"):
+            return None
+        return self.interval // timedelta(milliseconds=1)
+
+    @property
+    def looks_at_changes(self) -> bool:
+        """Whether changes can trigger checkpoints."""
+        return self.enabled and self.trigger != "time"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointPolicies:
+    """The policy of each agent: that of the first pattern that matches its id, else ``default``.
+
+    In patterns, ``*`` matches any characters, ``?`` a single one, and ``[abc]`` one of several.
+    """
+
+    default: CheckpointPolicy = CheckpointPolicy()
+    by_pattern: Mapping[str, CheckpointPolicy] = field(default_factory=dict)
+
+    @property
+    def all(self) -> tuple[tuple[str, CheckpointPolicy], ...]:
+        """Each pattern with its policy, in the order in which they are tried."""
+        return (*self.by_pattern.items(), ("*", self.default))
+
+    def of(self, agent_id: str) -> CheckpointPolicy:
+        """The policy of an agent."""
+        for pattern, policy in self.by_pattern.items():
+            if fnmatchcase(agent_id, pattern):
+                return policy
+        return self.default

@@ -1,0 +1,374 @@
+"""One frozen configuration for a process, read from environment and file at the edge."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from datetime import timedelta
+from typing import Any, TypedDict, Unpack
+from uuid import UUID
+
+from headwater._compat import deprecated
+from headwater.config.checkpoint_policy import CheckpointPolicies
+from headwater.config.convert import (
+    DurationLike,
+    LevelLike,
+    SizeLike,
+    as_address,
+    as_choice,
+    as_text,
+    check_names,
+)
+from headwater.config.levels import EVENTUAL, Level
+from headwater.config.sources import TABLES, stored_settings
+from headwater.config.tables import as_properties, as_table, converted
+from headwater.errors import ConfigError
+from headwater.text import without_password
+
+# Secrets are shown neither in logs nor in repr.
+_SECRET_WORDS = (
+    *("password", "passphrase", "secret", "token", "jaas"),
+    *("user.info", "key.pem", "ssl_key", "oauthbearer.config"),
+)
+
+_ANY_CHANGE_BYTES = 1 << 40
+_USUAL_TO_ERASE, _LEAST_TO_ERASE = timedelta(hours=48), timedelta(seconds=16)
+_ERASE_STEPS = 8
+
+MOST_STATE_BYTES = 80 << 20
+"""The largest ``max_state_bytes``; snapshots of larger states could not be read."""
+_MOST_INBOX_BYTES, _MOST_MESSAGES = 48 << 20, 10_000
+_AT_LEAST_ONE = (
+    "snapshots_listed", "max_message_bytes", "max_inbox_bytes", "max_inbox_messages",
+    "max_message_attempts",
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Profile:
+    """How often a process says that it lives, and for how long that counts."""
+
+    heartbeat: timedelta
+    lease: timedelta
+
+    @property
+    def lease_ms(self) -> int:
+        """The lease in milliseconds."""
+        return round(self.lease.total_seconds() * 1000)
+
+
+SHORTEST_HEARTBEAT = timedelta(milliseconds=100)
+HEARTBEATS_IN_LEASE = 3
+LONGEST_LEASE = timedelta(seconds=60)
+"""The bounds of heartbeats and leases. With fewer heartbeats in a lease, one that the brokers delay
+costs a process its agents; with a longer lease, a claim would exceed its timeouts.
+"""
+
+PROFILES: Mapping[str, Profile] = {
+    "default": Profile(heartbeat=timedelta(seconds=1), lease=timedelta(seconds=3)),
+    "fast": Profile(heartbeat=timedelta(milliseconds=200), lease=timedelta(milliseconds=600)),
+}
+
+
+_POSITIVE = (
+    "max_compactor_lag",
+    "send_timeout",
+    "read_timeout",
+    "max_staleness",
+    "snapshots_keep",
+    "effects_keep",
+)
+
+
+def _default_node_id() -> str:
+    return f"{socket.gethostname()}-{os.getpid()}"
+
+
+class Settings(TypedDict, total=False):
+    """The fields of :class:`Config` as keyword arguments. Each may also be text, written as in a
+    file or a variable; None leaves it unset.
+    """
+
+    bootstrap_servers: str | Sequence[str] | None
+    prefix: str | None
+    profile: str | None
+    heartbeat: DurationLike | None
+    lease: DurationLike | None
+    node_id: str | int | UUID | None
+    partitions: int | str | None
+    replication: int | str | None
+    create_topics: bool | str | None
+    send_timeout: DurationLike | None
+    read_timeout: DurationLike | None
+    retries: int | str | None
+    level: LevelLike | None
+    max_staleness: DurationLike | None
+    max_in_flight_bytes: SizeLike | None
+    max_state_bytes: SizeLike | None
+    max_message_bytes: SizeLike | None
+    max_inbox_bytes: SizeLike | None
+    max_inbox_messages: int | str | None
+    max_message_attempts: int | str | None
+    snapshot_cache_bytes: SizeLike | None
+    backup: str | os.PathLike[str] | None
+    replica: str | os.PathLike[str] | None
+    snapshots_keep: DurationLike | None
+    snapshots_listed: int | str | None
+    effects_keep: DurationLike | None
+    finished_keep: DurationLike | None
+    erase_within: DurationLike | None
+    operations_sampled: float | str | None
+    metrics_listen: str | None
+    max_compactor_lag: DurationLike | None
+    checkpoints: CheckpointPolicies | Mapping[str, Any] | None
+    kafka: Mapping[str, Any] | None
+    topics: Mapping[str, Any] | None
+    max_change_bytes: SizeLike | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Config:
+    """Settings of one process. Values are converted as :class:`Settings` describes.
+
+    ``kafka`` holds librdkafka properties (``security.protocol``, ``sasl.username`` ...), which win
+    over Headwater's own; each kind of client gets those that apply to it. ``topics`` overrides the
+    settings of all topics (``segment.bytes``) or of one (``events.segment.bytes``).
+
+    ``heartbeat`` and ``lease``
+    override those of the profile; processes with different ones work together. ``partitions`` and
+    ``replication`` matter when topics are made; None means 12, and as many replicas as there are
+    brokers up to 3. ``send_timeout`` bounds how long a change may stay unacknowledged,
+    ``max_in_flight_bytes`` how much may wait for the brokers. ``level`` applies to reads and
+    changes that name none, ``max_staleness`` to BOUNDED reads that do not. ``snapshot_cache_bytes``
+    of snapshots that were read are kept for those who look into an agent's past again and again.
+    ``backup`` and ``replica`` are addresses of storage tiers, where a recovery looks for what the
+    cluster itself does not prove.
+
+    ``retries`` limits how often a failed request to a broker is repeated; None: until the timeout.
+
+    The compactor, retention and listings use the same ``snapshots_keep``, how long every version of
+    an agent can be recovered; ``snapshots_listed``, how many snapshots of each session are listed;
+    and ``checkpoints``. Finished effects stay in their agent's ledger for ``effects_keep``.
+    Retention erases agents ``finished_keep`` after they have finished; None means never. An erased
+    agent's content leaves all storage in ``erase_within``; None means ``snapshots_keep`` and 48 h.
+
+    ``operations_sampled`` is the share of agents, from 0 to 1, whose operations are recorded, for
+    detectors to check that they are consistent; the same agents in all processes.
+
+    Services and nodes serve metrics at ``metrics_listen`` or the next free port, unless it is
+    "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert.
+    """
+
+    bootstrap_servers: str
+    prefix: str = "headwater."
+    profile: str = "default"
+    heartbeat: timedelta | None = None
+    lease: timedelta | None = None
+    node_id: str = field(default_factory=_default_node_id)
+    partitions: int | None = None
+    replication: int | None = None
+    create_topics: bool = True
+    send_timeout: timedelta = timedelta(seconds=30)
+    read_timeout: timedelta = timedelta(seconds=30)
+    retries: int | None = None
+    level: Level = EVENTUAL
+    max_staleness: timedelta = timedelta(seconds=5)
+    max_in_flight_bytes: int = 64 << 20
+    max_state_bytes: int = 64 << 20
+    max_message_bytes: int = 1 << 20
+    max_inbox_bytes: int = 16 << 20
+    max_inbox_messages: int = 1000
+    max_message_attempts: int = 3
+    snapshot_cache_bytes: int = 0
+    backup: str | None = None
+    replica: str | None = None
+    snapshots_keep: timedelta = timedelta(hours=24)
+    snapshots_listed: int = 10
+    effects_keep: timedelta = timedelta(days=7)
+    finished_keep: timedelta | None = None
+    erase_within: timedelta | None = None
+    operations_sampled: float = 0.0
+    metrics_listen: str = "127.0.0.1:19400"
+    max_compactor_lag: timedelta = timedelta(minutes=1)
+    checkpoints: CheckpointPolicies = field(default_factory=CheckpointPolicies)
+    kafka: Mapping[str, Any] = field(default_factory=dict)
+    topics: Mapping[str, str] = field(default_factory=dict)
+    max_change_bytes: int = field(default=_ANY_CHANGE_BYTES, repr=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "bootstrap_servers", _as_servers(self.bootstrap_servers))
+        object.__setattr__(self, "profile", as_choice(self.profile, "profile", PROFILES))
+        for name, setting in _FIELDS.items():
+            object.__setattr__(self, name, converted(setting, getattr(self, name)))
+        self._check()
+        if self.metrics_listen != "off":
+            as_address(self.metrics_listen, 'metrics_listen, unless it is "off"')
+        self._check_bounds()
+        if self.retries is not None and not 0 <= self.retries < 2**31:
+            raise ConfigError(f"retries must be from 0 to {2**31 - 1}, not {self.retries}")
+        if self.max_state_bytes > MOST_STATE_BYTES:
+            deprecated("max_state_bytes above 80 MiB", "larger states are refused: lower it")
+            object.__setattr__(self, "max_state_bytes", MOST_STATE_BYTES)
+        if self.max_change_bytes != _ANY_CHANGE_BYTES:
+            deprecated("max_change_bytes", "omit it: a change may be as large as the state")
+
+    def _check(self) -> None:
+        if not self.bootstrap_servers:
+            raise ConfigError("bootstrap_servers is empty; name at least one broker as host:port")
+        if not re.fullmatch(r"[A-Za-z0-9._-]*", self.prefix):
+            raise ConfigError("prefix may contain only ASCII letters, digits, '.', '_' and '-'")
+        _check_timing(self.timing)
+        if self.partitions is not None and self.partitions < 1:
+            raise ConfigError(f"partitions must be at least 1, not {self.partitions}")
+        for name in ("max_in_flight_bytes", "max_state_bytes", "max_change_bytes"):
+            if getattr(self, name) < 1024:
+                raise ConfigError(f"{name} must be at least 1024, not {getattr(self, name)}")
+        if self.snapshot_cache_bytes < 0:
+            raise ConfigError(f"snapshot_cache_bytes is below 0: {self.snapshot_cache_bytes}")
+        if not 0 <= self.operations_sampled <= 1:
+            raise ConfigError(
+                f"operations_sampled is a share from 0 to 1, not {self.operations_sampled}"
+            )
+
+    def _check_bounds(self) -> None:
+        for name in _AT_LEAST_ONE:
+            if getattr(self, name) < 1:
+                raise ConfigError(f"{name} must be at least 1, not {getattr(self, name)}")
+        if self.max_inbox_bytes > _MOST_INBOX_BYTES or self.max_inbox_messages > _MOST_MESSAGES:
+            raise ConfigError("max_inbox_bytes may be 48 MiB at most, max_inbox_messages 10,000")
+        for name in _POSITIVE:
+            if getattr(self, name) <= timedelta(0):
+                raise ConfigError(f"{name} must be positive, not {getattr(self, name)}")
+        self._check_erasure()
+
+    def _check_erasure(self) -> None:
+        if self.finished_keep is not None and self.finished_keep <= timedelta(0):
+            raise ConfigError(f"finished_keep must be positive or unset, not {self.finished_keep}")
+        least = self.snapshots_keep + _LEAST_TO_ERASE
+        if self.erase_within is not None and self.erase_within < least:
+            raise ConfigError(
+                f"erase_within ({self.erase_within}) must be at least {least}: events share their "
+                "files with those of other agents, which stay for snapshots_keep; lower that, too"
+            )
+
+    def __repr__(self) -> str:
+        shown = {f.name: getattr(self, f.name) for f in fields(self) if f.repr}
+        shown["kafka"] = {
+            k: "***" if any(word in k.lower() for word in _SECRET_WORDS) else v
+            for k, v in self.kafka.items()
+        }
+        for name in ("backup", "replica"):
+            shown[name] = without_password(shown[name]) if shown[name] else None
+        return f"Config({', '.join(f'{k}={v!r}' for k, v in shown.items())})"
+
+    @property
+    def timing(self) -> Profile:
+        """Heartbeat and lease: as set, or else those of the profile."""
+        usual = PROFILES[self.profile]
+        return Profile(
+            heartbeat=usual.heartbeat if self.heartbeat is None else self.heartbeat,
+            lease=usual.lease if self.lease is None else self.lease,
+        )
+
+    @property
+    def erase_step_ms(self) -> int:
+        """The time for each step of an erasure, such as closing a segment or compacting it."""
+        within = self.erase_within
+        spare = _USUAL_TO_ERASE if within is None else within - self.snapshots_keep
+        return spare // timedelta(milliseconds=_ERASE_STEPS)
+
+    def topic(self, name: str) -> str:
+        """The full name of one of Headwater's topics."""
+        return self.prefix + name
+
+    @classmethod
+    def load(cls, environ: Mapping[str, str] | None = None, **settings: Unpack[Settings]) -> Config:
+        """Settings from the file that ``HEADWATER_CONFIG`` names (TOML), overridden by
+        ``HEADWATER_<SETTING>`` variables, overridden by ``settings`` that are not None.
+
+        librdkafka properties come from the file's ``[kafka]`` table, and from variables such as
+        ``HEADWATER_KAFKA_SECURITY_PROTOCOL`` for ``security.protocol``. The ``[checkpoints]`` table
+        and variables such as ``HEADWATER_CHECKPOINTS_KEEP`` have the fields of the default
+        :class:`CheckpointPolicy`, and ``[checkpoints."PATTERN"]`` what differs for the agents whose
+        ids match. Where nothing names a broker, a local Kafka started by ``headwater kafka start``
+        is used.
+        """
+        merged = _merged(environ, settings)
+        if not merged.get("bootstrap_servers"):
+            merged["bootstrap_servers"] = _running_local_kafka()
+        if not merged["bootstrap_servers"]:
+            raise ConfigError(
+                "no Kafka is configured: set HEADWATER_BOOTSTRAP_SERVERS=host:port, "
+                "or start a local one with `headwater up`"
+            )
+        return cls(**merged)
+
+    def with_(self, **settings: Unpack[Settings]) -> Config:
+        """A copy with other settings."""
+        check_names(settings, _FIELDS, "settings")
+        given: dict[str, Any] = {
+            name: value
+            for name, value in settings.items()
+            if value is not None or _FIELDS[name].default is None
+        }
+        return replace(self, **given)
+
+
+_FIELDS = {setting.name: setting for setting in fields(Config)}
+
+
+def _check_timing(timing: Profile) -> None:
+    """Raise :class:`ConfigError` if heartbeat and lease are not within their bounds."""
+    heartbeat_s, lease_s = timing.heartbeat.total_seconds(), timing.lease.total_seconds()
+    if timing.heartbeat < SHORTEST_HEARTBEAT:
+        raise ConfigError(
+            f"heartbeat must be at least {SHORTEST_HEARTBEAT.total_seconds():g} s, "
+            f"not {heartbeat_s:g} s"
+        )
+    if timing.lease > LONGEST_LEASE:
+        raise ConfigError(
+            f"lease must be at most {LONGEST_LEASE.total_seconds():g} s, not {lease_s:g} s"
+        )
+    if timing.lease < HEARTBEATS_IN_LEASE * timing.heartbeat:
+        raise ConfigError(
+            f"lease ({lease_s:g} s) must be at least {HEARTBEATS_IN_LEASE} times heartbeat "
+            f"({heartbeat_s:g} s): set lease to {HEARTBEATS_IN_LEASE * heartbeat_s:g} or more, or "
+            "heartbeat to less"
+        )
+
+
+def named_servers(environ: Mapping[str, str] | None = None) -> str | None:
+    """The brokers that the environment or its configuration file names; None where neither does."""
+    return _as_servers(_merged(environ, {}).get("bootstrap_servers", "")) or None
+
+
+def _as_servers(value: object) -> str:
+    """``host:port,host:port``, also from a list."""
+    parts = value if isinstance(value, list | tuple) else [value]
+    text = ",".join(as_text(part, "bootstrap_servers") for part in parts)
+    return ",".join(re.findall(r"[^\s,;]+", text))
+
+
+def _merged(environ: Mapping[str, str] | None, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """File, variables and arguments; later ones override earlier ones, in tables key by key."""
+    check_names(settings, _FIELDS, "settings")
+    given = {name: value for name, value in settings.items() if value is not None}
+    merged: dict[str, Any] = {}
+    for layer in (*stored_settings(os.environ if environ is None else environ, _FIELDS), given):
+        for name, value in layer.items():
+            if name in TABLES and not isinstance(value, CheckpointPolicies):
+                read = as_table if name == "checkpoints" else as_properties
+                value = {**merged.get(name, {}), **read(value, name)}
+            merged[name] = value
+        if "bootstrap_servers" not in layer and "bootstrap.servers" in merged.get("kafka", {}):
+            merged["bootstrap_servers"] = merged["kafka"].pop("bootstrap.servers")
+    return merged
+
+
+def _running_local_kafka() -> str | None:
+    from headwater.local.cluster import running_bootstrap_servers
+
+    return running_bootstrap_servers()

@@ -1,0 +1,103 @@
+"""Where settings are stored: the configuration file, and environment variables."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import tomllib
+from collections.abc import Collection, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from headwater._compat import former_settings
+from headwater.config.convert import check_names
+from headwater.config.files import read_text
+from headwater.errors import ConfigError
+
+log = logging.getLogger("headwater.config")
+
+TABLES = ("kafka", "topics", "checkpoints")
+EMPTY = '""'
+"""The value of a variable that means empty text; an empty variable counts as unset."""
+
+_MAX_FILE_BYTES = 1 << 20
+_NOT_SETTINGS = re.compile(
+    # Those of a local Kafka, and those that Kubernetes sets for a service named headwater-...
+    r"^HEADWATER_KAFKA_(HEAP_MB$|ARCHIVE$|SERVICE_|PORT)|_SERVICE_HOST$|_PORT(_|$)"
+)
+_QUOTED = re.compile(r"""(["'])(.*)\1""")
+
+
+def stored_settings(environ: Mapping[str, str], names: Collection[str]) -> list[dict[str, Any]]:
+    """The settings of the file, then those of the variables; their values are not converted."""
+    path = _unquoted(environ.get("HEADWATER_CONFIG", ""))
+    in_file = _from_file(path, names) if path else {}
+    if environ.get("HEADWATER_PREFIX") == "" and "prefix" not in in_file:
+        log.warning("HEADWATER_PREFIX is empty and is ignored; for no prefix set it to '%s'", EMPTY)
+    return [in_file, _from_environment(environ, names)]
+
+
+def _from_file(path: str, names: Collection[str]) -> dict[str, Any]:
+    file = Path(os.path.expanduser(path))  # noqa: PTH111 - Path's raises for an unknown user
+    try:
+        table = _parse(read_text(file, _MAX_FILE_BYTES))
+        check_names(table, names, "settings")
+    except (ConfigError, OSError) as error:
+        # The variable may hold the file's content instead of its path.
+        shown = "that HEADWATER_CONFIG names" if "=" in path else path
+        cause = error.strerror if isinstance(error, OSError) else error
+        raise ConfigError(f"cannot read the configuration file {shown}: {cause}") from None
+    return table
+
+
+def _parse(text: str) -> dict[str, Any]:
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        place = re.search(r" \(at [\w ,]+\)$", str(error))  # the rest may quote the file
+        raise ConfigError(
+            f'invalid TOML{place[0] if place else ""}; write each setting once, as name = "value", '
+            "and text with backslashes in single quotes"
+        ) from None
+
+
+def _from_environment(environ: Mapping[str, str], names: Collection[str]) -> dict[str, Any]:
+    found: dict[str, Any] = {table: {} for table in TABLES}
+    given = {name: text for name, text in environ.items() if text.strip()}
+    for variable, text in (former_settings(given) | given).items():
+        if not variable.startswith("HEADWATER_") or _NOT_SETTINGS.search(variable):
+            continue
+        name = variable.removeprefix("HEADWATER_").lower()
+        table, _, key = name.partition("_")
+        if table in TABLES and key:
+            key = key if table == "checkpoints" else key.replace("_", ".")
+            # Quotes and spaces may be part of a password.
+            found[table][key] = text if table == "kafka" else _unquoted(text)
+        elif name in names and name not in TABLES:
+            found[name] = _unquoted(text)
+        else:
+            _warn_if_misspelled(name, tuple(names))
+    return found
+
+
+@cache
+def _warn_if_misspelled(name: str, settings: tuple[str, ...]) -> None:
+    """Warn once. A variable that resembles none of ours may be the application's own."""
+    from difflib import get_close_matches
+
+    from headwater.config.services import VARIABLES
+
+    known = {each.removeprefix("HEADWATER_").lower() for each in VARIABLES}
+    known |= {*settings, "config", "console_listen", "console_token"} - {*TABLES}
+    if name not in known and (close := get_close_matches(name, known, 1, 0.75)):
+        log.warning(
+            "HEADWATER_%s is ignored; did you mean HEADWATER_%s?", name.upper(), close[0].upper()
+        )
+
+
+def _unquoted(text: str) -> str:
+    """A variable's value without the quotes that ``docker --env-file`` and cmd.exe leave in it."""
+    found = _QUOTED.fullmatch(text.strip())
+    return found[2] if found else text.strip()

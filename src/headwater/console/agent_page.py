@@ -1,0 +1,163 @@
+"""What the page of one agent shows, at any of its versions."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any
+
+from headwater.config.convert import as_choice
+from headwater.console.catalog import AgentFacts
+from headwater.console.chat import chat_of
+from headwater.console.cluster import ClusterWatch
+from headwater.console.markup import PageAddress, PageData
+from headwater.console.reads import PageReads
+from headwater.console.values import branches, descend, preview
+from headwater.errors import ConfigError, HeadwaterError
+from headwater.ext.graph_threads.messages import thread_messages
+from headwater.fleet.components import agent_component, effects_component
+from headwater.fleet.effects import STARTED, effect_status
+from headwater.log.fold import Head
+from headwater.log.records import check_agent_id
+from headwater.recovery import Recovered
+from headwater.recovery.checkpoints import head_of, list_checkpoints
+from headwater.recovery.inboxes import unread_messages
+from headwater.state.compare import compare
+from headwater.state.ledger import LedgerEntries, RecordedEffect
+from headwater.state.life import CHILDREN, children_of, outcome_of, parent_of, wait_of
+from headwater.state.model import AgentState
+from headwater.state.runtime import RUNTIME
+from headwater.state.tags import CONTAINERS
+
+_ITEMS = 100
+_CHARACTERS = 50_000
+
+
+def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
+    """An agent, and one tab. A state that cannot be read leaves the rest of the page usable."""
+    cluster = watch.cluster(reachable=True)
+    head = head_of(cluster.reads.recovery, check_agent_id(agent_id.removeprefix("!")))
+    tabs = AgentTabs(cluster.reads, here, head)
+    components = agent_component(head.agent_id), effects_component(head.agent_id)
+    moment, tab = here.get("at"), as_choice(here.get("tab", "conversation"), "tab", TABS)
+    page: PageData = {
+        "head": head,
+        "facts": AgentFacts(cluster.tables),
+        "open": [i for i in cluster.tables.incidents() if i.component in components and i.open],
+        "alerts": cluster.tables.alerts(),
+        "tabs": TABS,
+        "version": moment if moment.isdecimal() else head.version,
+        **dict.fromkeys(("document", "content", "error")),
+    }
+    try:
+        if tab == "checkpoints":  # needed most when the state is lost
+            page["content"] = tabs.checkpoints()
+        page |= tabs.summary()
+        if not here.get("tab") and not moment and not tabs.messages:
+            tab = "state"
+        page["content"] = page["content"] or TABS[tab](tabs)
+    except HeadwaterError as error:
+        page["error"] = error
+    return page | {"tab": tab}
+
+
+class AgentTabs:
+    """The content of each tab, for one request."""
+
+    def __init__(self, reads: PageReads, here: PageAddress, head: Head) -> None:
+        self._reads = reads
+        self._here = here
+        self._head = head
+
+    @cached_property
+    def _shown(self) -> Recovered:
+        return self._reads.state(self._head, self._here.get("at"))
+
+    @cached_property
+    def messages(self) -> list[Any]:
+        """Those of the state, or of the LangGraph thread that it holds."""
+        state = AgentState(self._head.agent_id, **self._shown.agent.document)
+        return thread_messages(state) or state.messages
+
+    def summary(self) -> PageData:
+        """What stands beside every tab."""
+        document = self._shown.agent.document
+        return {
+            "version": self._shown.version,
+            "warnings": self._shown.warnings,
+            "document": document,
+            "wait": wait_of(document),
+            "outcome": outcome_of(document),
+            "parent": parent_of(document),
+            "children": list(children_of(document).items()),
+            "children_path": ("tool_contexts", RUNTIME, CHILDREN),
+        }
+
+    def conversation(self) -> PageData:
+        """The newest messages, or an earlier page of them."""
+        paging = self._here.paging(len(self.messages), _ITEMS, from_end=True)
+        return {
+            "paging": paging,
+            "turns": chat_of(paging.of(self.messages), paging.start),
+            "in_state": self.messages is self._shown.agent.document["messages"],
+        }
+
+    def state(self) -> PageData:
+        """A page of the value at ``path``."""
+        steps = _as_steps(self._here.get("path", "[]"))
+        value, names = descend(self._shown.agent.document, steps)
+        place = {"steps": steps, "names": names}
+        if type(value) in CONTAINERS and value:
+            paging = self._here.paging(len(value), _ITEMS)
+            nodes = branches(value, steps, paging.start, paging.stop)
+            return {**place, "paging": paging, "nodes": nodes}
+        value = value if isinstance(value, str | bytes) else preview(value)
+        paging = self._here.paging(len(value), _CHARACTERS)
+        return {**place, "paging": paging, "nodes": [], "text": str(paging.of(value))}
+
+    def diff(self) -> PageData:
+        """The differences from the moment ``from``, by default the version before."""
+        moment = self._here.get("from", str(max(0, self._shown.version - 1)))
+        before = self._reads.state(self._head, moment)
+        places = compare(before.agent.document, self._shown.agent.document).places
+        paging = self._here.paging(len(places))
+        return {"paging": paging, "places": paging.of(places), "before": before.version}
+
+    def effects(self) -> PageData:
+        """The ledger: undecided effects first, then the newest."""
+        found = LedgerEntries(self._shown.agent.document["tool_contexts"]).effects()
+        found.sort(key=lambda effect: (effect.finished, -effect.began_at))
+        return self._rows([(effect, self._status(effect)) for effect in found])
+
+    def _status(self, effect: RecordedEffect) -> str:
+        if self._shown.version < self._head.version and not effect.finished:
+            return STARTED  # a later version may have its outcome
+        return effect_status(effect, self._head if self._here.get("at") else self._shown.head)
+
+    def checkpoints(self) -> PageData:
+        """The checkpoints that are kept now."""
+        return self._rows(list_checkpoints(self._reads.recovery, self._head.agent_id))
+
+    def inbox(self) -> PageData:
+        """The messages that are unread now."""
+        return self._rows(unread_messages(self._reads.recovery, self._head.agent_id))
+
+    def _rows(self, found: list[Any]) -> PageData:
+        paging = self._here.paging(len(found))
+        return {"paging": paging, "rows": paging.of(found)}
+
+
+TABS: dict[str, Callable[[AgentTabs], PageData]] = {
+    name: getattr(AgentTabs, name)
+    for name in ("conversation", "state", "diff", "effects", "checkpoints", "inbox")
+}
+
+
+def _as_steps(text: str) -> tuple[Any, ...]:
+    try:
+        if type(steps := json.loads(text)) is list:
+            return tuple(steps)
+    except (ValueError, RecursionError):
+        pass
+    raise ConfigError('path must be a JSON list of keys and positions, such as ["messages",0]')

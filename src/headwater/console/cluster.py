@@ -1,0 +1,221 @@
+"""The console's connection to Kafka: made for the first page, and closed when none is asked for."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from datetime import timedelta
+from typing import Literal
+
+from confluent_kafka.admin import AdminClient
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.console.catalog import PartitionHeads
+from headwater.console.plots import PLOTTED_MS
+from headwater.console.reads import PageReads
+from headwater.console.tables import FleetTables
+from headwater.errors import HeadwaterError, TopicMismatch, Unavailable
+from headwater.fleet.feed import Feed, shared_consumer
+from headwater.fleet.incidents import INCIDENT_TOPICS
+from headwater.fleet.processes import HISTORY_S
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped
+from headwater.kafka.layout import read_layout
+from headwater.kafka.topics import connect_topics
+from headwater.recovery import Recovery
+from headwater.text import error_text
+
+log = logging.getLogger("headwater.console")
+
+_TOPICS = ("heartbeats", "metrics", "routes", *INCIDENT_TOPICS)
+_HISTORY_MS = {"heartbeats": round(HISTORY_S * 1000), "metrics": PLOTTED_MS}
+_READ_TIMEOUT = timedelta(seconds=10)
+_IDLE_S = 600.0
+_FIRST_PAGE_S = 4.0
+_PROBE_S = 3.0
+_ROUND_S = 0.4
+_AGAIN_S = 1.0
+_OUTAGE_MS = 15_000
+"""After a longer outage everything is read again: the cluster may have been restored."""
+
+
+class EmptyCluster(TopicMismatch):
+    """Kafka has none of Headwater's topics, or no process has used them."""
+
+
+class StillConnecting(Unavailable):
+    """The first connection is neither made nor known to fail."""
+
+
+class SerialRecovery(Recovery):
+    """Reads snapshots with one consumer, where a node uses up to six for speed."""
+
+    def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
+        """The values of snapshots records by offset, without those that do not exist."""
+        return self._fetch(self.near, partition, offsets)
+
+
+class FollowedCluster:
+    """One connection, and what it has read. ``stack`` closes it."""
+
+    def __init__(self, config: Config, topics: list[str], stack: ExitStack) -> None:
+        recovery = SerialRecovery(config, connect_topics(config), follow_index=True)
+        stack.callback(recovery.close)
+        self.tables = FleetTables()
+        self.reads = PageReads(recovery)
+        self.partitions = [PartitionHeads(recovery, p) for p in range(recovery.partitions)]
+        self.listed = threading.Event()
+        self._closed = threading.Event()
+        consumer = stack.enter_context(closing(shared_consumer(config)))
+        self._feeds = {name: Feed(config, name, _start(name), via=consumer) for name in topics}
+        consumer.start()
+        # In a thread of its own, so that one partition without a leader delays no incident.
+        self._lister = threading.Thread(target=self._list, name="headwater-agents", daemon=True)
+        self._lister.start()
+        stack.callback(self._lister.join)
+        stack.callback(self._closed.set)
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether the tables have all that their topics held at the start."""
+        return all(feed.caught_up for feed in self._feeds.values())
+
+    def read(self, seconds: float) -> None:
+        """Update the tables for so long."""
+        if not self._lister.is_alive():
+            raise Unavailable("the topics have changed; reading them again")
+        until_s = time.monotonic() + seconds
+        while time.monotonic() < until_s:
+            batches = {name: feed.read(0) for name, feed in self._feeds.items()}
+            for name, batch in batches.items():
+                self.tables.take(name, batch)
+            if not any(batches.values()):
+                time.sleep(seconds / 4)
+
+    def _list(self) -> None:
+        while True:
+            for each in self.partitions:
+                if self._closed.is_set():
+                    return
+                try:
+                    each.refresh()
+                    each.problem = ""
+                except TopicMismatch:
+                    return
+                except HeadwaterError as error:
+                    each.problem = str(error)
+            self.listed.set()
+            self._closed.wait(_ROUND_S)
+
+
+def _start(topic: str) -> int | Literal["beginning"]:
+    return wall_ms() - _HISTORY_MS[topic] if topic in _HISTORY_MS else "beginning"
+
+
+class ClusterWatch:
+    """Keeps a :class:`FollowedCluster` while pages are requested. Thread-safe.
+
+    While there is a ``problem``, the last one stays, with what it had read.
+    """
+
+    def __init__(self, config: Config) -> None:
+        timeout = min(config.read_timeout, _READ_TIMEOUT)
+        # A cache of snapshots could outlive an erasure.
+        self._config = config.with_(
+            create_topics=False, read_timeout=timeout, snapshot_cache_bytes=0
+        )
+        self.problem: HeadwaterError | None = None
+        self._cluster: FollowedCluster | None = None
+        self._asked_s = 0.0
+        self._known = threading.Event()
+        self._stop = threading.Event()
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def cluster(self, *, reachable: bool = False) -> FollowedCluster:
+        """The cluster as last read. Raises the problem if there is none yet, or if it has to be
+        ``reachable``.
+        """
+        with self._lock:
+            self._asked_s = time.monotonic()
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="headwater-console")
+                self._thread.daemon = True
+                self._thread.start()
+        self._known.wait(_FIRST_PAGE_S)
+        problem, cluster = self.problem, self._cluster
+        if problem is not None and (reachable or cluster is None):
+            raise problem.with_traceback(None)
+        if cluster is None:
+            raise StillConnecting(f"waiting for Kafka at {self._config.bootstrap_servers}")
+        return cluster
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._stop.set()
+        if (thread := self._thread) is not None:
+            thread.join()
+
+    def _is_wanted(self) -> bool:
+        return not self._stop.is_set() and time.monotonic() - self._asked_s < _IDLE_S
+
+    def _run(self) -> None:
+        while True:
+            with ExitStack() as stack:
+                try:
+                    self._follow(stack)
+                    self._known.clear()
+                    self._cluster = None
+                except HeadwaterError as error:
+                    self._report(error)
+                except Exception as error:
+                    log.exception("following the cluster failed")
+                    self._report(Unavailable(error_text(error)))
+            self._stop.wait(_AGAIN_S if self.problem else 0)
+            with self._lock:
+                if not self._is_wanted():
+                    self._known.clear()
+                    self._thread = self._cluster = self.problem = None
+                    return
+
+    def _report(self, problem: HeadwaterError | None) -> None:
+        # The frames of a traceback would keep their clients connected.
+        self.problem = problem and problem.with_traceback(None)
+        self._known.set()
+
+    def _follow(self, stack: ExitStack) -> None:
+        """Until the console is idle, or a missing topic appears, as at the first node's start."""
+        config, admin = self._config, clients.admin(self._config)
+        existing = clients.metadata(admin, config).topics
+        # Without a layout, connecting would write one.
+        if config.topic("layout") not in existing or not read_layout(config):
+            self._cluster = None
+            raise EmptyCluster(f"{config.bootstrap_servers} has no data in topics {config.prefix}*")
+        missing = [name for name in _TOPICS if config.topic(name) not in existing]
+        cluster = FollowedCluster(config, [t for t in _TOPICS if t not in missing], stack)
+        cluster.listed.wait(_AGAIN_S)
+        while self._is_wanted():
+            asked_at = wall_ms()
+            try:
+                if self._has_topic(admin, [*missing, "events"][0]) == bool(missing):
+                    return
+            except Unavailable as error:
+                if asked_at - cluster.tables.as_of > _OUTAGE_MS:
+                    raise
+                self._report(error)
+                self._stop.wait(_ROUND_S)
+                continue
+            cluster.read(_ROUND_S)
+            cluster.tables.as_of = asked_at
+            if cluster.caught_up:
+                self._cluster = cluster
+                self._report(None)
+
+    def _has_topic(self, admin: AdminClient, name: str) -> bool:
+        topic = self._config.topic(name)
+        with mapped(f"asking {self._config.bootstrap_servers} for its topics"):
+            return bool(admin.list_topics(topic, timeout=_PROBE_S).topics[topic].partitions)

@@ -1,0 +1,112 @@
+"""What the pages of the fleet show: the overview, the lists, and an incident."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+from headwater.console.catalog import ORDERS, STATUSES, AgentFacts, search
+from headwater.console.cluster import ClusterWatch, FollowedCluster
+from headwater.console.markup import PageAddress, PageData
+from headwater.console.plots import plots_of
+from headwater.console.reads import NEXT_STEP
+from headwater.fleet.components import SERVICES
+from headwater.fleet.incidents import FINISHED, Incident, TimelineEntry, find, timeline
+from headwater.fleet.metrics import FLEET
+from headwater.fleet.processes import live_by_role
+from headwater.fleet.records import ProcessRole, Severity
+
+_TIMELINE_ROWS = 200
+
+
+def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
+    """Health, open failures, metrics, nodes and services."""
+    cluster, component = watch.cluster(), here.get("of", FLEET)
+    tables = cluster.tables
+    processes, found = tables.processes(), tables.incidents()
+    latest, series = tables.metrics(component)
+    live, rank = live_by_role(processes), list(Severity).index
+    nodes = [each for each in processes if each.role is ProcessRole.NODE]
+    return {
+        "agents": sum(len(each.existing) for each in cluster.partitions),
+        "unlisted": _unlisted(cluster),
+        "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
+        "past": [each for each in found[:100] if not each.open][:3],
+        "alerts": tables.alerts(),
+        "nodes": nodes,
+        "routed": tables.routed,
+        "stranded": sum(tables.routed[node.node_id] for node in nodes if not node.is_live),
+        "services": [(role.lower(), verb, live[role]) for role, verb in SERVICES.items()],
+        "missing": [role.lower() for role in SERVICES if not live[role]],
+        "clients": len(live[ProcessRole.CLIENT]),
+        "component": component,
+        "latest": {each.component: each for each in latest},
+        "plots": plots_of(series, tables.as_of, fleet=component == FLEET),
+    }
+
+
+def _unlisted(cluster: FollowedCluster) -> str:
+    return next((each.problem for each in cluster.partitions if each.problem), "")
+
+
+def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
+    """A page of the agents that match the filters."""
+    cluster = watch.cluster()
+    facts, unlisted = AgentFacts(cluster.tables), _unlisted(cluster)
+    found = search(cluster.partitions, facts, here.query)
+    paging = here.paging(len(found))
+    owners = {each.node_id for each in cluster.tables.processes() if each.role not in SERVICES}
+    return {
+        "heads": paging.of(found),
+        "paging": paging,
+        "facts": facts,
+        "unlisted": unlisted,
+        "choices": {"status": STATUSES, "kind": cluster.tables.kinds(), "owner": sorted(owners)},
+        "orders": ORDERS,
+    }
+
+
+def incidents(watch: ClusterWatch, here: PageAddress) -> PageData:
+    """A page of the incidents, newest first."""
+    tables, text = watch.cluster().tables, here.get("q").strip().casefold()
+    found = [
+        each
+        for each in tables.incidents()
+        if here.get("status") in ("", "open" if each.open else "resolved")
+        and text in f"{each.failure_id} {each.type} {each.component} {each.description}".casefold()
+    ]
+    paging = here.paging(len(found))
+    return {"incidents": paging.of(found), "paging": paging, "alerts": tables.alerts()}
+
+
+def incident(watch: ClusterWatch, here: PageAddress, failure_id: str) -> PageData:
+    """An incident and its timeline; without Kafka, what is in memory."""
+    cluster = watch.cluster()
+    found = find(cluster.tables.incidents(), failure_id)
+    entries = timeline(found, ()) if watch.problem else cluster.reads.timeline(found)
+    paging = here.paging(len(entries), _TIMELINE_ROWS)
+    silent = found.failure is not None and found.failure.context.get("last_beat_at")
+    phases = _phases(found, entries, cluster.tables.as_of)
+    return {
+        "incident": found,
+        "alert": cluster.tables.alerts().get(found.failure_id),
+        "repairable": found.outcome is not None and found.status not in FINISHED,
+        "beginning": "Last heartbeat" if silent else "First symptom",
+        "rows": paging.of(list(pairwise([entries[0], *entries]))),
+        "paging": paging,
+        "phases": phases,
+        "scale_ms": max([1, *(end for _, _, end in phases)]),
+    }
+
+
+def _phases(found: Incident, entries: list[TimelineEntry], now: int) -> list[tuple[str, int, int]]:
+    """The name of each phase, and its start and end in milliseconds after the first symptom."""
+    start, outcome, escalation = found.first_symptom_at, found.outcome, found.escalation
+    spans = [("Detection", start, found.detected_at)] if found.failure else []
+    if outcome is not None:
+        spans.append(("Recovery", outcome.started_at, outcome.finished_at or now))
+    if escalation is not None:
+        ended = now if found.open else escalation.updated_at
+        spans.append(("Alert", escalation.opened_at, ended))
+    if steps := [each.at for each in entries if each.action == NEXT_STEP]:
+        spans.append(("Until the next step", start, min(steps)))
+    return [(name, max(0, a - start), max(0, a - start, b - start)) for name, a, b in spans]

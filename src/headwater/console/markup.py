@@ -1,0 +1,169 @@
+"""The templates' environment: escaping, links, pages of lists, and commands for the shell."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+from urllib.parse import quote, urlencode
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.config.convert import as_count
+from headwater.console.values import clipped, differing, preview
+from headwater.fleet.alerts import Alert
+from headwater.fleet.incidents import Incident
+from headwater.text import age, counted, printable, size, utc
+
+_IN_LINE = re.compile(r"[^\t\r\n]+")
+_TONES = {
+    "good": "running owned resolved succeeded finished recovered healthy",
+    "bad": "down silent fenced failing failed quarantined escalated unknown critical high",
+    "warn": "paused draining read_only owner_gone acknowledged recovering detected medium "
+    "set_aside not_running",
+    "info": "waiting pending started done milestone unread",
+}
+_TONE_OF = {word: tone for tone, words in _TONES.items() for word in words.split()}
+
+PageData = dict[str, Any]
+
+
+class Paging(NamedTuple):
+    """Page ``number`` of ``last`` has the items from ``start`` to before ``stop`` of ``total``."""
+
+    number: int
+    last: int
+    start: int
+    stop: int
+    total: int
+
+    def of(self, items: Any) -> Any:
+        """The items on this page."""
+        return items[self.start : self.stop]
+
+
+@dataclass(frozen=True, slots=True)
+class PageAddress:
+    """The path of a page, quoted, and its query."""
+
+    path: str
+    query: Mapping[str, str]
+
+    def get(self, name: str, default: str = "") -> str:
+        """A parameter."""
+        return self.query.get(name) or default
+
+    def changed(self, /, **query: object) -> str:
+        """The URL with other parameters; None removes one."""
+        return link(self.path, **{**self.query, **query})
+
+    def paging(self, total: int, each: int = 50, *, from_end: bool = False) -> Paging:
+        """The requested page of a list, or the nearest one that exists."""
+        last = max(1, -(-total // each))
+        number = min(max(1, as_count(self.get("page", "1"), "page")), last)
+        start, stop = (number - 1) * each, min(total, number * each)
+        span = (total - stop, total - start) if from_end else (start, stop)
+        return Paging(number, last, *span, total)
+
+
+def link(base: str, /, **query: object) -> str:
+    """A URL with those parameters that have a value."""
+    given = {name: value for name, value in query.items() if value not in (None, "")}
+    return f"{base}?{urlencode(given, errors='replace')}" if given else base
+
+
+def agent_url(agent_id: str) -> str:
+    """The path of an agent. Browsers resolve "." and "..", so those get a "!", as no id starts."""
+    return f"/agents/{'!' * (agent_id in ('.', '..'))}{quote(agent_id, safe='', errors='replace')}"
+
+
+def shell_word(word: str) -> str:
+    """A word for the shell, without any character that is invisible or controls a terminal."""
+    if printable(word) == word:
+        return shlex.quote(word)
+    data = word.encode(errors="replace")
+    return "$'" + "".join(chr(b) if bytes([b]).isalnum() else f"\\{b:03o}" for b in data) + "'"
+
+
+def command_line(program: Sequence[str], verb: str, *arguments: object, **options: object) -> str:
+    """A command to copy. ``verb`` is quoted already; ``arguments`` never count as options."""
+    words = [str(each) for each in arguments]
+    flags = [f"--{name}={value}" for name, value in options.items()]
+    rest = [*flags, "--", *words] if any(w.startswith("-") for w in words) else [*words, *flags]
+    return " ".join(map(shell_word, [*program, *shlex.split(verb), *rest]))
+
+
+def _visible(value: object) -> object:
+    """Writes out what could reorder or hide the text around it. Escaping follows."""
+    if hasattr(value, "__html__") or (text := str(value)).isprintable():
+        return value
+    return _IN_LINE.sub(lambda found: printable(found[0]), text)
+
+
+def _number(value: float | None) -> str:
+    if value is None:
+        return "–"
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 2):.3g}"
+
+
+def _duration(ms: int) -> str:
+    if abs(ms) < 1000:
+        return f"{ms} ms"
+    return f"{ms / 1000:.2f} s" if ms < 120_000 else f"{ms / 60_000:,.1f} min"
+
+
+def _ago(at: int) -> str:
+    ms = wall_ms() - at
+    return f"in {age(-ms)}" if ms < -1000 else f"{age(ms)} ago"
+
+
+def _heading(incident: Incident) -> str:
+    name = Alert.of(incident.escalation).name if incident.escalation else "Escalation"
+    return _words(incident.type if name == "Escalation" else name)
+
+
+def _words(name: str) -> str:
+    return re.sub("[_.]|(?<=[a-z])(?=[A-Z])", " ", name).capitalize()
+
+
+def templates(config: Config, program: Sequence[str]) -> Environment:
+    """The templates. ``program`` is how commands begin: `headwater` and its global options."""
+    environment = Environment(
+        loader=PackageLoader("headwater.console"),
+        autoescape=True,
+        finalize=_visible,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    environment.globals.update(
+        servers=config.bootstrap_servers,
+        prefix=config.prefix,
+        link=link,
+        agent_url=agent_url,
+        differing=differing,
+        headwater=partial(command_line, program),
+    )
+    environment.filters.update(
+        ago=_ago,
+        clipped=clipped,
+        counted=counted,
+        duration=_duration,
+        heading=_heading,
+        number=_number,
+        points=lambda line: " ".join(f"{point.x},{point.y}" for point in line),
+        preview=preview,
+        size=size,
+        steps=partial(json.dumps, separators=(",", ":"), ensure_ascii=False),
+        tone=lambda word: _TONE_OF.get(word.lower().replace(" ", "_"), ""),
+        utc=lambda at: (utc(at) or "").replace("T", " ").replace("Z", " UTC"),
+        words=_words,
+    )
+    return environment

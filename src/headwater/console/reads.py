@@ -1,0 +1,120 @@
+"""Reads for single pages, made cheap to repeat, because a live page repeats them every second."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
+from headwater.fleet.audit import read_audit
+from headwater.fleet.incidents import Incident, TimelineEntry, timeline
+from headwater.fleet.records import AuditRecord, FailureType
+from headwater.log.fold import Head
+from headwater.log.records import StateChange, parse
+from headwater.recovery import Recovered, Recovery
+from headwater.recovery.travel import at
+
+NEXT_STEP = "next.step"
+_LARGE_BYTES = 1 << 20
+_SKEW_MS = 600_000
+_SAMPLED_AGENTS = 5
+_SEARCHED_MS = 300_000
+
+
+@dataclass(slots=True)
+class _IncidentLog:
+    """What was found of an incident, and how far the audit and each agent's events were read."""
+
+    records: list[AuditRecord] = field(default_factory=list)
+    audit_range: tuple[int, int] | None = None
+    event_offsets: dict[str, int] = field(default_factory=dict)
+    claims: set[bytes | None] = field(default_factory=set)
+    steps: dict[str, StateChange] = field(default_factory=dict)
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+class PageReads:
+    """States and timelines. Thread-safe."""
+
+    def __init__(self, recovery: Recovery) -> None:
+        self.recovery = recovery
+        self._large: dict[tuple[bytes, str], Recovered] = {}
+        self._large_lock = threading.Lock()
+        self._log_of = lru_cache(32)(lambda _: _IncidentLog())
+
+    def state(self, head: Head, moment: str = "") -> Recovered:
+        """The state of an agent whose present head is given, now or at a moment.
+
+        Large states are read one at a time. The last one is kept while that head stays the same, so
+        never beyond an erasure.
+        """
+        recovery, agent_id = self.recovery, head.agent_id
+        key = head.hash, moment or str(head.version)
+        entry, _ = recovery.lookup(recovery.partition_of(agent_id), agent_id.encode())
+        large = entry is not None and sum(each.size for each in entry.snapshots) > _LARGE_BYTES
+        with self._large_lock if large else nullcontext():
+            if (known := self._large.get(key)) is not None:
+                return known
+            found = at(recovery, agent_id, moment) if moment else recovery.recover(agent_id)
+            if found.size_bytes > _LARGE_BYTES:
+                self._large = {(head.hash, str(found.version)): found}
+            return found
+
+    def timeline(self, incident: Incident) -> list[TimelineEntry]:
+        """The timeline of `headwater incident` by time, and some recovered agents' next steps."""
+        known, outcome = self._log_of(incident.failure_id), incident.outcome
+        recovered = [item.agent_id for item in outcome.items if item.ok] if outcome else []
+        with known.lock:
+            self._read_audit(incident, known)
+            for agent_id in set(recovered[:_SAMPLED_AGENTS]) - known.steps.keys():
+                with suppress(HeadwaterError):  # the audit is worth showing without it
+                    self._find_step(incident, agent_id, known)
+            first, *others = timeline(incident, known.records)
+            others += [_step_entry(change, first.at) for change in known.steps.values()]
+        return [first, *sorted(others, key=lambda entry: entry.at)]
+
+    def _read_audit(self, incident: Incident, known: _IncidentLog) -> None:
+        """All of it again if the audit has changed, because an erasure rewrites old records."""
+        config = self.recovery.config
+        with self.recovery.scans.lend() as reader:
+            offsets = reader.range(config.topic("audit"), 0)
+        if offsets != known.audit_range:
+            records = read_audit(config, max(0, incident.first_symptom_at - _SKEW_MS))
+            known.records = [each for each in records if each.failure_id == incident.failure_id]
+            known.audit_range = offsets
+
+    def _find_step(self, incident: Incident, agent_id: str, known: _IncidentLog) -> None:
+        """Look for the agent's first change under a claim that followed the failure."""
+        recovery, partition = self.recovery, self.recovery.partition_of(agent_id)
+        silent = incident.type == FailureType.NODE_FAILURE
+        since = incident.first_symptom_at if silent else incident.detected_at
+        until = max(since, incident.outcome.finished_at if incident.outcome else 0) + _SEARCHED_MS
+        failed = incident.failure.context.get("incarnation") if silent and incident.failure else ""
+        topic = recovery.config.topic("events")
+        with recovery.undecided.lend() as reader:
+            _, newest = reader.range(topic, partition)
+            offsets = [reader.first_after(topic, partition, ms) for ms in (since, until)]
+        start, end = (newest if offset is None else offset for offset in offsets)
+        start = known.event_offsets.get(agent_id, start)
+        for event in recovery.events(partition, {agent_id.encode()}, start, end):
+            with suppress(UndecodableRecord, UnsupportedFormat):
+                change = parse(event.key(), event.value())
+                if change.kind == "CLAIM" and change.incarnation.hex() != failed:
+                    known.claims.add(change.nonce)
+                elif change.kind == "CHANGE" and change.nonce in known.claims:
+                    known.steps[agent_id] = change
+                    return
+        known.event_offsets[agent_id] = end
+
+
+def _step_entry(change: StateChange, start: int) -> TimelineEntry:
+    return TimelineEntry(
+        at=change.created_at,
+        after_ms=change.created_at - start,
+        actor=f"node:{change.node_id}",
+        action=NEXT_STEP,
+        message=f"agent {change.agent_id} changed its state on {change.node_id}",
+        detail={},
+    )

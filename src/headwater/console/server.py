@@ -1,0 +1,190 @@
+"""The console's HTTP server."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from importlib.resources import files
+from urllib.parse import parse_qs, unquote
+
+from aiohttp import web
+
+from headwater import errors
+from headwater.config import Config
+from headwater.console import agent_page, fleet_pages
+from headwater.console.access import TOKEN_VARIABLE, cookie_of, names_loopback, same_secret
+from headwater.console.cluster import ClusterWatch, EmptyCluster, StillConnecting
+from headwater.console.markup import PageAddress, PageData, templates
+from headwater.process.endpoint import PATHS, Monitor
+
+log = logging.getLogger("headwater.console")
+
+_HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+        "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "Cache-Control": "no-store",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+_STATIC = {
+    "/static/console.css": "text/css",
+    "/static/console.js": "text/javascript",
+    "/static/icon.svg": "image/svg+xml",
+}
+_PAGES: dict[tuple[str, bool], Callable[..., PageData]] = {
+    ("", False): fleet_pages.overview,
+    ("agents", False): fleet_pages.agents,
+    ("agents", True): agent_page.agent,
+    ("incidents", False): fleet_pages.incidents,
+    ("incidents", True): fleet_pages.incident,
+}
+"""By the first part of the path, and whether an id follows. Each has a template of its name."""
+_PROBLEMS = (
+    (EmptyCluster, 200, "No agent has run here yet", "up"),
+    (StillConnecting, 503, "Connecting to Kafka", "doctor"),
+    (errors.AuthenticationFailed, 503, "Kafka refuses access", "doctor"),
+    ((errors.AgentNotFound, errors.PointNotFound), 404, "Not found", ""),
+    (errors.TopicMismatch, 503, "The topics are not ready", "doctor"),
+    (errors.ConfigError, 400, "This request is not valid", ""),
+    (errors.RetryableError, 503, "Kafka does not answer", "doctor"),
+    (Exception, 500, "This cannot be read", "doctor"),
+)
+"""For each error the status, the heading, and the command that helps."""
+
+
+class ConsoleSite:
+    """Answers requests. Without a ``token``, only those that are addressed to loopback."""
+
+    def __init__(self, config: Config, token: str, program: Sequence[str], port: int) -> None:
+        self._token = token
+        self._cookie = f"headwater-{port}"  # browsers share cookies among the ports of a host
+        self._templates = templates(config, program)
+        self._watch = ClusterWatch(config)
+        self._monitor = Monitor(config, "console")
+        self._monitor.problem = lambda: "it cannot read the cluster" if self._watch.problem else ""
+        # Pages that read from Kafka must not delay those that are made from memory.
+        self._readers = ThreadPoolExecutor(3, "headwater-pages")
+
+    def close(self) -> None:
+        """Disconnect from Kafka."""
+        self._readers.shutdown(cancel_futures=True)
+        self._watch.close()
+
+    async def handle(self, request: web.BaseRequest) -> web.Response:
+        """Answer any request."""
+        response = await self._answer(request)
+        response.headers.update(_HEADERS)
+        return response
+
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
+        # With two slashes, a link to this page would lead to another host.
+        path = "/" + request.rel_url.raw_path.replace("\\", "%5C").strip("/")
+        here = PageAddress(path, dict(request.query))
+        if not self._token and not names_loopback(request.headers.get("Host", "")):
+            text = f"Open the console as localhost, or set {TOKEN_VARIABLE} to use other names.\n"
+            return web.Response(status=403, text=text)
+        if request.method == "POST" and self._token:
+            return await self._sign_in(request, here)
+        if request.method not in ("GET", "HEAD"):
+            text = "The console is read-only.\n"
+            return web.Response(status=405, text=text, headers={"Allow": "GET, HEAD"})
+        if path in _STATIC:
+            text = files("headwater.console").joinpath(path[1:]).read_text("utf-8")
+            return web.Response(text=text, content_type=_STATIC[path])
+        if path not in ("/healthz", "/readyz") and not self._is_signed_in(request):
+            return self._ask_for_token(refused=False)
+        if path in PATHS:
+            return await asyncio.to_thread(self._probe, path)
+        section, _, name = path[1:].partition("/")
+        return await asyncio.get_running_loop().run_in_executor(
+            self._readers if name else None, self._page, here, section, unquote(name)
+        )
+
+    def _is_signed_in(self, request: web.BaseRequest) -> bool:
+        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+        if not self._token or (scheme.lower() == "bearer" and same_secret(given, self._token)):
+            return True
+        return same_secret(request.cookies.get(self._cookie, ""), cookie_of(self._token))
+
+    async def _sign_in(self, request: web.BaseRequest, here: PageAddress) -> web.Response:
+        form = parse_qs((await request.read()).decode(errors="replace"))
+        if not same_secret(form.get("token", [""])[0], self._token):
+            return self._ask_for_token(refused=True)
+        response = web.Response(status=303, headers={"Location": here.changed()})
+        secure = request.headers.get("X-Forwarded-Proto") == "https"
+        cookie = cookie_of(self._token)
+        response.set_cookie(self._cookie, cookie, httponly=True, samesite="Lax", secure=secure)
+        return response
+
+    def _ask_for_token(self, *, refused: bool) -> web.Response:
+        response = self._render("sign_in", 401, {"refused": refused, "variable": TOKEN_VARIABLE})
+        response.headers["WWW-Authenticate"] = "Bearer"
+        return response
+
+    def _probe(self, path: str) -> web.Response:
+        if path == "/readyz":
+            try:
+                self._watch.cluster(reachable=True)
+            except errors.HeadwaterError:
+                return web.Response(status=503, text="not ready: it cannot read the cluster\n")
+        status, content_type, body = self._monitor.answer(path)
+        return web.Response(status=status, body=body, headers={"Content-Type": content_type})
+
+    def _page(self, here: PageAddress, section: str, name: str) -> web.Response:
+        common = {"here": here, "section": section, "outage": None}
+        try:
+            if (view := _PAGES.get((section, bool(name)))) is None:
+                raise errors.PointNotFound("the console has no such page")
+            data = view(self._watch, here, *filter(None, [name]))
+            if problem := self._watch.problem:
+                data["outage"] = {**_problem(problem), "as_of": self._watch.cluster().tables.as_of}
+            status = _problem(data["error"])["status"] if data.get("error") else 200
+            return self._render(view.__name__, status, {**common, **data, "status": status})
+        except errors.HeadwaterError as error:
+            data = _problem(error)
+        except Exception:
+            log.exception("page %s failed", here.path)
+            data = _problem(RuntimeError("an unexpected error; the console's log has the details"))
+        return self._render("problem", data["status"], {**common, **data})
+
+    def _render(self, template: str, status: int, data: PageData) -> web.Response:
+        html = self._templates.get_template(f"{template}.html").render(data)
+        body = html.encode(errors="backslashreplace")
+        return web.Response(status=status, body=body, content_type="text/html", charset="utf-8")
+
+
+def _problem(error: Exception) -> PageData:
+    _, status, heading, verb = next(each for each in _PROBLEMS if isinstance(error, each[0]))
+    return {"status": status, "heading": heading, "verb": verb, "message": str(error)}
+
+
+def serve(
+    config: Config,
+    listening: socket.socket,
+    stop: threading.Event,
+    *,
+    token: str = "",
+    program: Sequence[str] = ("headwater",),
+) -> None:
+    """Serve on a socket from :func:`~.access.listen` until ``stop`` is set."""
+
+    async def run(site: ConsoleSite) -> None:
+        runner = web.ServerRunner(web.Server(site.handle, access_log=None), shutdown_timeout=1)
+        await runner.setup()
+        try:
+            await web.SockSite(runner, listening).start()
+            await asyncio.to_thread(stop.wait)
+        finally:
+            stop.set()
+            await runner.cleanup()
+
+    with closing(ConsoleSite(config, token, program, listening.getsockname()[1])) as site:
+        asyncio.run(run(site))

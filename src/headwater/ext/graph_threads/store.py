@@ -1,0 +1,580 @@
+"""Threads in agents without an owner: compare-and-set, group commit, pages and deletion.
+
+``state.data`` of the agent ``langgraph/THREAD`` has
+
+    langgraph_layout   1
+    thread_id          which the agent's id may have only as a hash
+    edition            random; new whenever blocks are replaced rather than appended
+    blocks             the head segment
+    pages, carried     the packed summaries of the pages; the weight with which the head began
+    loose              ids of pages that are being written or erased, so that no crash loses one
+    labels             as last set on the agent
+    host, fence        the hosted agent that runs the thread, and the token of its current run
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import secrets
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+from weakref import WeakValueDictionary
+
+from msgspec import msgpack
+
+from headwater import (
+    AgentNotFound,
+    AgentOwned,
+    Client,
+    Conflict,
+    Fenced,
+    HeadwaterError,
+    OutdatedService,
+    Recovered,
+    Session,
+    Unprovable,
+)
+from headwater.ext._common import agent_id
+from headwater.ext.graph_threads.history import (
+    LAYOUT,
+    LAYOUT_KEY,
+    PageSummary,
+    ThreadHistory,
+    blocks_of,
+)
+from headwater.ext.graph_threads.segment import (
+    BlockCodec,
+    CheckpointKey,
+    HistorySegment,
+    TaskWrite,
+    WholeCheckpoint,
+)
+
+T = TypeVar("T")
+ThreadWrite: TypeAlias = Callable[[ThreadHistory], object]
+"""Adds to a history, or raises before it does. Is called again after a conflict."""
+
+log = logging.getLogger("headwater.langgraph")
+
+PREFIX, PAGE_PREFIX = "langgraph/", "langgraph-page/"
+_SESSION = "langgraph"  # constant, because retention keeps snapshots for each session id
+_PATIENCE_S = 60.0
+_EARLY_WRITES_KEPT_S = 3600.0
+_THREAD_BYTES = 32 << 10  # in memory, beside its history
+_WORKERS = 16
+
+
+class _Outdated(Exception):
+    """Another writer has changed the thread; what was computed from it is void."""
+
+
+class _PageMissing(Exception):
+    """Normally, the thread was pruned or deleted meanwhile."""
+
+
+class _Stamp(NamedTuple):
+    """All of a thread's state that a write depends on."""
+
+    edition: str | None
+    blocks: int
+    last_block: bytes
+    fence: str | None
+
+
+class ThreadStore:
+    """A process's access to threads, with the recently used ones in memory."""
+
+    def __init__(self, connect: Callable[[], Client], codec: BlockCodec, cache_bytes: int) -> None:
+        self.connect, self.codec = connect, codec
+        self.workers = ThreadPoolExecutor(_WORKERS, "headwater-langgraph")
+        self._lock = threading.Lock()
+        self._threads: WeakValueDictionary[str, StoredThread] = WeakValueDictionary()
+        self._cached: OrderedDict[StoredThread, int] = OrderedDict()
+        self._free_bytes = cache_bytes
+        self._early: dict[tuple[str, CheckpointKey], tuple[float, list[TaskWrite]]] = {}
+
+    def thread(self, thread_id: object) -> StoredThread:
+        """The one object for a thread. No I/O."""
+        name = str(thread_id)
+        with self._lock:
+            if (thread := self._threads.get(name)) is None:
+                thread = self._threads[name] = StoredThread(self, name)
+            return thread
+
+    def note_use(self, thread: StoredThread, size_bytes: int) -> None:
+        """Keep a thread in memory, in place of the least recently used ones."""
+        evicted = []
+        with self._lock:
+            self._free_bytes += self._cached.pop(thread, 0) - size_bytes
+            self._cached[thread] = size_bytes
+            while self._free_bytes < 0 and len(self._cached) > 1:
+                oldest, freed = self._cached.popitem(last=False)
+                self._free_bytes += freed
+                evicted.append(oldest)
+        for oldest in evicted:
+            oldest.evict()
+
+    def keep_early(self, thread_id: str, key: CheckpointKey, writes: list[TaskWrite]) -> None:
+        """Keep writes until their checkpoint or its child is stored, which may be never."""
+        now = time.monotonic()
+        with self._lock:
+            self._early.setdefault((thread_id, key), (now, []))[1].extend(writes)
+            while True:
+                oldest, (since, _) = next(iter(self._early.items()))
+                if now - since < _EARLY_WRITES_KEPT_S or oldest == (thread_id, key):
+                    return
+                del self._early[oldest]
+
+    def early(self, thread_id: str, key: CheckpointKey) -> list[TaskWrite]:
+        """The writes that are kept for a checkpoint."""
+        with self._lock:
+            return self._early.get((thread_id, key), (0.0, []))[1].copy()
+
+    def drop_early(self, thread_id: str, key: CheckpointKey, stored: list[TaskWrite]) -> None:
+        """Stop keeping these writes."""
+        with self._lock:
+            kept = self._early.get((thread_id, key), (0.0, []))[1]
+            kept[:] = [write for write in kept if write not in stored]
+            if not kept:
+                self._early.pop((thread_id, key), None)
+
+    def load_page(self, page_id: str) -> HistorySegment:
+        """Read a page from the brokers."""
+        try:
+            data = self.connect().recover(page_id, upgrade=False).state.data
+        except AgentNotFound:
+            raise _PageMissing(page_id) from None
+        return HistorySegment(self.codec, blocks_of(data))
+
+    def thread_ids(self, labels: Mapping[str, Any] | None) -> list[str]:
+        """All threads, or those with these labels. Reads only states whose id is a hash."""
+        hw = self.connect()
+        ids = {id_ for id_ in hw.agents(labels=labels or None) if id_.startswith(PREFIX)}
+        hashed = {id_ for id_ in ids if agent_id(PREFIX, id_.removeprefix(PREFIX)) != id_}
+        names = [id_.removeprefix(PREFIX) for id_ in ids - hashed]
+        return sorted(names + [data["thread_id"] for data in self._data_of(hashed)])
+
+    def search(self, wanted: Callable[[HistorySegment], bool]) -> list[str]:
+        """The threads whose head is ``wanted``, and those with pages. Reads every thread."""
+        ids = [id_ for id_ in self.connect().agents() if id_.startswith(PREFIX)]
+        return [
+            data["thread_id"]
+            for data in self._data_of(ids)
+            if wanted(HistorySegment(self.codec, blocks_of(data))) or _pages_of(data)
+        ]
+
+    def _data_of(self, agent_ids: Collection[str]) -> Iterator[Mapping[str, Any]]:
+        for found in self.connect().recover_many(agent_ids) if agent_ids else ():
+            if isinstance(found, Recovered):
+                if LAYOUT_KEY in (data := found.state.data):
+                    yield data
+            elif not isinstance(found.error, AgentNotFound):
+                raise found.error
+
+
+class StoredThread:
+    """One thread. Any number of callers may use it; they take turns."""
+
+    def __init__(self, store: ThreadStore, thread_id: str) -> None:
+        self._store, self.thread_id = store, thread_id
+        self._agent_id = agent_id(PREFIX, thread_id)
+        self._lock = threading.Lock()
+        self._queue: deque[tuple[ThreadWrite, Future[None]]] = deque()
+        self._scheduled = False
+        self._session: Any = None
+        self._history: ThreadHistory | None = None
+        self._stamp = _stamp_of({})
+        self._stamp_version = -1
+        """The session's version at that stamp, to skip comparing it."""
+        self.had_checkpoints = False
+        """Whether this process has seen a checkpoint of the root graph since a run last began."""
+        self.last_put: CheckpointKey | None = None
+        """Set before that checkpoint is queued."""
+        self._labels: dict[str, str] = {}
+        self._added: list[tuple[CheckpointKey, list[TaskWrite]]] = []
+        self._needs_validation = False
+
+    # The session, and the history in memory.
+
+    @property
+    def _agent(self) -> Any:
+        if self._session is None:
+            self._session = self._store.connect().open(self._agent_id, session=_SESSION, claim=None)
+        return self._session
+
+    def _current(self) -> ThreadHistory:
+        """The history in the session's state; decodes only blocks that are new."""
+        if self._history is not None and self._agent.version == self._stamp_version:
+            return self._history
+        data, history = self._agent.state.data, self._history
+        blocks, stamp = blocks_of(data), _stamp_of(data)
+        known = [] if history is None else history.head.blocks
+        # A restore of the agent keeps the edition.
+        extends = len(known) <= len(blocks) and (not known or known[-1] == blocks[len(known) - 1])
+        if history is None or stamp.edition != self._stamp.edition or not extends:
+            history = self._history = ThreadHistory(
+                HistorySegment(self._store.codec),
+                _pages_of(data),
+                self._store.load_page,
+                self._store.connect().config.max_state_bytes,
+                data.get("carried", 0),
+            )
+        for block in blocks[len(history.head.blocks) :]:
+            history.head.take(block)
+        self._stamp, self._stamp_version = stamp, self._agent.version
+        self.had_checkpoints |= "" in history.head.latest
+        return history
+
+    def _is_outdated(self) -> bool:
+        self._agent.refresh()
+        return _stamp_of(self._agent.state.data) != self._stamp
+
+    def _forget(self) -> None:
+        session, self._session, self._history = self._session, None, None
+        self._stamp_version = -1
+        if session is not None:
+            session.release_soon()
+
+    def evict(self) -> None:
+        """Free the memory, unless a call is running."""
+        if self._lock.acquire(blocking=False):
+            try:
+                self._forget()
+            finally:
+                self._lock.release()
+
+    def _attempt(self, work: Callable[[], T], *, fresh: bool) -> T:
+        """With the lock: call ``work``, and again while other writers come first."""
+        began, pause_s = time.monotonic(), 0.0
+        try:
+            while True:
+                if fresh and self._session is not None:
+                    self._session.refresh()
+                try:
+                    return work()
+                except _PageMissing as missing:
+                    if not self._is_outdated():
+                        raise Unprovable(
+                            f"thread {self.thread_id!r}: the agent {missing} with a part of its "
+                            "history is missing; restore it, or delete the thread"
+                        ) from None
+                except (_Outdated, AgentOwned) as error:  # a deletion claims the agent briefly
+                    if time.monotonic() - began > _PATIENCE_S:
+                        raise Conflict(
+                            f"thread {self.thread_id!r}: other writers kept coming first; try again"
+                        ) from error
+                self._history, fresh = None, True
+                time.sleep(random.random() * pause_s)
+                pause_s = min(time.monotonic() - began, 0.25)
+        except BaseException:
+            self._forget()  # a change in doubt may still count, as that of any other writer
+            raise
+        finally:
+            weight = 0 if self._history is None else self._history.weight
+            self._store.note_use(self, _THREAD_BYTES + 3 * weight)
+
+    def read(self, select: Callable[[ThreadHistory], T], *, fresh: bool = True) -> T:
+        """What ``select`` takes from the history: the newest, or else the one last read."""
+        with self._lock:
+            return self._attempt(lambda: select(self._current()), fresh=fresh)
+
+    def _change(self, edit: Callable[[Any], T], after: _Stamp | None = None) -> T:
+        """Edit ``state.data``, provided that the history is still the one last read. ``after`` is
+        the stamp that results, if the caller knows it.
+        """
+        agent = self._agent
+        while agent.version == self._stamp_version or _stamp_of(agent.state.data) == self._stamp:
+            if self._stamp.edition is None:
+                _without_checkpoints(agent)
+            with suppress(Conflict):
+                with agent.change() as state:
+                    if self._stamp.edition is None:
+                        state.data = _new_data(self.thread_id)
+                    result = edit(state.data)
+                self._stamp = after or _stamp_of(agent.state.data)
+                self._stamp_version = agent.version
+                return result
+        raise _Outdated
+
+    # Group commit: the holder of the lock makes one change of all waiting writes.
+
+    def write(self, *writes: ThreadWrite) -> None:
+        """Apply writes in order, and wait until they are stored."""
+        waiting = [(write, Future[None]()) for write in writes]
+        try:
+            self._queue.extend(waiting)
+            with self._lock:
+                while not waiting[-1][1].done():
+                    self._commit_waiting()
+        except BaseException:
+            for _, done in waiting:
+                done.cancel()  # or the next write would store them, however much later
+            raise
+        for _, done in waiting:
+            done.result()
+
+    def write_soon(self, write: ThreadWrite) -> Future[None]:
+        """:meth:`write` by a worker. It cannot be cancelled."""
+        done = Future[None]()
+        done.set_running_or_notify_cancel()
+        self._queue.append((write, done))
+        if not self._scheduled:
+            self._scheduled = True
+            self._store.workers.submit(self._drain)
+        return done
+
+    def defer(self, key: CheckpointKey, writes: list[TaskWrite]) -> bool:
+        """Leave writes to the change that stores their checkpoint's child, if that is to come."""
+        if self.last_put != key:
+            return False
+        self._store.keep_early(self.thread_id, key, writes)
+        return self.last_put == key  # else the child may have missed them
+
+    def _drain(self) -> None:
+        with self._lock:
+            while self._queue:
+                self._commit_waiting()
+            self._scheduled = False
+            while self._queue:  # added just now, by a caller that relied on this worker
+                self._commit_waiting()
+
+    def _commit_waiting(self) -> None:
+        batch = [each for each in self._queue.copy() if not each[1].done()]
+        try:
+            errors = self._attempt(partial(self._commit, [w for w, _ in batch]), fresh=False)
+        except Exception as error:  # noqa: BLE001 - raised in each caller
+            errors = [error] * len(batch)
+        for (_, done), outcome in zip(batch, errors, strict=False):
+            with suppress(InvalidStateError):
+                if outcome is None:
+                    done.set_result(None)
+                else:
+                    done.set_exception(outcome)
+        while self._queue and self._queue[0][1].done():
+            self._queue.popleft()
+
+    def _commit(self, writes: list[ThreadWrite]) -> list[Exception | None]:
+        """Store as many of the writes as the head has room for; returns the outcome of each."""
+        history = self._current()
+        if history.is_full:
+            unused = self._replace(history, ())
+            try:
+                self._erase_loose(unused)
+            except HeadwaterError as error:
+                log.warning("thread %r: unused pages stay for now: %s", self.thread_id, error)
+            history = self._current()
+        self._labels, self._added, self._needs_validation = {}, [], False
+        stored = len(history.head.blocks)
+        errors: list[Exception | None] = []
+        for write in writes:
+            errors.append(_refusal_of(write, history))
+            if history.is_full:
+                break
+        if blocks := history.head.seal()[stored:]:
+            self._append(blocks)
+            self.had_checkpoints |= "" in history.head.latest
+        elif (self._needs_validation or any(errors)) and self._is_outdated():
+            raise _Outdated
+        for key, added in self._added:
+            self._store.drop_early(self.thread_id, key, added)
+        return errors
+
+    def _append(self, blocks: list[bytes]) -> None:
+        labels = self.labels | self._labels if self._labels else {}
+        if relabelled := bool(labels and labels != self.labels):
+            if self._stamp.edition is not None and self._is_outdated():
+                raise _Outdated
+            # First, so that a thread with content can always be found by its labels.
+            self._store.connect().set_labels(self._agent_id, labels)
+
+        def edit(data: Any) -> None:
+            data["blocks"].extend(blocks)
+            if relabelled:
+                data["labels"] = labels
+
+        edition, count, _, fence = self._stamp
+        after = _Stamp(edition, count + len(blocks), blocks[-1], fence)
+        self._change(edit, after if edition else None)
+
+    # Within a read or write.
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The thread's labels."""
+        return dict(self._agent.state.data.get("labels", {}))
+
+    def check_fence(self, token: str | None) -> None:
+        """Raise if the write is that of a hosted run that was replaced."""
+        if token is not None and token != self._stamp.fence:
+            raise Fenced(f"thread {self.thread_id!r} was deleted, or a newer run continues it")
+
+    def add(self, whole: WholeCheckpoint, labels: dict[str, str], history: ThreadHistory) -> None:
+        """Add a checkpoint, with the writes that came before it."""
+        history.add(whole)
+        for key in ((whole.info.ns, whole.info.parent or ""), whole.info.key):
+            if writes := self._store.early(self.thread_id, key):
+                history.add_writes(key, writes)
+                self._added.append((key, writes))
+        self._labels |= labels
+
+    def add_writes(
+        self, key: CheckpointKey, writes: list[TaskWrite], history: ThreadHistory, *, in_run: bool
+    ) -> None:
+        """Add writes, or keep them in memory until this process adds their checkpoint: no one can
+        read them before that, and if it was deleted they must not be stored.
+        """
+        if history.add_writes(key, writes):
+            self._added.append((key, writes))
+        else:
+            self._store.keep_early(self.thread_id, key, writes)
+        # A run has read or made its checkpoints here; other callers may know of newer ones.
+        self._needs_validation |= not in_run
+
+    # Pages.
+
+    def _replace(self, history: ThreadHistory, more: Iterable[WholeCheckpoint]) -> set[str]:
+        """Replace the history by ``history`` and ``more``, atomically; returns unused pages."""
+        written: list[str] = []
+        try:
+            history = self._with_room(history, written)
+            for whole in more:
+                history = self._with_room(history, written)
+                history.add(whole)
+            unused = self._change(partial(_install, history))
+        except (_Outdated, _PageMissing):
+            in_use = {page.agent_id for page in _pages_of(self._agent.state.data)}
+            self._erase(set(written) - in_use)
+            raise
+        self._history = history
+        return unused
+
+    def _with_room(self, history: ThreadHistory, written: list[str]) -> ThreadHistory:
+        if not history.is_full:
+            return history
+        page_id = PAGE_PREFIX + secrets.token_hex(16)
+        self._change(lambda data: data["loose"].append(page_id))
+        written.append(page_id)
+        with self._store.connect().agent(page_id, session=_SESSION, claim=None) as page:
+            _without_checkpoints(page)
+            try:
+                with page.change() as state:
+                    state.data = {LAYOUT_KEY: LAYOUT, "blocks": history.head.seal()}
+            except Conflict as error:  # the writer that came first has erased it
+                raise _Outdated from error
+        return history.after_paging(page_id)
+
+    def _erase(self, agent_ids: Iterable[str]) -> None:
+        for each in agent_ids:
+            with suppress(AgentNotFound):
+                self._store.connect().delete(each, erase=True)
+
+    def _erase_loose(self, page_ids: set[str]) -> None:
+        def edit(data: Any) -> None:
+            data["loose"] = [each for each in data["loose"] if each not in page_ids]
+
+        if page_ids:
+            self._erase(page_ids)
+            with suppress(_Outdated):  # the next replacement removes them from the list
+                self._change(edit)
+
+    # Whole threads.
+
+    def keep(self, choose: Callable[[ThreadHistory], Collection[CheckpointKey]]) -> None:
+        """Delete all checkpoints but those that ``choose`` returns."""
+
+        def rewrite(history: ThreadHistory) -> None:
+            kept = choose(history)
+            loose = self._agent.state.data.get("loose")
+            if loose or any(key not in kept for key in history.newest_first()):
+                self._erase_loose(self._replace(history.emptied(), history.only(kept)))
+
+        self.read(rewrite)
+
+    def delete(self) -> None:
+        """Erase the thread, its pages and its hosted agent. Decodes nothing, so needs no key."""
+
+        def empty(data: Any) -> set[str]:
+            data["fence"] = None
+            return _install(None, data)
+
+        def work() -> None:
+            if data := self._agent.state.data:
+                blocks_of(data)
+                self._stamp = _stamp_of(data)
+                self._erase(self._change(empty))
+            self._forget()
+            self._erase([self._agent_id])
+
+        with self._lock:
+            host = self._attempt(lambda: self._agent.state.data.get("host"), fresh=True)
+        self._erase([host] if host else [])  # without the lock: its step may be writing
+        with self._lock:
+            self._attempt(work, fresh=False)
+
+    def fence(self, host: Session) -> str:
+        """Refuse the writes of earlier hosted runs from now on; returns the new run's token."""
+        token = secrets.token_hex(8)
+
+        def take(_: ThreadHistory) -> None:
+            # Between reading and compare-and-set, so a former owner cannot undo its successor's.
+            host.ensure_ownership()
+            self._change(lambda data: data.update(host=host.agent_id, fence=token))
+
+        self.read(take)
+        return token
+
+
+def _refusal_of(write: ThreadWrite, history: ThreadHistory) -> Exception | None:
+    try:
+        write(history)
+    except _PageMissing:
+        raise
+    except Exception as error:  # noqa: BLE001 - raised in its caller
+        return error
+    return None
+
+
+def _without_checkpoints(agent: Any) -> None:
+    """Headwater's automatic checkpoints would be copies of a history that is in the state."""
+    with suppress(OutdatedService):
+        agent.set_checkpoint_policy(enabled=False)
+
+
+def _new_data(thread_id: str) -> dict[str, Any]:
+    data = {LAYOUT_KEY: LAYOUT, "thread_id": thread_id, "loose": []}
+    _install(None, data)
+    return data
+
+
+def _install(history: ThreadHistory | None, data: Any) -> set[str]:
+    """Begin a new edition. Returns the pages that are of no use from now on: those that it lacks,
+    and those that other writers are preparing from the old edition.
+    """
+    pages = history.pages if history else []
+    unused = {*data["loose"], *(page.agent_id for page in _pages_of(data))}
+    unused -= {page.agent_id for page in pages}
+    data.update(
+        edition=secrets.token_hex(8),
+        pages=msgpack.encode(pages),
+        carried=history.carried_bytes if history else 0,
+        loose=sorted(unused),
+        blocks=history.head.seal() if history else [],
+    )
+    return unused
+
+
+def _pages_of(data: Mapping[str, Any]) -> list[PageSummary]:
+    return msgpack.decode(data["pages"], type=list[PageSummary]) if "pages" in data else []
+
+
+def _stamp_of(data: Mapping[str, Any]) -> _Stamp:
+    blocks = data.get("blocks", ())
+    last = blocks[-1] if blocks else b""
+    return _Stamp(data.get("edition"), len(blocks), last, data.get("fence"))

@@ -1,0 +1,175 @@
+"""LangChain middleware that records model and tool calls in the effect ledger."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from headwater import AsyncSession, ConfigError, Session, current_agent
+from headwater.ext._common import needs_extra
+
+with needs_extra("langchain"):
+    from langchain.agents.middleware import AgentMiddleware, ModelRequest, ModelResponse
+    from langchain_core.messages import ToolMessage
+    from langgraph.checkpoint.serde.base import SerializerProtocol
+    from langgraph.config import get_config
+    from langgraph.errors import GraphBubbleUp, is_invalid_resume
+    from langgraph.prebuilt.tool_node import ToolCallRequest, msg_content_output
+
+__all__ = ["HeadwaterMiddleware"]
+
+_SERIALIZED = "langchain.serialized"
+_TASKS_COUNTED = 10_000
+
+
+class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
+    """Makes each model and tool call an effect of the current agent, so that a continued run
+    repeats no finished call. Outside of a hosted step or ``hw.agent()`` block it does nothing.
+
+    A tool call that was begun and did not return is unknown, and is not repeated before that is
+    decided. ``idempotent`` names the tools that may be repeated, as models may; True means all.
+    """
+
+    def __init__(self, *, idempotent: Iterable[Any] | bool = ()) -> None:
+        super().__init__()
+        self._all_idempotent = idempotent is True
+        if isinstance(idempotent, bool):
+            idempotent = ()
+        tools = [idempotent] if isinstance(idempotent, str) else idempotent
+        self._idempotent = {getattr(t, "name", None) or getattr(t, "__name__", t) for t in tools}
+        self._answers: WeakKeyDictionary[Session, Counter[str]] = WeakKeyDictionary()
+        """By task: other middleware may ask the model several times in one."""
+
+    def wrap_model_call(self, request: ModelRequest[Any], handler: Callable[..., Any]) -> Any:
+        """The model's response, or the recorded one."""
+        if (task := _current_task(request)) is None:
+            return handler(request)
+        found = self._model_call(task).make(lambda: _fields_of(handler(request)))
+        return self._response(task, found)
+
+    async def awrap_model_call(
+        self, request: ModelRequest[Any], handler: Callable[..., Awaitable[Any]]
+    ) -> Any:
+        """See :meth:`wrap_model_call`."""
+        if (task := _current_task(request)) is None:
+            return await handler(request)
+
+        async def ask() -> Any:
+            return _fields_of(await handler(request))
+
+        return self._response(task, await self._model_call(task).make_async(ask))
+
+    def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[..., Any]) -> Any:
+        """The tool's result, or the recorded one."""
+        if (task := _current_task(request)) is None:
+            return handler(request)
+        return self._tool_call(task, request).make(lambda: handler(request))
+
+    async def awrap_tool_call(
+        self, request: ToolCallRequest, handler: Callable[..., Awaitable[Any]]
+    ) -> Any:
+        """See :meth:`wrap_tool_call`."""
+        if (task := _current_task(request)) is None:
+            return await handler(request)
+        return await self._tool_call(task, request).make_async(lambda: handler(request))
+
+    def _model_call(self, task: _GraphTask) -> _LedgerCall:
+        number = self._answers.setdefault(task.agent, Counter())[task.id]
+        return _LedgerCall(task, "model", f"model-{number}@{task.id}", idempotent=True)
+
+    def _response(self, task: _GraphTask, fields: dict[str, Any]) -> ModelResponse[Any]:
+        answers = self._answers[task.agent]
+        answers[task.id] += 1
+        for finished in (
+            list(answers)[: _TASKS_COUNTED // 2] if len(answers) > _TASKS_COUNTED else ()
+        ):
+            answers.pop(finished, None)
+        return ModelResponse(**fields)
+
+    def _tool_call(self, task: _GraphTask, request: ToolCallRequest) -> _LedgerCall:
+        name, id_ = request.tool_call["name"], request.tool_call["id"]
+        idempotent = self._all_idempotent or name in self._idempotent
+        return _LedgerCall(task, name, f"{id_}@{task.id}", idempotent, id_)
+
+
+@dataclass(frozen=True, slots=True)
+class _GraphTask:
+    agent: Session
+    id: str
+    serde: SerializerProtocol
+
+
+def _current_task(request: Any) -> _GraphTask | None:
+    if (agent := current_agent()) is None:
+        return None
+    given = get_config()["configurable"]
+    saver = given.get("__pregel_checkpointer")
+    if not saver or given.get("__pregel_durability") != "sync":
+        raise ConfigError(
+            "HeadwaterMiddleware finds a call again by its checkpoint, which must be stored first: "
+            "give the graph a checkpointer, and invoke it with durability='sync'"
+        )
+    return _GraphTask(agent, request.runtime.execution_info.task_id, saver.serde)
+
+
+def _fields_of(response: ModelResponse[Any]) -> dict[str, Any]:
+    return {"result": response.result, "structured_response": response.structured_response}
+
+
+@dataclass(slots=True)
+class _LedgerCall:
+    """One call. Its result is serialized like the graph's state, and so encrypted like it."""
+
+    task: _GraphTask
+    name: str
+    key: str
+    idempotent: bool
+    tool_call_id: str | None = None
+    returned: Any = None
+
+    def make(self, call: Callable[[], Any]) -> Any:
+        agent = self.task.agent
+        try:
+            with agent.effect(self.name, key=self.key, idempotent=self.idempotent) as effect:
+                recorded = effect.run(lambda: self._dump(call()))
+        except Exception as error:
+            if self._is_run_again(error):
+                agent.effect.withdraw(self.key)
+            raise
+        agent.flush()  # or the thread could get ahead of the ledger
+        return self._load(recorded)
+
+    async def make_async(self, call: Callable[[], Awaitable[Any]]) -> Any:
+        async def dumped() -> Any:
+            return self._dump(await call())
+
+        agent = AsyncSession(self.task.agent)
+        try:
+            async with agent.effect(self.name, key=self.key, idempotent=self.idempotent) as effect:
+                recorded = await effect.run(dumped)
+        except Exception as error:
+            if self._is_run_again(error):
+                await agent.effect.withdraw(self.key)
+            raise
+        await agent.flush()
+        return self._load(recorded)
+
+    def _is_run_again(self, error: Exception) -> bool:
+        """By LangGraph's contract, code that calls ``interrupt()`` runs again from its start."""
+        is_control = isinstance(error, GraphBubbleUp) or is_invalid_resume(error)
+        return is_control and not self.idempotent
+
+    def _dump(self, result: Any) -> Any:
+        self.returned = result
+        return {_SERIALIZED: self.task.serde.dumps_typed(result)}
+
+    def _load(self, recorded: Any) -> Any:
+        if self.returned is not None:
+            return self.returned
+        if isinstance(recorded, dict) and _SERIALIZED in recorded:
+            return self.task.serde.loads_typed(recorded[_SERIALIZED])
+        content: Any = msg_content_output(recorded)  # given to confirm()
+        return ToolMessage(content, name=self.name, tool_call_id=self.tool_call_id)

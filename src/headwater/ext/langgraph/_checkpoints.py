@@ -1,0 +1,242 @@
+"""Between LangGraph's checkpoints and their stored form, and the rules for adding one. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    Checkpoint,
+    CheckpointTuple,
+    TranscriptConflictError,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.checkpoint.serde.types import _TranscriptRef, _TranscriptWrite
+from msgspec import structs
+
+from headwater import ConfigError, Conflict, PointNotFound
+from headwater.ext.graph_threads.history import ThreadHistory
+from headwater.ext.graph_threads.segment import (
+    CheckpointInfo,
+    Serialized,
+    TaskWrite,
+    TranscriptRow,
+    WholeCheckpoint,
+)
+
+_INTERNAL_CHANNELS = ("__", "branch:", "join:")
+_is_generated_id = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-6[0-9a-f-]{21}").fullmatch  # UUID 6
+
+
+class AddressedId(str):
+    """The id of a checkpoint that was asked for by id. LangGraph passes it back as the parent of
+    the next one, which is then a deliberate fork, not a race.
+    """
+
+    __slots__ = ()
+
+
+def place_of(config: RunnableConfig) -> tuple[str, str, str | None]:
+    """Thread, namespace and checkpoint id."""
+    given = config.get("configurable", {})
+    if given.get("thread_id") is None:
+        raise ConfigError("the config names no thread: pass {'configurable': {'thread_id': ...}}")
+    id_ = given.get("checkpoint_id")
+    return str(given["thread_id"]), given.get("checkpoint_ns") or "", str(id_) if id_ else None
+
+
+def config_of(thread_id: str, ns: str, id_: str) -> RunnableConfig:
+    """The config that names a checkpoint."""
+    return {"configurable": {"thread_id": thread_id, "checkpoint_ns": ns, "checkpoint_id": id_}}
+
+
+def is_in_run(config: RunnableConfig) -> bool:
+    """Whether a running graph makes the call."""
+    return "__pregel_runtime" in config["configurable"]
+
+
+def dump(serde: SerializerProtocol, value: Any) -> Serialized:
+    """A value as immutable bytes."""
+    type_, data = serde.dumps_typed(value)
+    return type_, bytes(data)
+
+
+def dump_writes(
+    serde: SerializerProtocol, writes: Iterable[tuple[str, Any]], task_id: str, task_path: str
+) -> list[TaskWrite]:
+    """The writes of one task."""
+    return [
+        (task_path, task_id, WRITES_IDX_MAP.get(name, n), name, dump(serde, value))
+        for n, (name, value) in enumerate(writes)
+    ]
+
+
+def load_tuple(
+    serde: SerializerProtocol, thread_id: str, whole: WholeCheckpoint, *, addressed: bool
+) -> CheckpointTuple:
+    """A stored checkpoint as LangGraph reads it."""
+    info, load, as_id = whole.info, serde.loads_typed, AddressedId if addressed else str
+    values = {name: load(value) for name, value in whole.values.items()}
+    values |= {name: _TranscriptRef(*pointer) for name, pointer in info.pointers.items()}
+    return CheckpointTuple(
+        config_of(thread_id, info.ns, as_id(info.id)),
+        load(info.body) | {"channel_values": values},
+        load(info.metadata),
+        config_of(thread_id, info.ns, info.parent) if info.parent else None,
+        [(task, name, load(value)) for _, task, _, name, value in whole.writes],
+    )
+
+
+class NewCheckpoint:
+    """The arguments of one ``put``, with what has changed serialized at once."""
+
+    def __init__(
+        self,
+        serde: SerializerProtocol,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: Mapping[str, Any],
+        changed: Collection[str],
+    ) -> None:
+        self._serde, self._config, self._metadata, self._changed = serde, config, metadata, changed
+        self._thread_id, ns, parent = place_of(config)
+        self._versions = checkpoint.get("channel_versions", {})
+        body: dict[str, Any] = dict(checkpoint)
+        self._values: dict[str, Any] = {}
+        self._appends: dict[str, _TranscriptWrite] = {}
+        for name, value in body.pop("channel_values", {}).items():
+            if isinstance(value, _TranscriptRef):
+                value = _TranscriptWrite(value.transcript_id, value.head, value.head)
+            (self._appends if isinstance(value, _TranscriptWrite) else self._values)[name] = value
+        self._dumped = {k: dump(serde, v) for k, v in self._values.items() if k in changed}
+        self._rows = {
+            name: [(entry.message_id, dump(serde, entry.value)) for entry in append.entries]
+            for name, append in self._appends.items()
+        }
+        root = (metadata.get("parents") or {}).get("") if ns else None
+        self.info = CheckpointInfo(
+            ns=ns,
+            id=str(checkpoint["id"]),
+            parent=None if parent == checkpoint["id"] else parent,
+            body=dump(serde, body),
+            metadata=dump(serde, metadata),
+            root=str(root) if root else None,
+            derived=[],
+            versions={},
+            pointers={name: (a.transcript_id, a.head) for name, a in self._appends.items()},
+        )
+
+    def check_not_late(self, history: ThreadHistory, had_checkpoints: bool) -> None:
+        """Raise if it continues from a checkpoint that was deleted."""
+        info = self.info
+        if info.parent is None:
+            # A subgraph may save before its root graph does, so a missing root proves nothing.
+            is_late = info.root is not None and had_checkpoints and history.latest("") is None
+        elif history.find(info.ns, info.parent) or history.find(*info.key):
+            is_late = False
+        else:
+            begins_thread = is_in_run(self._config) and self._metadata.get("step") == -1
+            is_late = bool(_is_generated_id(info.parent)) and not begins_thread
+        if is_late:
+            raise PointNotFound(
+                f"thread {self._thread_id!r} has no checkpoint {info.parent or info.root} to "
+                "continue from: it was deleted, or never stored"
+            )
+
+    def check_no_rival(self, history: ThreadHistory) -> None:
+        """Raise if another run has continued from the same checkpoint."""
+        info, given = self.info, self._config["configurable"].get("checkpoint_id")
+        if isinstance(given, AddressedId) or self._metadata.get("source") == "fork":
+            return
+        if info.parent is None:
+            has_rival = not info.ns and history.latest("") is not None
+        else:
+            has_rival = history.has_child(info.ns, info.parent)
+        if has_rival and history.find(*info.key) is None:
+            raise Conflict(
+                f"thread {self._thread_id!r}: another run has continued it meanwhile, and "
+                "on_conflict is 'refuse'; look at its state, and invoke the graph again"
+            )
+
+    def whole(self, history: ThreadHistory | None = None) -> WholeCheckpoint:
+        """All of it. Unchanged values come from its parent in ``history``; without a history, it
+        has no transcripts.
+        """
+        values = dict(self._dumped)
+        if history is not None and (found := history.find(self.info.ns, self.info.parent)):
+            segment, parent = found
+            for name, version in parent.info.versions.items():
+                same = version is not None and version == self._versions.get(name)
+                if same and name not in self._changed and name not in self._appends:
+                    values[name] = segment.value(parent.values[name])
+        values |= {k: dump(self._serde, v) for k, v in self._values.items() if k not in values}
+        derived = {name for name in self._versions if not name.startswith(_INTERNAL_CHANNELS)}
+        derived.update(self._metadata.get("counters_since_delta_snapshot") or ())
+        info = structs.replace(
+            self.info,
+            derived=sorted(derived - values.keys() - self._appends.keys()),
+            versions={name: self._versions.get(name) for name in values},
+        )
+        transcripts = self._transcripts(history) if history and self._appends else {}
+        return WholeCheckpoint(info=info, values=values, transcripts=transcripts)
+
+    def _transcripts(self, history: ThreadHistory) -> dict[str, list[TranscriptRow]]:
+        found: dict[str, list[TranscriptRow]] = {}
+        stored = history.find(*self.info.key)
+        for name, append in self._appends.items():
+            rows = self._rows[name]
+            _require(append, append.transcript_id not in found, "two channels write to it")
+            has_ids = all(id_ and isinstance(id_, str) for id_, _ in rows)
+            _require(append, has_ids, "an entry has no message id")
+            own = history.transcript(self.info.ns, append.transcript_id)
+            if stored is None:
+                found[append.transcript_id] = self._rows_before(name, own, history) + rows
+                continue
+            same = stored[1].info.pointers.get(name) == self.info.pointers[name]
+            _require(append, same, "the checkpoint is stored with another pointer")
+            found[append.transcript_id] = own = own or []
+            if [id_ for id_, _ in own[append.base : append.head]] != [id_ for id_, _ in rows]:
+                raise _taken(append)
+        return found
+
+    def _rows_before(
+        self, name: str, own: list[TranscriptRow] | None, history: ThreadHistory
+    ) -> list[TranscriptRow]:
+        """The rows that an append follows, if it keeps LangGraph's rules for transcripts."""
+        append, ns = self._appends[name], self.info.ns
+        base, origin, fork = append.base, append.parent_transcript_id, append.fork_seq
+        in_order = [e.seq for e in append.entries] == list(range(base + 1, append.head + 1))
+        _require(append, in_order and 0 <= base <= append.head, "entries do not lead to its head")
+        _require(append, (origin is None) == (fork is None), "a fork needs a parent and a position")
+        parent = history.find(ns, self.info.parent)
+        heads = dict(parent[1].info.pointers.values()) if parent else {}
+        shared = (history.transcript(ns, origin) or [])[:fork] if origin else []
+        if own is None:
+            _require(append, name in self._changed, "an unchanged channel names no stored one")
+            _require(append, base == (fork or 0), "a new one begins at 0, or where it forks")
+            reachable = origin is None or base <= heads.get(origin, -1)
+            _require(append, reachable, "it forks from entries that the parent checkpoint lacks")
+            return shared
+        _require(append, own[: fork or 0] == shared, "it is not a fork of that parent")
+        if name in self._changed:
+            follows = heads.get(append.transcript_id) == base
+            _require(append, follows, "its base is not the head in the parent checkpoint")
+        else:
+            _require(append, base == append.head <= len(own), "an unchanged channel adds entries")
+        if append.entries and len(own) > base:
+            raise _taken(append)
+        return own[:base]
+
+
+def _require(append: _TranscriptWrite, condition: bool, otherwise: str) -> None:
+    if not condition:
+        raise ValueError(f"transcript {append.transcript_id}: {otherwise}")
+
+
+def _taken(append: _TranscriptWrite) -> TranscriptConflictError:
+    return TranscriptConflictError(
+        f"transcript {append.transcript_id} has other entries after {append.base}"
+    )

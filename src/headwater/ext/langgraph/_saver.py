@@ -1,0 +1,446 @@
+"""LangGraph's ``BaseCheckpointSaver`` on Headwater."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import copy
+import os
+import random
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Literal, Self, TypeVar
+from uuid import UUID
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    DeltaChannelHistory,
+    get_checkpoint_metadata,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.types import _Transcript, _TranscriptEntry, _TranscriptRef
+
+from headwater import AsyncClient, Client, ConfigError, Conflict
+from headwater.ext._common import client_of
+from headwater.ext.graph_threads.history import ThreadHistory
+from headwater.ext.graph_threads.segment import (
+    BlockCodec,
+    CheckpointInfo,
+    CheckpointKey,
+    Cipher,
+    WholeCheckpoint,
+)
+from headwater.ext.graph_threads.store import StoredThread, ThreadStore, ThreadWrite
+from headwater.ext.langgraph._checkpoints import (
+    NewCheckpoint,
+    config_of,
+    dump_writes,
+    is_in_run,
+    load_tuple,
+    place_of,
+)
+
+T = TypeVar("T")
+
+FENCE = "__headwater_fence"
+"""In ``configurable``: the token of a hosted run."""
+
+_START_PATH = "~__pregel_pull, __start__"
+_LISTED_AT_ONCE = 200
+_COPIED_AT_ONCE = 16
+
+
+class HeadwaterSaver(BaseCheckpointSaver[Any]):
+    """Stores LangGraph's threads in Headwater, for synchronous and asynchronous graphs.
+
+    ``hw`` is a connection; without one, the first call connects with the settings of the
+    environment. Of two runs that continue from the same checkpoint, ``on_conflict="fork"`` stores
+    both, and ``"refuse"`` raises :class:`~headwater.Conflict` in the one that saves second.
+    ``labels`` are keys of a run's ``configurable`` or ``metadata`` whose values label its thread,
+    for :meth:`threads`. Recently used threads stay in memory, up to about ``cache_bytes``.
+    """
+
+    def __init__(
+        self,
+        hw: Client | AsyncClient | None = None,
+        *,
+        serde: SerializerProtocol | None = None,
+        on_conflict: Literal["fork", "refuse"] = "fork",
+        labels: Iterable[str] = (),
+        compress: bool = True,
+        cache_bytes: int = 256 << 20,
+    ) -> None:
+        if on_conflict not in ("fork", "refuse"):
+            raise ConfigError(f"on_conflict must be 'fork' or 'refuse', not {on_conflict!r}")
+        if isinstance(labels, Mapping):
+            raise ConfigError("labels are keys of a run's config, such as ['user_id'], not values")
+        if type(cache_bytes) is not int or cache_bytes < 0:
+            raise ConfigError(f"cache_bytes must be a number of bytes, not {cache_bytes!r}")
+        super().__init__(serde=serde)
+        self._hw = None if hw is None else client_of(hw)
+        self._refuses, self._label_keys = on_conflict == "refuse", as_names(labels)
+        self._compress, self._cache_bytes = compress, cache_bytes
+        self._stores: dict[tuple[int, Client | None, int], ThreadStore] = {}
+        """Shared with the shallow copies that LangGraph makes, but not with forked processes."""
+
+    @property
+    def _store(self) -> ThreadStore:
+        cipher = _unwrapped(self.serde)[1]
+        key = os.getpid(), self._hw, id(cipher)
+        if key not in self._stores:
+            codec = BlockCodec(cipher=cipher, compress=self._compress)
+            store = ThreadStore(partial(client_of, self._hw), codec, self._cache_bytes)
+            self._stores.setdefault(key, store)
+        return self._stores[key]
+
+    @property
+    def _serde(self) -> SerializerProtocol:
+        return _unwrapped(self.serde)[0]
+
+    def _with_default(self, hw: Client) -> Self:
+        """This saver, with ``hw`` unless it was given a connection."""
+        bound = copy.copy(self)
+        bound._hw = self._hw or hw
+        return bound
+
+    def get_next_version(self, current: Any, channel: None = None) -> Any:
+        """A version in the form of LangGraph's own savers; a number after a number."""
+        if isinstance(current, int | float):
+            return current + 1
+        number = 0 if current is None else int(current.partition(".")[0])
+        return f"{number + 1:032}.{random.getrandbits(32):08x}"
+
+    # Reading.
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """The checkpoint that ``config`` names, or the thread's latest, by any process."""
+        thread_id, ns, id_ = place_of(config)
+        thread = self._store.thread(thread_id)
+
+        def select(history: ThreadHistory) -> WholeCheckpoint | None:
+            if not ns and is_in_run(config):
+                thread.had_checkpoints = history.latest("") is not None
+            return history.whole(ns, id_ or history.latest(ns))
+
+        if (whole := thread.read(select)) is None:
+            return None
+        return load_tuple(self._serde, thread_id, whole, addressed=self._refuses and bool(id_))
+
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,  # noqa: A002 - LangGraph's name
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        """Checkpoints, newest first. Without a thread in ``config``, it reads every thread."""
+        given = (config or {}).get("configurable", {})
+        ns, id_ = given.get("checkpoint_ns"), str(given.get("checkpoint_id") or "")
+        bound = str((before or {}).get("configurable", {}).get("checkpoint_id") or "")
+        limit = None if limit is None else max(limit, 0)
+
+        def matches(info: CheckpointInfo) -> bool:
+            if (id_ and info.id != id_) or (bound and info.id >= bound):
+                return False
+            metadata = self._serde.loads_typed(info.metadata) if filter else {}
+            return all(metadata.get(key) == value for key, value in (filter or {}).items())
+
+        def of(thread_id: str) -> Iterator[tuple[str, str, str]]:
+            keys = _listed(self._store.thread(thread_id), ns, id_ or bound, matches, limit)
+            return ((key[1], key[0], thread_id) for key in islice(keys, limit))
+
+        found: Iterable[tuple[str, str, str]]
+        if given.get("thread_id") is not None:
+            found = of(str(given["thread_id"]))
+        else:
+            found = sorted((k for t in self._search(matches) for k in of(t)), reverse=True)[:limit]
+        for each_id, each_ns, thread_id in found:
+            select = partial(ThreadHistory.whole, ns=each_ns, id_=each_id)
+            if whole := self._store.thread(thread_id).read(select, fresh=False):
+                yield load_tuple(self._serde, thread_id, whole, addressed=self._refuses)
+
+    def _search(self, matches: Callable[[CheckpointInfo], bool]) -> Sequence[str]:
+        return self._store.search(
+            lambda head: any(matches(entry.info) for entry in head.checkpoints.values())
+        )
+
+    def threads(self, labels: Mapping[str, Any] | None = None) -> builtins.list[str]:
+        """The ids of all threads, or of those with these labels; ``...`` matches any value."""
+        wanted = {key: v if v in (None, ...) else str(v) for key, v in (labels or {}).items()}
+        return self._store.thread_ids(wanted)
+
+    def get_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
+        """The messages that a checkpoint's ``TranscriptChannel`` points to."""
+        thread_id, ns, _ = place_of(config)
+        rows = self._store.thread(thread_id).read(
+            lambda history: tuple(history.transcript(ns, ref.transcript_id) or ()),
+            fresh=not is_in_run(config),
+        )
+        if not 0 <= ref.head <= len(rows):
+            raise ValueError(f"transcript {ref.transcript_id} ends at {len(rows)}, not {ref.head}")
+        load = self._serde.loads_typed
+        entries = [
+            _TranscriptEntry(seq, id_, load(value))
+            for seq, (id_, value) in enumerate(rows[: ref.head], 1)
+        ]
+        return _Transcript(ref.transcript_id, entries, len(rows) > ref.head)
+
+    def get_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """For each ``DeltaChannel``: its last value before a checkpoint, and the writes since."""
+        thread_id, ns, id_ = place_of(config)
+        pasts = self._store.thread(thread_id).read(
+            lambda history: history.past((ns, id_ or history.latest(ns) or ""), channels),
+            fresh=not is_in_run(config),
+        )
+        found: dict[str, DeltaChannelHistory] = {}
+        load = self._serde.loads_typed
+        for name, (seed, writes) in pasts.items():
+            found[name] = {"writes": [(task, name, load(value)) for task, value in writes]}
+            if seed is not None:
+                found[name]["seed"] = load(seed)
+        return found
+
+    # Writing.
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Store a checkpoint. Raises :class:`~headwater.PointNotFound` if its parent is deleted."""
+        thread, write = self._putting(config, checkpoint, metadata, new_versions)
+        thread.write(write)
+        return config_of(*place_of(config)[:2], checkpoint["id"])
+
+    def _putting(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> tuple[StoredThread, ThreadWrite]:
+        thread = self._store.thread(place_of(config)[0])
+        metadata = get_checkpoint_metadata(config, metadata)
+        new = NewCheckpoint(self._serde, config, checkpoint, metadata, new_versions)
+        thread.last_put = new.info.key
+        labels = self._labels_in(config["configurable"], config.get("metadata") or {}, metadata)
+
+        def write(history: ThreadHistory) -> None:
+            thread.check_fence(config["configurable"].get(FENCE))
+            new.check_not_late(history, thread.had_checkpoints)
+            if self._refuses:
+                new.check_no_rival(history)
+            thread.add(new.whole(history), labels, history)
+
+        return thread, write
+
+    def _labels_in(self, *sources: Mapping[str, Any]) -> dict[str, str]:
+        keys = self._label_keys
+        return {k: str(each[k]) for each in sources for k in keys if each.get(k) is not None}
+
+    def put_writes(
+        self,
+        config: RunnableConfig,
+        writes: Sequence[tuple[str, Any]],
+        task_id: str,
+        task_path: str = "",
+    ) -> None:
+        """Store a task's writes. Writes that precede their checkpoint are stored with it."""
+        thread, write = self._putting_writes(config, writes, task_id, task_path)
+        if write is not None:
+            thread.write(write)
+
+    def _putting_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str
+    ) -> tuple[StoredThread, ThreadWrite | None]:
+        thread_id, ns, id_ = place_of(config)
+        if id_ is None:
+            raise ConfigError("put_writes needs a config with a checkpoint_id")
+        thread = self._store.thread(thread_id)
+        rows = dump_writes(self._serde, writes, task_id, path)
+        # That task only distributes the stored input, and the next checkpoint follows at once.
+        is_start = path == _START_PATH and is_in_run(config) and all(r[2] >= 0 for r in rows)
+        if is_start and thread.defer((ns, id_), rows):
+            return thread, None
+
+        def write(history: ThreadHistory) -> None:
+            thread.check_fence(config["configurable"].get(FENCE))
+            thread.add_writes((ns, id_), rows, history, in_run=is_in_run(config))
+
+        return thread, write
+
+    # Whole threads.
+
+    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Add a thread's history and labels to another. If it is interrupted, call it again."""
+        source = self._store.thread(source_thread_id)
+        keys, labels = source.read(lambda history: ([*history.newest_first()], source.labels))
+
+        def copies() -> Iterator[tuple[WholeCheckpoint, dict[str, str]]]:
+            for ns, id_ in reversed(keys):
+                whole = source.read(partial(ThreadHistory.whole, ns=ns, id_=id_), fresh=False)
+                if whole is None:
+                    raise Conflict(f"thread {source.thread_id!r} was pruned while it was copied")
+                yield whole, labels
+
+        if source.thread_id != str(target_thread_id):
+            self._add_all(target_thread_id, copies())
+
+    def _add_all(
+        self, thread_id: str, labelled: Iterator[tuple[WholeCheckpoint, dict[str, str]]]
+    ) -> None:
+        thread = self._store.thread(thread_id)
+        while batch := [partial(thread.add, *each) for each in islice(labelled, _COPIED_AT_ONCE)]:
+            thread.write(*batch)
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Delete all but what the threads continue from; with ``"delete"``, the threads."""
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"strategy must be 'keep_latest' or 'delete', not {strategy!r}")
+        for thread in map(self._store.thread, as_names(thread_ids)):
+            if strategy == "delete":
+                thread.delete()
+            else:
+                thread.keep(ThreadHistory.current)
+
+    def delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Delete the checkpoints of runs; later ones keep their state. Reads every thread."""
+        runs = set(as_names(run_ids))
+
+        def matches(info: CheckpointInfo) -> bool:
+            run_id = self._serde.loads_typed(info.metadata).get("run_id")
+            return run_id is not None and str(run_id) in runs
+
+        for thread in map(self._store.thread, self._search(matches) if runs else ()):
+            thread.keep(lambda history: {i.key for i in history.infos() if not matches(i)})
+
+    def delete_thread(self, thread_id: str) -> None:
+        """Erase a thread, and the hosted agent that runs it. A run in progress fails."""
+        self._store.thread(thread_id).delete()
+
+    # The same for asyncio. A call that is cancelled still ends, in the background.
+
+    async def _call(self, call: Callable[..., T], *args: Any, **options: Any) -> T:
+        return await asyncio.wrap_future(self._store.workers.submit(call, *args, **options))
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """See :meth:`get_tuple`."""
+        return await self._call(self.get_tuple, config)
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,  # noqa: A002 - LangGraph's name
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        """See :meth:`list`."""
+        found = self.list(config, filter=filter, before=before, limit=limit)
+        while each := await self._call(lambda: next(found, None)):
+            yield each
+
+    async def athreads(self, labels: Mapping[str, Any] | None = None) -> builtins.list[str]:
+        """See :meth:`threads`."""
+        return await asyncio.to_thread(self.threads, labels)
+
+    async def aget_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
+        """See :meth:`get_transcript`."""
+        return await self._call(self.get_transcript, config=config, ref=ref)
+
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """See :meth:`get_delta_channel_history`."""
+        return await self._call(self.get_delta_channel_history, config=config, channels=channels)
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """See :meth:`put`."""
+        thread, write = self._putting(config, checkpoint, metadata, new_versions)
+        await asyncio.wrap_future(thread.write_soon(write))
+        return config_of(*place_of(config)[:2], checkpoint["id"])
+
+    async def aput_writes(
+        self,
+        config: RunnableConfig,
+        writes: Sequence[tuple[str, Any]],
+        task_id: str,
+        task_path: str = "",
+    ) -> None:
+        """See :meth:`put_writes`."""
+        thread, write = self._putting_writes(config, writes, task_id, task_path)
+        if write is not None:
+            await asyncio.wrap_future(thread.write_soon(write))
+
+    async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """See :meth:`copy_thread`."""
+        await asyncio.to_thread(self.copy_thread, source_thread_id, target_thread_id)
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """See :meth:`prune`."""
+        await asyncio.to_thread(self.prune, thread_ids, strategy=strategy)
+
+    async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """See :meth:`delete_for_runs`."""
+        await asyncio.to_thread(self.delete_for_runs, run_ids)
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        """See :meth:`delete_thread`."""
+        await asyncio.to_thread(self.delete_thread, thread_id)
+
+
+def as_names(given: Iterable[object] | UUID) -> list[str]:
+    """Several names, or one: a text is not taken for its characters."""
+    return [str(given)] if isinstance(given, str | UUID) else [str(each) for each in given]
+
+
+def _unwrapped(serde: SerializerProtocol) -> tuple[SerializerProtocol, Cipher | None]:
+    """Serializer and cipher. Ciphertexts have no deltas, so the deltas are encrypted instead."""
+    if (
+        isinstance(serde, EncryptedSerializer)
+        and type(serde).dumps_typed is EncryptedSerializer.dumps_typed
+    ):
+        return serde.serde, serde.cipher
+    return serde, None
+
+
+def _listed(
+    thread: StoredThread,
+    ns: str | None,
+    until: str,
+    matches: Callable[[CheckpointInfo], bool],
+    limit: int | None,
+) -> Iterator[CheckpointKey]:
+    """Matching checkpoints, newest first, read in batches: the thread is not locked between."""
+    count = min(limit or _LISTED_AT_ONCE, _LISTED_AT_ONCE)
+    last: CheckpointKey | None = None
+
+    def select(history: ThreadHistory) -> list[CheckpointKey]:
+        infos = history.infos(ns, last[1] if last else until)
+        unseen = (info for info in infos if last is None or (info.id, info.ns) < last[::-1])
+        return [info.key for info in islice(filter(matches, unseen), count)]
+
+    while True:
+        batch = thread.read(select, fresh=last is None)
+        yield from batch
+        if len(batch) < count:
+            return
+        last = batch[-1]

@@ -1,0 +1,269 @@
+"""Alerts: the escalations that are not resolved, by name and with what to do about them.
+
+An escalation is either that of a failure, or that of a :class:`Condition`. The latter has no other
+records, and its id ends with the name of its alert.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.fleet.components import SERVICES, agent_component, role_of
+from headwater.fleet.conditions import Condition
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import (
+    AgentMode,
+    AgentReport,
+    Escalation,
+    EscalationStatus,
+    FailureEvent,
+    FailureType,
+    ProcessRole,
+    Route,
+    RouteStatus,
+    Severity,
+)
+from headwater.fleet.routes import Routes, RouteTable
+
+FAILED_STEPS = 3
+"""An agent is failing after so many failed steps in a row."""
+_AGENTS_OF_KIND = 10
+"""So many agents of a kind get an alert of their own; the others share one."""
+
+
+class AlertRule(NamedTuple):
+    """What to do about an alert. In ``command``, ``{name}`` is that of its component. The
+    escalation of a condition gets this ``type`` and ``severity``.
+    """
+
+    advice: str
+    command: str
+    type: FailureType = FailureType.DATA_INCONSISTENCY
+    severity: Severity = Severity.HIGH
+
+
+RULES = {
+    "BrokersUnreachable": AlertRule(
+        "No agent can change its state. Check the brokers, the network and the credentials.",
+        "doctor", FailureType.NETWORK_PARTITION, Severity.CRITICAL,
+    ),
+    "CompactorLag": AlertRule(
+        "Recoveries get slower, and the backup falls behind. Start a compactor, or one more.",
+        "compact", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
+    ),
+    "PartitionParked": AlertRule(
+        "Its agents get no new snapshots. Find the record that blocks it, and the remedy.",
+        "doctor",
+    ),
+    "BackupFailing": AlertRule(
+        "New changes have no second copy. Restore access to the backup's location.",
+        "backup status",
+    ),
+    "BackupStale": AlertRule(
+        "Start the backup, or release it if it will not run again.", "backup run"
+    ),
+    "AgentFailing": AlertRule(
+        "Its node keeps retrying. Remove the cause of the error, or stop the agent.",
+        "audit --agent={name}", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
+    ),
+    "AgentPaused": AlertRule(
+        "Its node has stopped retrying. Remove the cause of the error, then resume the agent.",
+        "resume -- {name}", FailureType.PERFORMANCE_DEGRADATION,
+    ),
+    "EffectUnknown": AlertRule(
+        "Find out whether the call took place, confirm or withdraw it, then start the agent.",
+        "effects --agent={name}",
+    ),
+    "ServiceDown": AlertRule(
+        "Read the end of its log, and start it.", "{service}", FailureType.NODE_FAILURE
+    ),
+    "ServiceCrashLooping": AlertRule(
+        "Read its log, and check its memory limit.", "failures --all", FailureType.NODE_FAILURE
+    ),
+    "ServiceStalled": AlertRule(
+        "It runs, but does no work. Read its log, and restart it.", "doctor", FailureType.TIMEOUT
+    ),
+    "Escalation": AlertRule(
+        "See what happened and what automatic recovery has tried.", "incident {id}"
+    ),
+}  # fmt: skip
+"""All alerts, by name."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Alert:
+    """An escalation for a person. ``since`` is in milliseconds since 1970, and ``command`` is
+    quoted for the shell.
+    """
+
+    name: str
+    failure_id: str
+    severity: Severity
+    component: str
+    message: str
+    since: int
+    acknowledged: bool
+    advice: str
+    command: str
+
+    @classmethod
+    def of(cls, escalation: Escalation) -> Alert:
+        """The alert of an escalation."""
+        name = condition_name(escalation) or _failure_name(escalation)
+        rule = RULES.get(name, RULES["Escalation"])
+        return cls(
+            name=name,
+            failure_id=escalation.failure_id,
+            severity=escalation.severity,
+            component=escalation.component,
+            message=escalation.message,
+            since=escalation.opened_at,
+            acknowledged=escalation.status is EscalationStatus.ACKNOWLEDGED,
+            advice=rule.advice,
+            command=f"headwater {_command(rule, escalation)}",
+        )
+
+
+def _command(rule: AlertRule, escalation: Escalation) -> str:
+    kind, _, name = escalation.component.partition(":")
+    if kind == "kind" and "{name}" in rule.command:
+        return "nodes --agents"
+    role = role_of(escalation.component)
+    command = rule.command if name.startswith("-") else rule.command.replace(" -- ", " ")
+    return command.format(
+        name=shlex.quote(name),
+        id=shlex.quote(escalation.failure_id),
+        service=SERVICES.get(role) if role else "",
+    )
+
+
+def condition_name(escalation: Escalation) -> str:
+    """The name of its condition; empty for the escalation of a failure."""
+    found = re.fullmatch(r"[0-9a-f]{16}-([A-Z]\w+)", escalation.failure_id)
+    return found[1] if found else ""
+
+
+def _failure_name(escalation: Escalation) -> str:
+    if escalation.type is FailureType.NODE_FAILURE:
+        return "ServiceDown" if role_of(escalation.component) in SERVICES else "Escalation"
+    return "EffectUnknown" if escalation.component.startswith("effects:") else "Escalation"
+
+
+def escalation_of(condition: Condition, mark: str, now_ms: int, by: str = "") -> Escalation:
+    """A new escalation. ``mark`` distinguishes it from earlier ones of the same condition."""
+    name, component, message = condition
+    rule = RULES.get(name, RULES["Escalation"])
+    digest = sha256(f"{name}\0{component}\0{mark}".encode(errors="replace")).hexdigest()
+    return Escalation(
+        failure_id=f"{digest[:16]}-{name}",
+        type=rule.type,
+        severity=rule.severity,
+        component=component,
+        message=message,
+        by=by,
+        opened_at=now_ms,
+        updated_at=now_ms,
+    )
+
+
+def resolved(escalation: Escalation, now_ms: int, by: str) -> Escalation:
+    """The end of an escalation."""
+    return replace(escalation, status=EscalationStatus.RESOLVED, by=by, updated_at=now_ms)
+
+
+def firing(escalations: Iterable[Escalation]) -> list[Alert]:
+    """The alerts, the most severe first, then the newest. Of each id the last record counts."""
+    last = {each.failure_id: each for each in escalations}.values()
+    alerts = [Alert.of(each) for each in last if each.status is not EscalationStatus.RESOLVED]
+    return sorted(alerts, key=lambda each: (-list(Severity).index(each.severity), -each.since))
+
+
+def strategies_down(failures: Iterable[FailureEvent]) -> Condition | None:
+    """The one failure that no strategy can escalate: that of the last instance of them."""
+    for failure in failures:
+        if not failure.resolved and role_of(failure.component) is ProcessRole.STRATEGIES:
+            message = "no strategies run: failures are not repaired, and alerts are not sent"
+            return Condition("ServiceDown", failure.component, message)
+    return None
+
+
+def current_alerts(
+    config: Config,
+    escalations: Iterable[Escalation],
+    failures: Iterable[FailureEvent],
+    live: Collection[NodeProcess],
+) -> list[Alert]:
+    """The alerts of these escalations, and those that failures and live processes would raise
+    if the strategies ran; the latter have no id. A condition has its present message.
+    """
+    alerts, routes = firing(escalations), RouteTable()
+    if any(agent.state is AgentMode.PAUSED for each in live for agent in each.agents.values()):
+        with closing(Routes(config)) as read:
+            read.wait()
+        routes = read
+    open_ = {(each.name, each.component) for each in alerts}
+    observed = (*observed_conditions(live, routes.get, open_), strategies_down(failures))
+    new = (each for each in observed if each is not None and each[:2] not in open_)
+    pending = firing(escalation_of(each, "", wall_ms()) for each in new)
+    present = {each[:2]: each.message for each in observed if each is not None}
+    alerts = [
+        dataclasses.replace(each, message=present.get((each.name, each.component), each.message))
+        for each in alerts
+    ]
+    return [*alerts, *(dataclasses.replace(each, failure_id="") for each in pending)]
+
+
+def is_paused_by_node(route: Route | None) -> bool:
+    """Whether an agent is paused because it has no attempts left, and not by a command."""
+    if route is None or route.status is not RouteStatus.PAUSED:
+        return False
+    return route.given_up
+
+
+def observed_conditions(
+    live: Iterable[NodeProcess],
+    route_of: Callable[[str], Route | None],
+    open_: Collection[tuple[str, str]] = (),
+) -> Iterator[Condition]:
+    """The conditions that the heartbeats of live processes show. ``open_`` has the names and
+    components of those whose alerts fire.
+    """
+    by_kind: defaultdict[tuple[str, str], list[Condition]] = defaultdict(list)
+    for process in live:
+        yield from process.conditions or ()
+        for agent in process.agents.values():
+            suspect = agent.restarts >= FAILED_STEPS or agent.state is AgentMode.PAUSED
+            if suspect and (found := _agent_condition(agent, route_of(agent.agent_id))):
+                by_kind[found.name, f"kind:{agent.kind}"].append(found)
+    for shared, alike in by_kind.items():
+        alike.sort(key=lambda each: (each[:2] not in open_, each))
+        own = sum(each[:2] in open_ for each in alike)
+        # While the shared alert fires, an agent that recovers must not make room for a new alert.
+        own = own if shared in open_ else max(own, _AGENTS_OF_KIND)
+        yield from alike[:own]
+        if rest := alike[own:]:
+            # No error's text: an erasure finds only the records of the agent's own component.
+            yield Condition(*shared, f"{len(rest)} more of this kind, such as {rest[0].component}")
+
+
+def _agent_condition(agent: AgentReport, route: Route | None) -> Condition | None:
+    name, component = agent.agent_id, agent_component(agent.agent_id)
+    if route is not None and is_paused_by_node(route):
+        message = f"agent {name} was paused by its node: {route.reason}"
+        return Condition("AgentPaused", component, message)
+    if agent.state is AgentMode.PAUSED:
+        return None
+    message = f"the steps of agent {name} keep failing: {agent.last_error}"
+    return Condition("AgentFailing", component, message)

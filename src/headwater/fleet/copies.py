@@ -1,0 +1,101 @@
+"""The copies of an agent's state in the memory of nodes: its owner's, and warm replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+
+from headwater.clock import suspended_clock
+from headwater.config import Config
+from headwater.errors import Unavailable
+from headwater.fleet.commands import CommandClient
+from headwater.fleet.nodes import FleetNode, HeartbeatFeed
+from headwater.fleet.records import CommandKind, NodeMode, Route
+from headwater.fleet.routes import Routes
+from headwater.kafka import clients
+from headwater.kafka.topics import partition_counts
+from headwater.recovery.layers import SourceUnanswered
+
+_HISTORY_S = 120.0
+_POLL_S = 0.05
+
+
+class NodeCopies:
+    """Asks nodes for one agent's state, and waits ``timeout_s`` for each reply. A node that no
+    longer sends heartbeats counts as having none.
+    """
+
+    def __init__(
+        self, route: Route, nodes: HeartbeatFeed, commands: CommandClient, timeout_s: float
+    ) -> None:
+        self._route = route
+        self._nodes = nodes
+        self._commands = commands
+        self._timeout_s = timeout_s
+
+    def holders(self) -> list[str]:
+        """The nodes that have a copy or did not say, the owner first."""
+        present = [node_id for node_id in list(self._nodes.latest) if self._is_present(node_id)]
+        found = self._ask(CommandKind.VERIFY, present)
+        return sorted(found, key=lambda node_id: (node_id != self._route.node_id, node_id))
+
+    def write(self) -> str | None:
+        """Have a node write its copy in full, and return its id; None if all have answered that
+        they have none that is right. Raises :class:`SourceUnanswered`.
+        """
+        unanswered = []
+        for holder in self.holders():
+            for error in self._ask(CommandKind.REPAIR, [holder]).values():
+                if error is None:
+                    return holder
+                agent_id = self._route.agent_id
+                unanswered.append(f"node {holder} may have the state of {agent_id}: {error}")
+        if unanswered:
+            raise SourceUnanswered(f"{'; '.join(unanswered)}; try again, or stop the node")
+        return None
+
+    def _ask(self, kind: CommandKind, nodes: Iterable[str]) -> dict[str, str | None]:
+        """The error of each node that may have a copy; None for a success."""
+        agents, timeout_s = [(self._route.agent_id, self._route.kind)], self._timeout_s
+        sent = [self._commands.command(n, kind, agents, expires_in_s=timeout_s) for n in nodes]
+        self._commands.send(*sent)
+        replies = self._commands.wait(sent, timeout_s, answers=self._is_present)
+        found: dict[str, str | None] = {}
+        for command in sent:
+            results = [each for reply in replies[command.command_id] for each in reply.results]
+            if results and not results[0].detail.get("absent"):
+                found[command.node_id] = None if results[0].ok else results[0].error
+            elif not results and self._is_present(command.node_id):
+                found[command.node_id] = "it did not reply"
+        return found
+
+    def _is_present(self, node_id: str) -> bool:
+        self._nodes.read(0)
+        node = FleetNode.of(self._nodes.latest[node_id], suspended_clock())
+        return node.present and node.mode is not NodeMode.STOPPED
+
+
+@contextmanager
+def node_copies(config: Config, agent_id: str, timeout_s: float) -> Iterator[NodeCopies | None]:
+    """The copies of an agent; None if no node has ever run it."""
+    route = _route_of(config, agent_id)
+    if route is None:
+        yield None
+        return
+    with ExitStack() as stack:
+        nodes = stack.enter_context(closing(HeartbeatFeed(config, history_s=_HISTORY_S)))
+        deadline_s = suspended_clock() + config.read_timeout.total_seconds()
+        while not nodes.caught_up:
+            if suspended_clock() > deadline_s:
+                raise Unavailable("Kafka did not return the heartbeats in time; try again")
+            nodes.read(_POLL_S)
+        commands = stack.enter_context(closing(CommandClient(config, f"repair:{config.node_id}")))
+        yield NodeCopies(route, nodes, commands, timeout_s)
+
+
+def _route_of(config: Config, agent_id: str) -> Route | None:
+    if config.topic("routes") not in partition_counts(clients.admin(config), config):
+        return None
+    with closing(Routes(config)) as routes:
+        routes.wait()
+        return routes.get(agent_id)

@@ -1,0 +1,123 @@
+"""Commands that follow agents to their new nodes."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+
+from msgspec.structs import replace
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.fleet.commands import CommandClient, Replies
+from headwater.fleet.records import AgentResult, Command, CommandAgent, CommandReply, Route
+from headwater.fleet.routes import Routes, RouteTable
+
+_POLL_S = 0.05
+
+
+def follow(
+    config: Config,
+    control: CommandClient,
+    sent: Sequence[Command],
+    routes: Mapping[str, Route],
+    timeout_s: float,
+) -> tuple[list[Command], Replies]:
+    """Wait for the replies to commands that were ``sent`` by the agents' ``routes``, and send them
+    again for agents that move meanwhile. Returns commands and replies that name each agent once.
+    """
+    pursuit, deadline = CommandPursuit(sent, routes), time.monotonic() + timeout_s
+    with closing(Routes(config)) as table:
+        table.wait()
+        while True:
+            for reply in control.read(_POLL_S):
+                pursuit.take(reply)
+            table.read(0)
+            if pursuit.is_over(table) or time.monotonic() > deadline:
+                return pursuit.outcome()
+            control.send(*pursuit.redirect(table))
+
+
+class CommandPursuit:
+    """The last command for each agent, and the replies."""
+
+    def __init__(self, sent: Sequence[Command], routes: Mapping[str, Route]) -> None:
+        self._commands = list(sent)
+        self._routes = dict(routes)
+        self._last = {agent.agent_id: each.command_id for each in sent for agent in each.agents}
+        self._replies: Replies = {each.command_id: [] for each in sent}
+
+    def take(self, reply: CommandReply) -> None:
+        """Apply a reply to any command."""
+        if reply.command_id in self._replies:
+            self._replies[reply.command_id].append(reply)
+
+    def is_over(self, table: RouteTable) -> bool:
+        """Whether all nodes have replied, and no agent is on its way to another one."""
+        return all(
+            self._is_answered(command) and not any(self._open(command, table))
+            for command in self._commands
+            if self._agents(command)
+        )
+
+    def redirect(self, table: RouteTable) -> list[Command]:
+        """New commands for the agents that were claimed again before theirs was executed."""
+        new = []
+        for command in self._commands:
+            moved: defaultdict[str, list[Route]] = defaultdict(list)
+            for route in self._open(command, table):
+                if self._has_moved(command, route):
+                    moved[route.node_id].append(route)
+            new += [self._copy(command, node_id, routes) for node_id, routes in moved.items()]
+        self._commands += new
+        return new
+
+    def outcome(self) -> tuple[list[Command], Replies]:
+        """The commands and their replies, without the agents that a later command has."""
+        commands = [replace(each, agents=self._agents(each)) for each in self._commands]
+        replies = {
+            name: [replace(reply, results=self._results(reply)) for reply in found]
+            for name, found in self._replies.items()
+        }
+        return [each for each in commands if each.agents], replies
+
+    def _agents(self, command: Command) -> list[CommandAgent]:
+        return [each for each in command.agents if self._last[each.agent_id] == command.command_id]
+
+    def _results(self, reply: CommandReply) -> list[AgentResult]:
+        return [each for each in reply.results if self._last.get(each.agent_id) == reply.command_id]
+
+    def _is_answered(self, command: Command) -> bool:
+        return any(reply.final for reply in self._replies[command.command_id])
+
+    def _open(self, command: Command, table: RouteTable) -> Iterator[Route]:
+        """The routes of the agents that should run, and for which the command was not executed."""
+        results = {
+            r.agent_id: r for reply in self._replies[command.command_id] for r in reply.results
+        }
+        waiting = not self._is_answered(command)
+        for agent in self._agents(command):
+            route, result = table.get(agent.agent_id), results.get(agent.agent_id)
+            missed = waiting if result is None else result.detail.get("absent")
+            if missed and route is not None and route.needs_node:
+                yield route
+
+    def _has_moved(self, command: Command, route: Route) -> bool:
+        if route.epoch <= self._routes[route.agent_id].epoch:
+            return False
+        # Without a reply, the command itself may be about to run, or have moved the agent.
+        expected = command.node_id, command.arguments.get("target")
+        return self._is_answered(command) or route.node_id not in expected
+
+    def _copy(self, command: Command, node_id: str, routes: Sequence[Route]) -> Command:
+        name = secrets.token_hex(16)
+        self._replies[name] = []
+        for route in routes:
+            self._last[route.agent_id], self._routes[route.agent_id] = name, route
+        agents = [CommandAgent(agent_id=route.agent_id, kind=route.kind) for route in routes]
+        return replace(
+            command, command_id=name, node_id=node_id, agents=agents, issued_at=wall_ms()
+        )

@@ -1,0 +1,105 @@
+"""Which format the running services and nodes read.
+
+A process announces its format in a header of its heartbeats; one without the header reads format 2.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+
+from confluent_kafka import Message
+
+from headwater.clock import Clock, suspended_clock, wall_ms
+from headwater.config import Config
+from headwater.errors import OutdatedService
+from headwater.fleet.components import SERVICES
+from headwater.fleet.feed import decoded, partitions_of
+from headwater.fleet.records import Heartbeat, NodeMode, ProcessRole
+from headwater.kafka.reader import Reader, ReaderPool
+from headwater.wire import FORMAT
+
+_HEADER = "format"
+FORMAT_HEADERS = [(_HEADER, str(FORMAT).encode())]
+
+_VALID_S = 5.0
+_HISTORY_MS = 60_000
+_SKEW_MS = 5_000
+"""How far the clock of a heartbeat's sender may be behind."""
+
+
+class FormatGate:
+    """Holds values of the newest format back while a service or node cannot read it. Thread-safe.
+
+    It reads heartbeats only when asked, so it costs nothing while all values are plain.
+    """
+
+    def __init__(self, config: Config, readers: ReaderPool, clock: Clock = suspended_clock) -> None:
+        self._topic = config.topic("heartbeats")
+        self._history_ms = max(_HISTORY_MS, config.timing.lease_ms)
+        self._readers = readers
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._open_until_s = -math.inf
+        self._positions: dict[int, int] = {}
+        self._outdated: dict[bytes, Heartbeat] = {}
+
+    @property
+    def is_open(self) -> bool:
+        """Whether :meth:`require` would return without reading."""
+        return self._clock() < self._open_until_s
+
+    def require(self) -> None:
+        """Raise :class:`OutdatedService` while a running service or node reads an older format, and
+        :class:`Unavailable` if that cannot be determined.
+        """
+        with self._lock:
+            if self.is_open:
+                return
+            if names := self._look():
+                raise OutdatedService(
+                    f"a value needs format {FORMAT}, which these running processes cannot read: "
+                    f"{', '.join(names)}. Upgrade or stop them, and try again; nothing was "
+                    "changed, and plain values can be written meanwhile"
+                )
+            self._open_until_s = self._clock() + _VALID_S
+
+    def _look(self) -> list[str]:
+        now_ms = wall_ms()
+        with self._readers.lend() as reader:
+            spans = self._unread(reader, now_ms - self._history_ms)
+            for partition, messages, _ in reader.scan_many(self._topic, spans):
+                for message in messages:
+                    self._take(message)
+                    self._positions[partition] = (message.offset() or 0) + 1
+        self._outdated = {
+            incarnation: beat
+            for incarnation, beat in self._outdated.items()
+            if beat.mode is not NodeMode.STOPPED
+            and now_ms <= beat.sent_at + beat.lease_ms + _SKEW_MS
+        }
+        return sorted(set(map(_process_name, self._outdated.values())))
+
+    def _unread(self, reader: Reader, since_ms: int) -> dict[int, tuple[int, int]]:
+        spans = {}
+        for partition in range(partitions_of("heartbeats")):
+            _, end = reader.range(self._topic, partition)
+            position = self._positions.get(partition, 0)
+            first = reader.first_after(self._topic, partition, since_ms) if position < end else None
+            if first is not None and first < end:
+                spans[partition] = max(first, position), end
+        return spans
+
+    def _take(self, message: Message) -> None:
+        announced = dict(message.headers() or ()).get(_HEADER)
+        if announced and announced.isdigit() and int(announced) >= FORMAT:
+            return
+        beat = decoded(Heartbeat, message)
+        if beat is not None and beat.kind == "BEAT" and beat.role is not ProcessRole.CLIENT:
+            self._outdated[beat.incarnation] = beat
+
+
+def _process_name(beat: Heartbeat) -> str:
+    if beat.role is ProcessRole.NODE:
+        return f"node {beat.node_id!r}"
+    return f"{beat.role.lower()} {beat.node_id!r} (`headwater {SERVICES[beat.role]}`)"

@@ -1,0 +1,117 @@
+"""Nodes, clients and services as operators see them, by the heartbeats of the last minute."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from headwater.clock import wall_ms
+from headwater.errors import Unavailable
+from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route
+
+if TYPE_CHECKING:  # `--help` does not load Kafka's client
+    from headwater.config import Config
+    from headwater.fleet.nodes import NodeProcess, NodeTable
+
+HISTORY_S = 60.0
+
+
+@dataclass(slots=True)
+class ProcessView:
+    """A node, client or service: its process, if that sent a heartbeat in the last minute, and the
+    routes to the node.
+    """
+
+    node_id: str
+    role: ProcessRole = ProcessRole.NODE
+    process: NodeProcess | None = None
+    silent_ms: int | None = None
+    """Time since the last heartbeat; None without one in the last minute."""
+    routes: list[Route] = field(default_factory=list)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether its lease holds, by its last heartbeat."""
+        process, silent_ms = self.process, self.silent_ms
+        if process is None or silent_ms is None or process.mode is NodeMode.STOPPED:
+            return False
+        return silent_ms <= process.beat.lease_ms
+
+    @property
+    def mode(self) -> str:
+        """The mode in its last heartbeat, or "silent"."""
+        if self.process is not None and (self.is_live or self.process.mode is NodeMode.STOPPED):
+            return self.process.mode.value
+        return "silent"
+
+    def agents(self) -> list[AgentReport]:
+        """Its agents. A dead node's are those that no other node has taken over; it may have
+        started some of them after its last heartbeat.
+        """
+        known = {} if self.process is None else self.process.agents
+        agents = list(known.values())
+        if not self.is_live and self.role is ProcessRole.NODE:
+            agents = [
+                known.get(route.agent_id)
+                or AgentReport(agent_id=route.agent_id, kind=route.kind, epoch=route.epoch)
+                for route in self.routes
+                if route.agent_id in known or route.needs_node
+            ]
+        return sorted(agents, key=lambda agent: agent.agent_id)
+
+    def state_of(self, agent: AgentReport) -> str:
+        """An agent's state, or "DOWN" if the process is not live."""
+        return agent.state.value if self.is_live else "DOWN"
+
+
+def read_processes(config: Config) -> list[ProcessView]:
+    """All processes with a heartbeat in the last minute, but for clients and services that have
+    stopped.
+    """
+    from headwater.fleet.nodes import HeartbeatFeed
+
+    # Heartbeats are read up to this moment: how long reading takes does not count as silence.
+    now = wall_ms()
+    pulse = HeartbeatFeed(config, history_s=HISTORY_S)
+    try:
+        deadline = time.monotonic() + config.read_timeout.total_seconds()
+        while not pulse.caught_up:
+            pulse.read(0.05)
+            if time.monotonic() > deadline:
+                raise Unavailable("Kafka did not return the heartbeats in time; try again")
+    finally:
+        pulse.close()
+    return process_views(pulse, now)
+
+
+def process_views(table: NodeTable, now: int) -> list[ProcessView]:
+    """The processes of a table by name, at ``now`` (milliseconds since 1970)."""
+    processes = sorted((*table.latest.values(), *table.others.values()), key=lambda p: p.node_id)
+    return [ProcessView(p.node_id, p.beat.role, p, max(0, now - p.beat.sent_at)) for p in processes]
+
+
+def read_nodes(
+    config: Config, processes: list[ProcessView] | None = None
+) -> dict[str, ProcessView]:
+    """All nodes by id, from the heartbeats of the last minute and the routes."""
+    from headwater.fleet.routes import Routes
+
+    processes = read_processes(config) if processes is None else processes
+    found = {view.node_id: view for view in processes if view.role is ProcessRole.NODE}
+    routes = Routes(config)
+    try:
+        routes.wait()
+        for node_id in routes.nodes():
+            found.setdefault(node_id, ProcessView(node_id)).routes = routes.on(node_id)
+    finally:
+        routes.close()
+    return dict(sorted(found.items()))
+
+
+def live_by_role(processes: list[ProcessView]) -> dict[ProcessRole, list[str]]:
+    """The names of the live processes of each role; once, though a restart leaves two leases."""
+    return {
+        role: sorted({p.node_id for p in processes if p.role is role and p.is_live})
+        for role in ProcessRole
+    }

@@ -1,0 +1,304 @@
+"""The roles of processes, and what each needs of the brokers: topics, groups, transactional ids.
+
+An administrator grants it by `headwater topics plan`. The simulator checks that no process uses
+more, and a test runs every role on a broker that allows nothing else.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from typing import Any
+
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka.admin import AdminClient
+
+from headwater.clock import back_offs
+from headwater.config import Config
+from headwater.kafka import clients
+from headwater.kafka.errors import is_retryable, mapped
+from headwater.kafka.topics import (
+    ALL,
+    AUDIT,
+    CHECKPOINTS,
+    COMMANDS,
+    COMMITS,
+    DEAD_LETTERS,
+    ESCALATIONS,
+    EVENTS,
+    FLEET,
+    HEARTBEATS,
+    INDEX,
+    LAYOUT,
+    METRICS,
+    OPERATIONS,
+    OUTCOMES,
+    RECOVERY,
+    REPLIES,
+    ROUTES,
+    SAMPLES,
+    SNAPSHOTS,
+    SOURCES,
+    TopicSpec,
+)
+
+TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional-id"
+"""The kinds of resources, as Kafka's tools name them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AccessRight:
+    """Operations on resources of one kind: on those with these ``names`` or, if it is ``prefixed``,
+    on all whose names begin so.
+    """
+
+    resource: str
+    names: tuple[str, ...]
+    operations: tuple[str, ...]
+    prefixed: bool = False
+
+    def covers(self, name: str) -> bool:
+        """Whether it is about the resource of this name."""
+        return name.startswith(self.names) if self.prefixed else name in self.names
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Role:
+    """What processes of one kind do with Headwater's topics.
+
+    They ``prune`` topics by deleting their oldest records, are members of the consumer group
+    ``group``, and write in transactions whose ids begin with ``transactions``. With ``derives``
+    they also read the topics from which states derive.
+    """
+
+    name: str
+    about: str
+    reads: tuple[TopicSpec, ...]
+    writes: tuple[TopicSpec, ...]
+    prunes: tuple[TopicSpec, ...] = ()
+    group: str = ""
+    transactions: str = ""
+    derives: bool = False
+
+    def group_id(self, config: Config) -> str:
+        """The consumer group that shares the work among the processes of this role."""
+        return config.prefix + self.group
+
+    def transactional_id(self, config: Config, partition: int | None = None) -> str:
+        """The transactional id of the writer, or of the one of a partition."""
+        number = "" if partition is None else f"-{partition}"
+        return f"{config.prefix}{self.transactions}{number}"
+
+    def rights(self, config: Config, sources: Iterable[str] = ()) -> list[AccessRight]:
+        """All rights that the role needs. ``sources`` are topics from which states derive."""
+        read = [*_names(config, self.reads), *(sources if self.derives else ())]
+        rights = [
+            _right(TOPIC, [config.prefix], "Describe", "DescribeConfigs", prefixed=True),
+            _right(GROUP, [config.prefix], "Describe", prefixed=True),
+            # The first process of all writes the layout.
+            _right(TOPIC, [config.topic(LAYOUT.name), *read], "Read"),
+            _right(TOPIC, _names(config, (LAYOUT, HEARTBEATS, *self.writes)), "Write"),
+        ]
+        if self.prunes:
+            rights.append(_right(TOPIC, _names(config, self.prunes), "Delete"))
+        if self.group:
+            rights.append(_right(GROUP, [self.group_id(config)], "Read"))
+        if self.transactions:
+            name = self.transactional_id(config)
+            rights.append(_right(TRANSACTIONAL_ID, [name], "Write", prefixed=True))
+        return rights
+
+
+def _names(config: Config, specs: Iterable[TopicSpec]) -> list[str]:
+    return [config.topic(spec.name) for spec in specs]
+
+
+def _right(
+    resource: str, names: Iterable[str], *operations: str, prefixed: bool = False
+) -> AccessRight:
+    unique = tuple(dict.fromkeys(names))
+    return AccessRight(resource=resource, names=unique, operations=operations, prefixed=prefixed)
+
+
+_STATES = (EVENTS, SNAPSHOTS, INDEX, CHECKPOINTS)
+"""What recoveries read."""
+
+CLIENT = Role(
+    name="client",
+    about="programs that open agents with headwater.connect()",
+    # A repair asks nodes for their copies, and a replaced version is read from dead letters.
+    reads=(*_STATES, HEARTBEATS, ROUTES, REPLIES, DEAD_LETTERS),
+    # Commands ask nodes to release agents, and a repair sets events aside as dead letters.
+    # Starts and labels are routes.
+    writes=(EVENTS, AUDIT, COMMANDS, DEAD_LETTERS, OPERATIONS, ROUTES),
+    transactions="client",
+    derives=True,
+)
+NODE = Role(
+    name="node",
+    about="headwater node run",
+    reads=(*CLIENT.reads, COMMANDS),
+    # It reports agents that wait for a person to decide their effects.
+    writes=(*CLIENT.writes, REPLIES, RECOVERY),
+    transactions=CLIENT.transactions,
+    derives=True,
+)
+COMPACTOR = Role(
+    name="compactor",
+    about="headwater compact, skip-record",
+    reads=(*_STATES, OUTCOMES),
+    writes=(SNAPSHOTS, INDEX, CHECKPOINTS, DEAD_LETTERS, COMMITS, AUDIT),
+    group="compactor",
+    transactions="compactor",
+)
+DETECTOR = Role(
+    name="detector",
+    about="headwater detect",
+    reads=(*_STATES, HEARTBEATS, RECOVERY, ROUTES, METRICS, REPLIES, OPERATIONS),
+    writes=(RECOVERY, AUDIT, COMMANDS),
+    group="detectors",
+)
+STRATEGIES = Role(
+    name="strategies",
+    about="headwater heal",
+    reads=(*CLIENT.reads, RECOVERY, OUTCOMES, ESCALATIONS, COMMANDS, METRICS),
+    # They report the failure of the last detector.
+    writes=(*CLIENT.writes, OUTCOMES, ESCALATIONS, RECOVERY),
+    group="strategies",
+    transactions=CLIENT.transactions,
+    derives=True,
+)
+RETENTION = Role(
+    name="retention",
+    about="headwater retain, prune",
+    # It reports a backup that has stopped, deletes expired agents as a client does, and removes
+    # what erased ones have left in any topic.
+    reads=(*CLIENT.reads, AUDIT, RECOVERY, OUTCOMES, ESCALATIONS),
+    writes=(*CLIENT.writes, *_STATES, ROUTES, RECOVERY, OUTCOMES, ESCALATIONS),
+    prunes=(EVENTS, DEAD_LETTERS, AUDIT),
+    transactions="retention",
+)
+BACKUP = Role(
+    name="backup",
+    about="headwater backup",
+    reads=(*_STATES, ROUTES),
+    writes=(CHECKPOINTS,),
+    group="backup",
+)
+INSIGHTS = Role(
+    name="insights",
+    about="headwater insights",
+    reads=(HEARTBEATS, OUTCOMES, COMMITS, SAMPLES, SOURCES),
+    writes=(SAMPLES, SOURCES, METRICS),
+    group="insights",
+)
+OPERATOR = Role(
+    name="operator",
+    about="a person with the other commands",
+    reads=(*ALL, *FLEET),
+    # Who decides an agent's effects ends the failure that asked for it.
+    writes=(*CLIENT.writes, ESCALATIONS, RECOVERY),
+    transactions=CLIENT.transactions,
+    derives=True,
+)
+ROLES = {
+    role.name: role
+    for role in (
+        *(CLIENT, NODE, COMPACTOR, DETECTOR, STRATEGIES),
+        *(RETENTION, BACKUP, INSIGHTS, OPERATOR),
+    )
+}
+"""All roles, by name."""
+
+
+def missing_rights(config: Config, role: Role, sources: Iterable[str] = ()) -> list[AccessRight]:
+    """The rights that a role needs and the credentials of ``config`` do not have. Leaves out topics
+    that do not exist yet.
+    """
+    rights = role.rights(config, sources)
+    held = _held(config, role, rights)
+    missing = []
+    for right in rights:
+        for operation in right.operations:
+            lacking = tuple(
+                name
+                for name, operations in held[right.resource].items()
+                if right.covers(name) and operation not in operations
+            )
+            if lacking:
+                names = right.names if right.prefixed else lacking
+                missing.append(replace(right, names=names, operations=(operation,)))
+    return missing
+
+
+def _held(
+    config: Config, role: Role, rights: Iterable[AccessRight]
+) -> dict[str, dict[str, frozenset[str]]]:
+    """The allowed operations on each resource, by kind and name."""
+    client, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
+    named = [name for r in rights if r.resource == TOPIC and not r.prefixed for name in r.names]
+    topics = TopicCollection(list(dict.fromkeys([*_names(config, (*ALL, *FLEET)), *named])))
+    options: dict[str, Any] = {
+        "include_authorized_operations": True,
+        "request_timeout": timeout_s,
+    }
+    with mapped("asking for access rights"):
+        held = {TOPIC: _operations(client.describe_topics(topics, **options)), GROUP: {}}
+        if role.group:
+            held[GROUP] = _group_operations(client, role.group_id(config), options)
+    held[TRANSACTIONAL_ID] = {}
+    if role.transactions:
+        # Kafka has no other way to ask. No writer uses this id, so none is fenced.
+        name = f"{role.transactional_id(config)}-doctor"
+        held[TRANSACTIONAL_ID] = {name: _transactional(config, name)}
+    return held
+
+
+_DENIED = (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.GROUP_AUTHORIZATION_FAILED)
+_ABSENT = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.GROUP_ID_NOT_FOUND)
+
+
+def _operations(described: Mapping[str, Future[Any]]) -> dict[str, frozenset[str]]:
+    found = {}
+    for name, future in described.items():
+        try:
+            operations = future.result().authorized_operations
+        except KafkaException as error:
+            code = error.args[0].code()
+            if code in _DENIED:
+                found[name] = frozenset[str]()
+            elif code not in _ABSENT:
+                raise
+        else:
+            # DESCRIBE_CONFIGS is DescribeConfigs for Kafka's tools.
+            found[name] = frozenset(each.name.title().replace("_", "") for each in operations or ())
+    return found
+
+
+def _group_operations(
+    client: AdminClient, group: str, options: Mapping[str, Any]
+) -> dict[str, frozenset[str]]:
+    """Asks again while the coordinator moves or loads, as it does for a cluster's first group."""
+    deadline = time.monotonic() + options["request_timeout"]
+    pauses = back_offs(0.05, 1.0)
+    while True:
+        try:
+            return _operations(client.describe_consumer_groups([group], **options))
+        except KafkaException as error:
+            if not is_retryable(error.args[0]) or time.monotonic() > deadline:
+                raise
+        time.sleep(next(pauses))
+
+
+def _transactional(config: Config, name: str) -> frozenset[str]:
+    producer = clients.producer(config, transactional_id=name)
+    with mapped("asking for access rights"):
+        try:
+            producer.init_transactions(config.read_timeout.total_seconds())
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED:
+                raise
+            return frozenset()
+    return frozenset({"Write"})

@@ -1,0 +1,143 @@
+"""The record in the ``layout`` topic: the number of partitions, and the format of the data.
+
+The number of partitions over which agents are spread is recorded once, when the topics are made.
+Partitions that are added later stay unused. The first record counts: a process that lost the race
+to write it follows it.
+
+The format is in a header, which earlier releases ignore. Their own record has none: the data then
+shows its format, and a second record notes that it is format 2.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import timedelta
+
+from confluent_kafka import Message
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.errors import HeadwaterError, TopicMismatch, Unavailable, UnsupportedFormat
+from headwater.kafka import clients
+from headwater.kafka.reader import Reader
+from headwater.kafka.writer import Headers, Writer
+from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
+
+log = logging.getLogger("headwater.kafka")
+
+_FORMAT_HEADER = "headwater.format"
+_INSPECTION_TIMEOUT = timedelta(seconds=3)
+
+
+def agent_partitions(config: Config, existing: dict[str, int]) -> int:
+    """The number of partitions over which agents are spread; recorded now if it is not yet.
+    ``existing`` has the number of partitions of each topic, by its full name.
+
+    Raises :class:`UnsupportedFormat` for data that this release cannot open as it is.
+    """
+    records = read_layout(config)
+    if not records:
+        partitions = config.partitions or existing[config.topic("events")]
+        _append(config, encode_layout(partitions, wall_ms()), FORMAT)
+        records = read_layout(config)
+    if not records:
+        raise Unavailable("the layout that was just written cannot be read yet; try again")
+    _check_format(config, existing, records)
+    recorded = int(codec("Layout").decode(records[0].value() or b"")["partitions"])
+    if config.partitions not in (None, recorded):
+        raise TopicMismatch(
+            f"agents are spread over {recorded} partitions, as recorded when the topics were made; "
+            f"the configuration says {config.partitions}: leave it out, or set {recorded}"
+        )
+    return recorded
+
+
+def check_format(config: Config, existing: dict[str, int]) -> None:
+    """Raise :class:`UnsupportedFormat` as :func:`agent_partitions` does; topics may be missing."""
+    if config.topic("layout") in existing and (records := read_layout(config)):
+        _check_format(config, existing, records)
+
+
+def _check_format(config: Config, existing: dict[str, int], records: list[Message]) -> None:
+    found = recorded_format(records) or _learn_format(config, existing, records[0])
+    if found is None:
+        return
+    check_not_newer(f"topics {config.prefix}* are", found)
+    if found < OLDEST_FORMAT:
+        raise UnsupportedFormat(
+            f"topics {config.prefix}* are in format {found}: stop all processes that use them, and "
+            "run `headwater upgrade`, which also continues an upgrade that was interrupted"
+        )
+
+
+def _learn_format(config: Config, existing: dict[str, int], layout: Message) -> int | None:
+    timeout = min(config.read_timeout, _INSPECTION_TIMEOUT)
+    try:
+        found = format_of_data(config.with_(read_timeout=timeout), existing)
+        if found == OLDEST_FORMAT:
+            _append(config, layout.value() or b"", found)
+    except HeadwaterError as error:
+        # A partition may be offline, or closed to this role. Readers check each record anyway.
+        log.debug("the format of topics %s* is not known: %s", config.prefix, error)
+        return None
+    return found
+
+
+def recorded_format(records: list[Message]) -> int | None:
+    """The format that the records of the layout topic name, if they do."""
+    first, *later = (int(dict(each.headers() or ()).get(_FORMAT_HEADER) or 0) for each in records)
+    return first or (OLDEST_FORMAT if OLDEST_FORMAT in later else None)
+
+
+def format_of_data(config: Config, existing: dict[str, int]) -> int | None:
+    """The format of topics whose layout names none, by their oldest records; None without any."""
+    found = None
+    with closing(Reader(config, clients.UNDECIDED | clients.POINT_READS)) as reader:
+        for topic in map(config.topic, ("index", "events")):
+            for partition in range(existing.get(topic, 0)):
+                values = (each.value() or b"" for each in _records(reader, topic, partition))
+                oldest = next((value for value in values if value.startswith(MARKER)), None)
+                values.close()
+                if oldest is not None and is_outdated(oldest):
+                    return OLDEST_FORMAT - 1
+                found = found if oldest is None else OLDEST_FORMAT
+    return found
+
+
+def read_layout(config: Config) -> list[Message]:
+    """The records of the layout topic."""
+    with closing(Reader(config, clients.POINT_READS)) as reader:
+        return list(_records(reader, config.topic("layout"), 0))
+
+
+def topics_created_at(config: Config, reader: Reader) -> int:
+    """When the topics were made, in milliseconds since 1970: it tells them from others of the same
+    names. 0 while that is not known.
+    """
+    for message in _records(reader, config.topic("layout"), 0):
+        return int(codec("Layout").decode(message.value() or b"")["created_at"])
+    return 0
+
+
+def encode_layout(partitions: int, created_at: int) -> bytes:
+    """The value of a layout record."""
+    return codec("Layout").encode({"partitions": partitions, "created_at": created_at})
+
+
+def format_headers(number: int) -> Headers:
+    """The headers of a layout record for data in this format."""
+    return [(_FORMAT_HEADER, b"%d" % number)]
+
+
+def _records(reader: Reader, topic: str, partition: int) -> Iterator[Message]:
+    for batch in reader.scan(topic, partition, None):
+        yield from batch
+
+
+def _append(config: Config, value: bytes, number: int) -> None:
+    name, timeout_s = config.topic("layout"), config.send_timeout.total_seconds()
+    writer = Writer(clients.producer(config), timeout_s, f"writing to {name}")
+    writer.put(name, 0, None, value, headers=format_headers(number))
+    writer.settle()

@@ -1,0 +1,1 @@
+"""Logins to brokers: OAuth tokens, their providers, and TLS for clients written in Python."""

@@ -1,0 +1,34 @@
+"""Topics that are kept for ever, and that retention rewrites to remove erased content.
+
+It appends a copy of every record, with the original's offset in a header, and then deletes all
+that it has copied. So records can be there twice, and behind newer ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from confluent_kafka import Message
+
+_ORIGIN = "origin"
+
+
+def is_copy(message: Message) -> bool:
+    """Whether a record repeats an earlier one."""
+    return _origin(message) != message.offset()
+
+
+def copy_headers(message: Message) -> list[tuple[str, bytes]]:
+    """The headers for a copy of a record."""
+    return [(_ORIGIN, b"%d" % _origin(message))]
+
+
+def in_first_order(messages: Iterable[Message]) -> list[Message]:
+    """The newest copy of each record of a partition, in the order of the originals."""
+    newest = {_origin(message): message for message in messages}
+    return [newest[offset] for offset in sorted(newest)]
+
+
+def _origin(message: Message) -> int:
+    named = dict(message.headers() or ()).get(_ORIGIN)
+    return int(named) if named and named.isdigit() else message.offset() or 0

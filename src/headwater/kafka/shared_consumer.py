@@ -1,0 +1,153 @@
+"""One consumer for several topics, whose readers may be in different threads.
+
+A consumer costs a connection to each broker and one to its group's coordinator, a thread for each
+of them, and fetches even while nothing is written.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from contextlib import closing
+from typing import Any
+
+from confluent_kafka import Consumer, Message, TopicPartition
+
+from headwater.config import Config
+from headwater.errors import HeadwaterError, RetryableError, TerminalError
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped
+from headwater.kafka.reader import read_batch
+
+log = logging.getLogger("headwater.kafka")
+
+_POLL_S = 0.2
+_QUEUED_BYTES = 16 << 20
+_MESSAGE_BYTES = 300
+"""About the memory of a message besides its value."""
+_DOING = "following topics"
+
+
+class TopicQueue:
+    """The messages of one topic that were fetched and not read yet, ends and errors included."""
+
+    def __init__(self, places: list[TopicPartition]) -> None:
+        self.places = places
+        self.size_bytes = 0
+        self._batches: deque[tuple[list[Message], int]] = deque()
+        self._changed = threading.Condition(threading.Lock())
+        self._error: HeadwaterError | None = None
+
+    def put(self, batch: list[Message]) -> None:
+        """Add messages."""
+        size_bytes = sum(map(len, batch)) + _MESSAGE_BYTES * len(batch)
+        with self._changed:
+            self._batches.append((batch, size_bytes))
+            self.size_bytes += size_bytes
+            self._changed.notify()
+
+    def fail(self, error: HeadwaterError) -> None:
+        """Let every read raise ``error``."""
+        with self._changed:
+            self._error = error
+            self._changed.notify()
+
+    def read(self, timeout_s: float, enough: int = 2000) -> list[Message]:
+        """The oldest messages; waits up to ``timeout_s`` for the first."""
+        found: list[Message] = []
+        with self._changed:
+            if timeout_s > 0 and not self._batches and self._error is None:
+                self._changed.wait(timeout_s)
+            if self._error is not None:
+                raise self._error.with_traceback(None)
+            while self._batches and len(found) < enough:
+                batch, size_bytes = self._batches.popleft()
+                self.size_bytes -= size_bytes
+                found += batch
+        return found
+
+
+class SharedConsumer:
+    """Fills a queue for each topic, from :meth:`start` until :meth:`close`. A topic is paused while
+    its queue is full, so a slow reader delays no other. Only its own thread calls the consumer.
+    """
+
+    def __init__(
+        self, config: Config, tuning: dict[str, Any], queued_bytes: int = _QUEUED_BYTES
+    ) -> None:
+        self._config = config
+        self._tuning = tuning
+        self._queued_bytes = queued_bytes
+        self._queues: dict[str, TopicQueue] = {}
+        self._assigned: set[str] = set()
+        self._paused: set[str] = set()
+        self._error: HeadwaterError | None = None
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="headwater-topics", daemon=True)
+
+    def follow(self, topic: str, starts: Mapping[int, int]) -> TopicQueue:
+        """Read a topic from these offsets of its partitions on. Each topic has one reader."""
+        assert topic not in self._queues, f"{topic} is followed already"
+        places = [TopicPartition(topic, partition, at) for partition, at in starts.items()]
+        queue = self._queues[topic] = TopicQueue(places)
+        if self._error is not None:
+            queue.fail(self._error)
+        return queue
+
+    def start(self) -> None:
+        """Connect. A topic that is added later waits for the fetch before it."""
+        self._thread.start()
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._stop.set()
+        if self._thread.ident is not None:
+            self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            with closing(clients.consumer(self._config, self._tuning)) as consumer:
+                while not self._stop.is_set():
+                    self._poll(consumer)
+        except HeadwaterError as error:
+            self._fail(error)
+        except Exception as error:
+            log.exception("%s failed unexpectedly", _DOING)
+            self._fail(TerminalError(f"{_DOING} failed: {error!r}"))
+
+    def _fail(self, error: HeadwaterError) -> None:
+        self._error = error
+        for queue in self._queues.copy().values():
+            queue.fail(error)
+
+    def _poll(self, consumer: Consumer) -> None:
+        queues = self._queues.copy()
+        try:
+            with mapped(_DOING):
+                self._adjust(consumer, queues)
+            messages = read_batch(consumer, _POLL_S, _DOING)
+        except RetryableError as error:
+            log.warning("%s; retrying", error)
+            self._stop.wait(_POLL_S)
+            return
+        batches: defaultdict[str | None, list[Message]] = defaultdict(list)
+        for message in messages:
+            batches[message.topic()].append(message)
+        for topic, batch in batches.items():
+            # Without a topic, these are errors of the consumer itself.
+            for queue in [queues[topic]] if topic else queues.values():
+                queue.put(batch)
+
+    def _adjust(self, consumer: Consumer, queues: Mapping[str, TopicQueue]) -> None:
+        if new := [topic for topic in queues if topic not in self._assigned]:
+            consumer.incremental_assign([place for topic in new for place in queues[topic].places])
+            self._assigned.update(new)
+        for topic, queue in queues.items():
+            if topic not in self._paused and queue.size_bytes > self._queued_bytes:
+                consumer.pause(queue.places)
+                self._paused.add(topic)
+            elif topic in self._paused and queue.size_bytes <= self._queued_bytes // 2:
+                consumer.resume(queue.places)
+                self._paused.remove(topic)

@@ -1,0 +1,530 @@
+"""Headwater's topics: what each must be, how they are made, and the check at connect."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import TypeVar
+
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ClusterMetadata,
+    ConfigEntry,
+    ConfigResource,
+    ConfigSource,
+    NewTopic,
+    ResourceType,
+)
+
+from headwater.config import Config
+from headwater.errors import ConfigError, RetryableError, TopicMismatch, Unavailable
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.layout import agent_partitions, check_format
+from headwater.kafka.topic_settings import (
+    Need,
+    Negotiation,
+    TopicSetting,
+    need_of,
+    negotiate,
+    override,
+    overrides_for,
+)
+from headwater.log.deadletters import MESSAGE_BYTES
+
+log = logging.getLogger("headwater.topics")
+
+T = TypeVar("T")
+
+DEFAULT_PARTITIONS = 12
+_ASK_S = 3.0
+_THROTTLED_S = 0.5
+# The client declares the member, and returns its number.
+_OWN = (ConfigSource.DYNAMIC_TOPIC_CONFIG, ConfigSource.DYNAMIC_TOPIC_CONFIG.value)
+_REFUSALS = (KafkaError.POLICY_VIOLATION, KafkaError.INVALID_CONFIG, KafkaError.INVALID_REQUEST)
+_FOREVER = {"retention.ms": "-1", "retention.bytes": "-1"}
+_DAY_MS = 86_400_000
+_MESSAGE_BYTES = {"max.message.bytes": "1048588"}
+_LARGEST_BATCH = "1000012"
+"""A producer's 1,000,000 bytes and the log's header."""
+_COMPACTED = {
+    **_MESSAGE_BYTES,
+    "cleanup.policy": "compact",
+    # A backup that is stopped for a day still copies the tombstones.
+    "delete.retention.ms": str(_DAY_MS),
+    # A reader that has just read the index must still find what it points to.
+    "min.compaction.lag.ms": "600000",
+    "segment.bytes": str(32 << 20),
+}
+# Brokers delete whole segments, and by default begin a new one only after a week.
+_HOURLY = {"cleanup.policy": "delete", "retention.ms": "3600000", "segment.ms": "600000"}
+_DAILY = {"cleanup.policy": "delete", "retention.ms": str(_DAY_MS), "segment.ms": str(_DAY_MS // 6)}
+_TABLE = {"cleanup.policy": "compact", "segment.bytes": str(32 << 20)}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicSpec:
+    """What a topic must be. ``partitions`` None means one for each of the agents' partitions;
+    ``checked`` are the settings without which no process connects.
+    """
+
+    name: str
+    partitions: int | None = None
+    settings: dict[str, str] = field(default_factory=dict)
+    checked: tuple[str, ...] = ()
+
+
+EVENTS = TopicSpec(
+    name="events",
+    settings={"cleanup.policy": "delete", **_FOREVER, **_MESSAGE_BYTES},
+    checked=("cleanup.policy", "retention.ms", "retention.bytes"),
+)
+SNAPSHOTS = TopicSpec(name="snapshots", settings=_COMPACTED, checked=("cleanup.policy",))
+INDEX = TopicSpec(name="index", settings=_COMPACTED, checked=("cleanup.policy",))
+CHECKPOINTS = TopicSpec(name="checkpoints", settings=_COMPACTED, checked=("cleanup.policy",))
+HEARTBEATS = TopicSpec(
+    name="heartbeats",
+    partitions=4,
+    settings=_HOURLY,
+    checked=("cleanup.policy",),
+)
+DEAD_LETTERS = TopicSpec(
+    name="dead-letters",
+    partitions=1,
+    settings={"cleanup.policy": "delete", **_FOREVER, "max.message.bytes": str(MESSAGE_BYTES)},
+    checked=("cleanup.policy", "retention.ms"),
+)
+COMMITS = TopicSpec(name="commits", partitions=1, settings=_DAILY, checked=("cleanup.policy",))
+LAYOUT = TopicSpec(
+    name="layout",
+    partitions=1,
+    settings={"cleanup.policy": "delete", **_FOREVER},
+    checked=("cleanup.policy", "retention.ms"),
+)
+AUDIT = TopicSpec(
+    name="audit",
+    # One, so that what happened can be read back in the order in which it did.
+    partitions=1,
+    settings={"cleanup.policy": "delete", **_FOREVER},
+    checked=("cleanup.policy", "retention.ms"),
+)
+OPERATIONS = TopicSpec(
+    name="operations",
+    # One, because its offsets are the clock by which operations are ordered.
+    partitions=1,
+    settings=_HOURLY,
+    checked=("cleanup.policy",),
+)
+ALL = (
+    *(LAYOUT, EVENTS, SNAPSHOTS, INDEX, CHECKPOINTS, HEARTBEATS, DEAD_LETTERS, COMMITS, AUDIT),
+    OPERATIONS,
+)
+
+RECOVERY = TopicSpec(
+    name="recovery",
+    partitions=4,
+    settings={
+        "cleanup.policy": "compact,delete",
+        "retention.ms": str(30 * _DAY_MS),
+        "segment.ms": str(_DAY_MS),
+    },
+    checked=("cleanup.policy",),
+)
+OUTCOMES = TopicSpec(name="outcomes", partitions=4, settings=_TABLE, checked=("cleanup.policy",))
+COMMANDS = TopicSpec(name="commands", partitions=4, settings=_DAILY, checked=("cleanup.policy",))
+REPLIES = TopicSpec(name="replies", partitions=4, settings=_DAILY, checked=("cleanup.policy",))
+METRICS = TopicSpec(name="metrics", partitions=4, settings=_DAILY, checked=("cleanup.policy",))
+ROUTES = TopicSpec(name="routes", partitions=4, settings=_TABLE, checked=("cleanup.policy",))
+ESCALATIONS = TopicSpec(
+    name="escalations", partitions=1, settings=_TABLE, checked=("cleanup.policy",)
+)
+# What insights has read and not yet folded, and what it has folded so far (a table of Faust's).
+SAMPLES = TopicSpec(
+    name="samples",
+    partitions=1,
+    settings=_HOURLY,
+    checked=("cleanup.policy",),
+)
+SOURCES = TopicSpec(
+    name="insights-sources-changelog",
+    partitions=1,
+    # Read from its beginning at each start, so little may lie there that is superseded.
+    settings={
+        "cleanup.policy": "compact",
+        "segment.ms": "60000",
+        "segment.bytes": str(8 << 20),
+        "min.cleanable.dirty.ratio": "0.1",
+    },
+    checked=("cleanup.policy",),
+)
+FLEET = (
+    *(RECOVERY, OUTCOMES, COMMANDS, REPLIES, METRICS, ROUTES, ESCALATIONS),
+    *(SAMPLES, SOURCES),
+)
+"""What nodes, detectors and strategies need beside :data:`ALL`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicProblem:
+    """A topic that is not as it must be: it has the wrong value of a ``setting``, or, if that is
+    None, too few partitions. ``needed`` is the right value or number. ``found`` is None if the
+    brokers do not report it, and ``inherited`` if it is their default.
+    """
+
+    topic: str
+    setting: str | None
+    found: str | None
+    needed: str
+    need: Need = Need.REQUIRED
+    inherited: bool = False
+
+    @property
+    def summary(self) -> str:
+        """The problem without its topic."""
+        if self.setting is None:
+            return f"has {self.found} partitions and needs {self.needed}"
+        verb = "needs" if self.need >= Need.SAFEGUARD else "should have"
+        if self.found is None:
+            return f"does not report {self.setting} and {verb} {self.needed}"
+        return f"has {self.setting}={self.found} and {verb} {self.needed}"
+
+    def __str__(self) -> str:
+        return f"topic {self.topic} {self.summary}"
+
+
+def connect_topics(config: Config) -> int:
+    """Make the topics that are missing (if ``config.create_topics``) and check them all.
+
+    Returns the number of partitions over which agents are spread. Raises
+    :class:`TopicMismatch` for a topic that is missing or not as it must be.
+    """
+    return _connect(config, ALL)
+
+
+def connect_fleet(config: Config) -> int:
+    """:func:`connect_topics`, and the topics of the fleet as well."""
+    return _connect(config, ALL + FLEET)
+
+
+def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
+    admin = clients.admin(config)
+    cluster = create_missing(admin, config, specs)
+    partitions = agent_partitions(config, _count(cluster, config))
+    check_topics(admin, config, cluster, partitions, specs)
+    return partitions
+
+
+def create_missing(
+    admin: AdminClient, config: Config, specs: tuple[TopicSpec, ...]
+) -> ClusterMetadata:
+    """Make those of the topics that are missing, if that is allowed; the cluster afterwards."""
+    cluster = clients.metadata(admin, config)
+    missing = [spec for spec in specs if config.topic(spec.name) not in cluster.topics]
+    if missing:
+        check_format(config, _count(cluster, config))
+    if missing and not config.create_topics:
+        names = ", ".join(config.topic(spec.name) for spec in missing)
+        raise TopicMismatch(
+            f"missing topics: {names}; make them with `headwater doctor --fix`, allow it with "
+            "HEADWATER_CREATE_TOPICS=true, or give an administrator `headwater topics plan`"
+        )
+    if missing:
+        # Not asked again: another broker may not know the new topics yet.
+        cluster.topics |= _create(admin, config, missing).topics
+    return cluster
+
+
+def check_topics(
+    admin: AdminClient,
+    config: Config,
+    cluster: ClusterMetadata,
+    partitions: int,
+    specs: tuple[TopicSpec, ...],
+) -> None:
+    """Raise :class:`TopicMismatch` for what topics require and lack; log missing safeguards."""
+    problems = _problems(admin, config, cluster, partitions, specs)
+    if listed := "; ".join(str(each) for each in problems if each.need is Need.REQUIRED):
+        raise TopicMismatch(f"{listed}; `headwater doctor` prints the commands that correct this")
+    unsafe = [each for each in problems if each.need is Need.SAFEGUARD and each.found is not None]
+    for problem in {each.setting: each for each in reversed(unsafe)}.values():
+        _warn_once(problem)
+
+
+@cache
+def _warn_once(problem: TopicProblem) -> None:
+    log.warning("%s, and other topics may, too; run `headwater doctor`", problem)
+
+
+def find_problems(config: Config) -> list[TopicProblem]:
+    """What is wrong with the topics that exist; all of :data:`ALL` must. Makes none."""
+    admin = clients.admin(config)
+    cluster = clients.metadata(admin, config)
+    specs = tuple(spec for spec in ALL + FLEET if config.topic(spec.name) in cluster.topics)
+    partitions = agent_partitions(config, _count(cluster, config))
+    return _problems(admin, config, cluster, partitions, specs)
+
+
+def correct_settings(
+    config: Config, problems: Iterable[TopicProblem]
+) -> dict[TopicProblem, str | None]:
+    """Change wrong settings; for each the brokers' refusal, or None. Required ones are left to an
+    administrator: such a topic may be another application's, or have lost records.
+    """
+    admin = clients.admin(config)
+    wrong = [each for each in problems if each.need is not Need.REQUIRED and each.found is not None]
+    refusals: dict[TopicProblem, str | None] = {}
+    # A request for each key, so that one that is refused does not hold up the others.
+    for key in dict.fromkeys(each.setting for each in wrong):
+        batch = [each for each in wrong if each.setting == key]
+        refusals |= _insist(admin, config, partial(_alter, admin, batch))
+    return refusals
+
+
+def _alter(admin: AdminClient, problems: list[TopicProblem]) -> dict[TopicProblem, str | None]:
+    changes = {problem: _change(problem) for problem in problems}
+    futures = admin.incremental_alter_configs(list(changes.values()), request_timeout=_ASK_S)
+    return {
+        problem: _refusal(futures[change], f"changing topic {problem.topic}")
+        for problem, change in changes.items()
+    }
+
+
+def _change(problem: TopicProblem) -> ConfigResource:
+    key, operation = problem.setting or "", AlterConfigOpType.SET
+    entry = ConfigEntry(key, problem.needed, incremental_operation=operation)
+    return ConfigResource(ResourceType.TOPIC, problem.topic, incremental_configs=[entry])
+
+
+def settings_of(config: Config, spec: TopicSpec, replication: int) -> list[TopicSetting]:
+    """The settings of a topic with so many replicas, with the configuration's overrides."""
+    in_sync = max(1, replication - 1)
+    erasing = _for_erasure(spec, config.erase_step_ms)
+    values = (
+        spec.settings
+        | erasing
+        | {
+            "min.insync.replicas": str(in_sync),
+            "unclean.leader.election.enable": "false",
+        }
+    )
+    enough = {"min.insync.replicas": str(min(2, in_sync))}
+    if spec is not DEAD_LETTERS:  # whose records wrap others
+        enough["max.message.bytes"] = _LARGEST_BATCH
+    needs = {key: Need.REQUIRED if key in spec.checked else need_of(key) for key in values}
+    usual = [
+        TopicSetting(key=key, value=value, need=needs[key], enough=enough.get(key))
+        for key, value in values.items()
+    ]
+    if config.erase_within is not None:  # asked for, so brokers must not refuse them
+        usual = override(usual, erasing)
+    return override(usual, overrides_for(spec.name, config.topics, (s.name for s in ALL + FLEET)))
+
+
+def _for_erasure(spec: TopicSpec, step_ms: int) -> dict[str, str]:
+    """The settings by which brokers remove deleted records from their files in time."""
+    if spec in (EVENTS, DEAD_LETTERS, AUDIT):
+        limits = {"segment.ms": step_ms}
+    elif spec in (HEARTBEATS, COMMANDS, REPLIES):
+        limits = {"segment.ms": step_ms, "retention.ms": 4 * step_ms}
+    elif spec in (SNAPSHOTS, INDEX, CHECKPOINTS):
+        limits = {"min.compaction.lag.ms": step_ms // 2, "max.compaction.lag.ms": step_ms}
+    elif spec in (ROUTES, RECOVERY, OUTCOMES, ESCALATIONS):
+        limits = {"max.compaction.lag.ms": step_ms}  # which also closes segments
+    else:
+        return {}
+    usual = spec.settings
+    return {key: str(ms) for key, ms in limits.items() if key not in usual or ms < int(usual[key])}
+
+
+def new_topics(config: Config, specs: Iterable[TopicSpec], replication: int) -> list[NewTopic]:
+    """The topics to create, with ``replication`` replicas of each partition."""
+    return [
+        _new_topic(config, spec, replication, settings_of(config, spec, replication))
+        for spec in specs
+    ]
+
+
+def _new_topic(
+    config: Config, spec: TopicSpec, replication: int, settings: list[TopicSetting]
+) -> NewTopic:
+    return NewTopic(
+        config.topic(spec.name),
+        num_partitions=spec.partitions or config.partitions or DEFAULT_PARTITIONS,
+        replication_factor=replication,
+        config={setting.key: setting.value for setting in settings},
+    )
+
+
+def partition_counts(admin: AdminClient, config: Config) -> dict[str, int]:
+    """The number of partitions of each topic that exists, by its full name."""
+    return _count(clients.metadata(admin, config), config)
+
+
+def _count(metadata: ClusterMetadata, config: Config) -> dict[str, int]:
+    topics = metadata.topics
+    return {name: len(t.partitions) for name, t in topics.items() if name.startswith(config.prefix)}
+
+
+def _create(admin: AdminClient, config: Config, specs: list[TopicSpec]) -> ClusterMetadata:
+    """Make topics, without optional settings that are refused, and wait until all have leaders."""
+    replication = _insist(
+        admin, config, lambda: replicas(config, len(clients.metadata(admin, config).brokers))
+    )
+    named = {config.topic(spec.name): spec for spec in specs}
+
+    def request(proposals: _Proposals, *, trial: bool = False) -> dict[str, str]:
+        topics = [_new_topic(config, named[n], replication, s) for n, s in proposals.items()]
+        return _insist(admin, config, lambda: _request_topics(admin, topics, trial=trial))
+
+    wanted = {name: settings_of(config, spec, replication) for name, spec in named.items()}
+    if refusals := request(wanted):
+        negotiations = {name: negotiate(wanted[name], text) for name, text in refusals.items()}
+        agreed = _negotiate_together(negotiations, partial(request, trial=True))
+        for name, text in request(agreed).items():
+            listed = ", ".join(f"{each.key}={each.value}" for each in agreed[name])
+            raise ConfigError(
+                f"the brokers refuse topic {name} with {listed}: {text}; ask their administrator, "
+                "or change the setting `topics`, `partitions` or `replication`"
+            )
+        left_out = {each.key for n in agreed for each in wanted[n] if each not in agreed[n]}
+        log.info("topic settings refused and left out: %s", ", ".join(sorted(left_out)))
+    return _await_leaders(admin, config, specs)
+
+
+_Proposals = dict[str, list[TopicSetting]]
+
+
+def _negotiate_together(
+    negotiations: Mapping[str, Negotiation], ask: Callable[[_Proposals], dict[str, str]]
+) -> _Proposals:
+    """One request for all topics in each round: some services allow only two a second."""
+    agreed: _Proposals = {}
+    refusals: dict[str, str] = {}
+    while True:
+        proposals = {}
+        for name in sorted(negotiations.keys() - agreed.keys()):
+            try:
+                proposals[name] = negotiations[name].send(refusals.get(name))
+            except StopIteration as end:
+                agreed[name] = end.value
+        if not proposals:
+            return agreed
+        refusals = ask(proposals)
+
+
+def _request_topics(admin: AdminClient, topics: list[NewTopic], *, trial: bool) -> dict[str, str]:
+    """The refusals by topic. A ``trial`` creates nothing."""
+    futures = admin.create_topics(topics, request_timeout=_ASK_S, validate_only=trial)
+    answers = {name: _refusal(future, f"making topic {name}") for name, future in futures.items()}
+    return {name: text for name, text in answers.items() if text is not None}
+
+
+def replicas(config: Config, brokers: int) -> int:
+    """How many replicas new topics get. Raises :class:`Unavailable` while no broker is registered,
+    as for a moment after all of them were held up.
+    """
+    if config.replication is None and not brokers:
+        raise Unavailable("no broker is registered in the cluster now; try again")
+    return config.replication or min(3, brokers)
+
+
+def _refusal(future: Future[None], doing: str) -> str | None:
+    """Why the brokers refuse a topic's settings; None if they do not. Raises other errors."""
+    try:
+        future.result()
+    except KafkaException as error:
+        cause: KafkaError = error.args[0]
+        if cause.code() in _REFUSALS:
+            return str(cause.str())
+        if cause.code() == KafkaError.THROTTLING_QUOTA_EXCEEDED:
+            time.sleep(_THROTTLED_S)
+            raise Unavailable(f"{doing}: {cause.str()}; try again") from error
+        # Another process connected for the first time at the same moment.
+        if cause.code() != KafkaError.TOPIC_ALREADY_EXISTS:
+            raise to_headwater(cause, doing) from error
+    return None
+
+
+def _insist(admin: AdminClient, config: Config, call: Callable[[], T]) -> T:
+    """What ``call`` returns, made again while the brokers are without a controller."""
+    deadline = time.monotonic() + config.read_timeout.total_seconds()
+    while True:
+        try:
+            return call()
+        except RetryableError:
+            if time.monotonic() > deadline:
+                raise
+        # The client waits for the controller that it knows of; the metadata name the new one.
+        clients.metadata(admin, config)
+
+
+def _await_leaders(
+    admin: AdminClient, config: Config, specs: Iterable[TopicSpec]
+) -> ClusterMetadata:
+    deadline = time.monotonic() + config.read_timeout.total_seconds()
+    wanted = {config.topic(spec.name) for spec in specs}
+    while True:
+        metadata = clients.metadata(admin, config)
+        topics = metadata.topics
+        leaders = [
+            p.leader for name in wanted & set(topics) for p in topics[name].partitions.values()
+        ]
+        if wanted <= set(topics) and leaders and min(leaders) >= 0:
+            return metadata
+        if time.monotonic() > deadline:
+            raise Unavailable("new topics have no leaders yet; try again")
+        time.sleep(0.02)
+
+
+def _problems(
+    admin: AdminClient,
+    config: Config,
+    cluster: ClusterMetadata,
+    partitions: int,
+    specs: tuple[TopicSpec, ...],
+) -> list[TopicProblem]:
+    problems = []
+    for spec in specs:
+        name = config.topic(spec.name)
+        found, needed = len(cluster.topics[name].partitions), spec.partitions or partitions
+        if found < needed:
+            problems.append(
+                TopicProblem(topic=name, setting=None, found=str(found), needed=str(needed))
+            )
+    resources = [ConfigResource(ResourceType.TOPIC, config.topic(spec.name)) for spec in specs]
+
+    def describe() -> list[dict[str, ConfigEntry]]:
+        described = admin.describe_configs(resources, request_timeout=_ASK_S)
+        with mapped("reading the topics' settings"):
+            return [described[resource].result() for resource in resources]
+
+    described = _insist(admin, config, describe)
+    for spec, resource, settings in zip(specs, resources, described, strict=True):
+        placed = cluster.topics[resource.name].partitions.values()
+        replication = min((len(each.replicas) for each in placed), default=1)
+        problems += _wrong_settings(resource.name, settings_of(config, spec, replication), settings)
+    return problems
+
+
+def _wrong_settings(
+    topic: str, wanted: list[TopicSetting], described: Mapping[str, ConfigEntry]
+) -> Iterator[TopicProblem]:
+    for setting in wanted:
+        entry = described.get(setting.key)
+        found = None if entry is None else entry.value
+        own = entry is not None and entry.source in _OWN
+        if not setting.accepts(found, inherited=not own):
+            yield TopicProblem(
+                topic=topic,
+                setting=setting.key,
+                found=found,
+                needed=setting.value,
+                need=setting.need,
+                inherited=not own,
+            )

@@ -1,0 +1,82 @@
+"""Deletions and erasures as the log holds them.
+
+The patch of a DELETE record says whether it erases. The compactor keeps an agent's last deletion
+and its last erasure in ``checkpoints``, in the form of deleted checkpoints: backups copy those, and
+no release lists them. Retention never deletes them.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from headwater.log.checkpoints import Checkpoint, decode_checkpoint, mark
+from headwater.log.fold import OUTSIDE, Head, genesis
+from headwater.log.notes import CheckpointType, pack_metadata
+from headwater.log.records import StateChange
+
+KEEPS, ERASES = b"\xc2", b"\xc3"
+"""The patches of DELETE records: false and true in MessagePack. Earlier releases wrote none."""
+
+DELETED, ERASED = "!deleted", "!erased"
+"""The ids of the two records in ``checkpoints``."""
+
+_IDS = {KEEPS: DELETED, ERASES: ERASED}
+_KEY_ENDS = tuple(f"\0{name}".encode() for name in _IDS.values())
+
+
+class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """The place of a DELETE in its agent's chain. Lower versions are the deleted agent's, higher
+    ones its successor's. ``at`` is in milliseconds since 1970, by the deleting process's clock.
+    """
+
+    agent_id: str
+    erases: bool
+    version: int
+    epoch: int
+    sequence: int
+    hash: bytes
+    at: int
+
+    @classmethod
+    def of(cls, marked: Checkpoint) -> Deletion:
+        """The deletion that :func:`deletion_mark` has described."""
+        return cls(
+            agent_id=marked.agent_id,
+            erases=marked.checkpoint_id == ERASED,
+            version=marked.version,
+            epoch=marked.details["epoch"],
+            sequence=marked.sequence,
+            hash=marked.hash,
+            at=marked.created_at,
+        )
+
+    @property
+    def head(self) -> Head:
+        """The head that a successor's first record extends."""
+        place = {name: getattr(self, name) for name in ("version", "epoch", "sequence", "hash")}
+        return msgspec.structs.replace(genesis(self.agent_id), deleted=True, **place)
+
+    def covers(self, change: StateChange) -> bool:
+        """Whether an event is the deleted agent's, even if it arrived late and was refused."""
+        if change.kind in OUTSIDE:
+            return change.created_at <= self.at
+        is_older = (change.epoch, change.sequence) <= (self.epoch, self.sequence)
+        return is_older and change.digest != self.hash
+
+
+def deletion_mark(head: Head, change: StateChange) -> Checkpoint | None:
+    """The record for ``checkpoints``, if ``change``, which has led to ``head``, needs one."""
+    if change.kind != "DELETE" or change.patch not in _IDS:
+        return None
+    fields = {"metadata": pack_metadata({"epoch": head.epoch}), "deleted": True}
+    return mark(head, _IDS[change.patch], CheckpointType.AUTOMATIC.value, **fields)
+
+
+def is_deletion_key(key: bytes) -> bool:
+    """Whether a key of ``checkpoints`` is that of a deletion."""
+    return key.endswith(_KEY_ENDS)
+
+
+def decode_deletion(value: bytes) -> Deletion:
+    """The deletion in the value of such a record."""
+    return Deletion.of(decode_checkpoint(value))

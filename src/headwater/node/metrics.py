@@ -1,0 +1,73 @@
+"""A node's readiness and metrics, by kind of agent."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from operator import attrgetter
+
+from headwater.fleet.latency import bucket_of
+from headwater.fleet.records import NodeMode
+from headwater.node.fleet import FleetFollower
+from headwater.node.host import AgentHost
+from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
+
+# Powers of two are bounds of the node's own, finer buckets, so the counts are exact.
+_BOUNDS_MS = [2**power for power in range(21)]
+_COUNTERS = (
+    ("transitions", "changes", "New versions of the states of hosted agents."),
+    ("steps", "steps", "Steps that completed."),
+    ("step_errors", "errors", "Steps that raised an exception."),
+    ("step_timeouts", "timeouts", "Steps that exceeded their deadline."),
+)
+
+
+class NodeMetrics:
+    """Reads the statistics that a node keeps for its heartbeats."""
+
+    def __init__(self, node_id: str, host: AgentHost, fleet: FleetFollower) -> None:
+        self._node_id = node_id
+        self._host = host
+        self._fleet = fleet
+
+    def problem(self) -> str:
+        """Why the node takes no steps or no commands; empty if it does."""
+        if not (self._fleet.routes_read.is_set() and self._fleet.heartbeats_read.is_set()):
+            return STARTING
+        mode = self._host.mode
+        return "" if mode is NodeMode.RUNNING else f"its mode is {mode}"
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        """Its metrics, with the labels ``node`` and ``kind``."""
+        for family in self._by_kind():
+            for _, labels, _ in family.samples:
+                labels["node"] = self._node_id
+            yield family
+
+    def _by_kind(self) -> Iterator[MetricFamily]:
+        kinds, slots = self._host.kinds, list(self._host.slots.values())
+        slots = [slot for slot in slots if slot.was_claimed]
+        for name, about, counted in (
+            ("states", "Hosted agents.", slots),
+            ("states_failing", "Agents whose last step failed.", [s for s in slots if s.restarts]),
+            ("states_paused", "Paused agents.", [s for s in slots if s.paused]),
+        ):
+            counts = Counter(map(attrgetter("kind.name"), counted))
+            yield gauge(name, about, {kind: counts[kind] for kind in kinds}, "kind")
+        for name, field, about in _COUNTERS:
+            totals = {kind: getattr(each.statistics, field) for kind, each in kinds.items()}
+            yield counter(name, about, totals, "kind")
+        samples = [sample for kind in kinds for sample in self._durations(kind)]
+        yield MetricFamily("step_duration_seconds", "histogram", "Completed steps.", samples)
+
+    def _durations(self, kind: str) -> Iterator[tuple[str, dict[str, str], float]]:
+        statistics = self._host.kinds[kind].statistics
+        latency = statistics.latency()
+        for bound_ms in _BOUNDS_MS:
+            limit = bucket_of(bound_ms)
+            below = sum(count for bucket, count in latency if bucket < limit)
+            yield "_bucket", {"kind": kind, "le": str(bound_ms / 1000)}, below
+        total = sum(count for _, count in latency)
+        yield "_bucket", {"kind": kind, "le": "+Inf"}, total
+        yield "_count", {"kind": kind}, total
+        yield "_sum", {"kind": kind}, statistics.seconds

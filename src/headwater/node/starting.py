@@ -1,0 +1,150 @@
+"""Claims agents for a node as soon as they are free: new ones, and those that a program stole."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from headwater.clock import back_off, suspended_clock
+from headwater.errors import HeadwaterError
+from headwater.fleet.placement import starting_node
+from headwater.fleet.records import NodeMode, Route
+from headwater.node.fleet import FleetFollower
+from headwater.node.host import AgentHost
+from headwater.recovery import Recovered
+
+log = logging.getLogger("headwater.node")
+
+_CHECK_S = 0.25
+_BATCH = 500
+_FIRST_CHOICE_S = 2.0
+"""For this long, an agent is left to the node that the hash of its id selects."""
+_CLAIM_S = 0.5
+_LONGEST_BACK_OFF_S = 10.0
+_UNCLAIMED_S = 5.0
+"""A program that has not claimed an agent so long after its release has given up."""
+
+
+@dataclass(slots=True)
+class _PendingStart:
+    route: Route
+    seen_s: float
+    retry_s: float = 0.0
+    attempts: int = 0
+
+
+class PendingStarts:
+    """Claims agents whose route names no node yet. Where several nodes try, the log accepts one.
+
+    ``room`` returns how many more agents the node accepts.
+    """
+
+    def __init__(self, host: AgentHost, fleet: FleetFollower, room: Callable[[], int]) -> None:
+        self._host = host
+        self._fleet = fleet
+        self._room = room
+        self._known: dict[str, _PendingStart] = {}
+
+    def run(self, stop: threading.Event) -> None:
+        """Start agents until the event is set."""
+        while not stop.is_set():
+            self._fleet.start_requested.wait(_CHECK_S)
+            self._fleet.start_requested.clear()
+            if self._fleet.heartbeats_read.is_set() and (chosen := self._choose()):
+                self._start(chosen)
+                self._fleet.start_requested.set()
+
+    def _choose(self) -> list[_PendingStart]:
+        now_s, before, me = suspended_clock(), self._known, self._host.client.node_id
+        self._known = {}
+        for route in self._fleet.pending_routes():
+            if route.kind in self._host.kinds:
+                known = before.get(route.agent_id)
+                fresh = known is None or known.route is not route
+                self._known[route.agent_id] = (
+                    _PendingStart(route, now_s) if fresh else before[route.agent_id]
+                )
+        if not self._known or (room := min(self._room(), _BATCH)) <= 0:
+            return []
+        peers = self._fleet.peer_statuses()
+        return [
+            each
+            for agent_id, each in self._known.items()
+            if now_s >= each.retry_s
+            and (
+                now_s - each.seen_s >= _FIRST_CHOICE_S
+                or starting_node(agent_id, each.route.kind, me, peers) == me
+            )
+        ][:room]
+
+    def _start(self, chosen: list[_PendingStart]) -> None:
+        host = self._host
+        kinds = {each.route.agent_id: host.kinds[each.route.kind] for each in chosen}
+        for agent_id in kinds.keys() & host.slots.keys():
+            host.publish_route(agent_id)
+            del kinds[agent_id]
+        for result in host.claim(kinds, _CLAIM_S, reason="it was started", routed_first=True):
+            if result.error:
+                log.info("agent %s was not started here: %s", result.agent_id, result.error)
+        for each in chosen:
+            each.attempts += 1
+            each.retry_s = suspended_clock() + back_off(each.attempts, 1.0, _LONGEST_BACK_OFF_S)
+
+
+@dataclass(slots=True)
+class _Theft:
+    epoch: int
+    since_s: float
+    read: Recovered | None = None
+
+
+class StolenAgents:
+    """Follows this node's agents while programs own them, and then has them claimed again."""
+
+    def __init__(
+        self, host: AgentHost, fleet: FleetFollower, claim: Callable[[Iterable[Route]], None]
+    ) -> None:
+        self._host = host
+        self._fleet = fleet
+        self._claim = claim
+        self._added: list[tuple[str, _Theft]] = []
+        self._stolen: dict[str, _Theft] = {}
+
+    def add(self, agent_id: str, epoch: int) -> None:
+        """Follow an agent that this node had in ``epoch``. Thread-safe."""
+        self._added.append((agent_id, _Theft(epoch, suspended_clock())))
+
+    def run(self, stop: threading.Event) -> None:
+        """Check the agents until the event is set."""
+        while not stop.wait(_CHECK_S):
+            while self._added:
+                self._stolen.update([self._added.pop(0)])
+            if self._host.mode is NodeMode.RUNNING:
+                free = [route for name in list(self._stolen) if (route := self._if_free(name))]
+                self._claim(free)
+
+    def _if_free(self, agent_id: str) -> Route | None:
+        """The route of an agent to claim now. One that needs no further check is forgotten."""
+        route, theft = self._fleet.route(agent_id), self._stolen.pop(agent_id)
+        client, now_s = self._host.client, suspended_clock()
+        if route is None or not route.needs_node or agent_id in self._host.slots:
+            return None
+        if route.node_id != client.node_id and route.epoch >= theft.epoch:
+            return None
+        try:
+            recovery, read = client._recovery, theft.read
+            theft.read = recovery.look(agent_id) if read is None else recovery.advance(read)
+        except HeadwaterError as error:
+            log.warning("agent %s is left to the check for orphans: %s", agent_id, error)
+            return None
+        if (head := theft.read.head).deleted:
+            return None
+        if head.owned:
+            free = now_s - self._fleet.heartbeats.last_s(head.incarnation) > head.lease_ms / 1000
+        else:
+            free = head.epoch > theft.epoch or now_s - theft.since_s > _UNCLAIMED_S
+        if not free:
+            self._stolen[agent_id] = theft
+        return route if free else None

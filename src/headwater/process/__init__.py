@@ -1,0 +1,1 @@
+"""Services as processes: their start and stop, and their supervision."""

@@ -1,0 +1,226 @@
+"""``/metrics``, ``/healthz`` and ``/readyz`` of a service or node.
+
+Metrics are read from the counters that a process keeps anyway, when they are scraped.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any, NamedTuple, Protocol
+
+from headwater.agent.lease import Heartbeats
+from headwater.clock import suspended_clock
+from headwater.config import Config
+from headwater.config.convert import as_address
+from headwater.errors import ConfigError
+from headwater.fleet.conditions import Condition
+
+log = logging.getLogger("headwater.monitoring")
+
+PATHS = ("/metrics", "/healthz", "/readyz")
+STARTING = "it is starting"
+_PORTS = 32
+_TEXT = "text/plain; charset=utf-8"
+_EXPOSITION = "text/plain; version=0.0.4; charset=utf-8"
+_LOOP_S = 15.0
+_STALLED_S = 120.0
+
+
+class MetricFamily(NamedTuple):
+    """A metric, without the prefix ``headwater_``. Samples are a suffix, labels and a value."""
+
+    name: str
+    type: str
+    help: str
+    samples: Sequence[tuple[str, dict[str, str], float]]
+
+
+Values = float | Mapping[Any, float | None] | None
+"""One value, or one for each value of a label. None is unknown, and has no sample."""
+
+
+def gauge(name: str, help_: str, values: Values, label: str = "") -> MetricFamily:
+    """A metric that rises and falls."""
+    return MetricFamily(name, "gauge", help_, _samples("", values, label))
+
+
+def counter(name: str, help_: str, values: Values, label: str = "") -> MetricFamily:
+    """A total since the process started; its name gets the suffix ``_total``."""
+    return MetricFamily(name, "counter", help_, _samples("_total", values, label))
+
+
+def _samples(suffix: str, values: Values, label: str) -> list[tuple[str, dict[str, str], float]]:
+    if not isinstance(values, Mapping):
+        return [] if values is None else [(suffix, {}, values)]
+    return [(suffix, {label: str(key)}, n) for key, n in values.items() if n is not None]
+
+
+def loop_problem(ran_s: float | None, *, joined: bool = True) -> str:
+    """Why the loop of a consumer group's member does no work, if it last ran at ``ran_s``."""
+    if ran_s is None:
+        return STARTING
+    if suspended_clock() - ran_s > _LOOP_S:
+        return "its main loop is blocked"
+    return "" if joined else "it has not joined its consumer group"
+
+
+class Monitored(Protocol):
+    """The work of a process. Other threads call both methods, which must not block."""
+
+    def problem(self) -> str:
+        """Why it does no work; empty if it does, or stands by for another instance."""
+
+    def metrics(self) -> Iterable[MetricFamily]:
+        """Its metrics now."""
+
+
+class Monitor:
+    """What a process reports about itself. ``problem`` and ``metrics`` are those of its work;
+    ``conditions`` returns what it observes that needs a person, or None while that is unknown.
+    """
+
+    def __init__(self, config: Config, role: str) -> None:
+        self.address = ""
+        self.heartbeats: Heartbeats | None = None
+        self.problem: Callable[[], str] = lambda: STARTING
+        self.metrics: Callable[[], Iterable[MetricFamily]] = tuple
+        self.conditions: Callable[[], Sequence[Condition] | None] = tuple
+        self._config = config
+        self._role = role.lower()
+        self._unready_s: float | None = None
+
+    def watch(self, work: Monitored) -> None:
+        """Report on this work from now on."""
+        self.problem, self.metrics = work.problem, work.metrics
+
+    @property
+    def reaches_kafka(self) -> bool:
+        """Whether a heartbeat was acknowledged within the lease."""
+        beats = self.heartbeats
+        return beats is not None and beats.clock.holds(beats.clock.term.generation)
+
+    def why_not_ready(self) -> str:
+        """Empty if the process does its work."""
+        cut_off = self.heartbeats is not None and not self.reaches_kafka
+        return self.problem() or ("Kafka does not acknowledge its heartbeats" if cut_off else "")
+
+    def reported_conditions(self) -> Sequence[Condition] | None:
+        """For a heartbeat: the conditions of its work, or else that it has long done none."""
+        found, problem, now_s = self.conditions(), self.problem(), suspended_clock()
+        if found or not problem or not self.reaches_kafka:
+            self._unready_s = None
+        elif self._unready_s is None:
+            self._unready_s = now_s
+        elif now_s - self._unready_s > _STALLED_S:
+            role, name = self._role, self._config.node_id
+            return [Condition("ServiceStalled", f"{role}:{name}", f"{role} {name}: {problem}")]
+        return None if problem and not found else found
+
+    def answer(self, path: str) -> tuple[int, str, bytes]:
+        """Status, content type and body for a GET."""
+        if path == "/metrics":
+            from prometheus_client import REGISTRY, generate_latest
+
+            own: Any = self
+            return 200, _EXPOSITION, generate_latest(own) + generate_latest(REGISTRY)
+        if path not in PATHS:
+            return 404, _TEXT, f"not found; try {', '.join(PATHS)}\n".encode()
+        if path == "/readyz" and (problem := self.why_not_ready()):
+            return 503, _TEXT, f"not ready: {problem}\n".encode(errors="replace")
+        return 200, _TEXT, b"ok\n"
+
+    def collect(self) -> Iterator[Any]:
+        """The metrics, for prometheus-client."""
+        from prometheus_client import Metric
+
+        for family in (*self._common(), *self.metrics()):
+            metric = Metric(f"headwater_{family.name}", family.help, family.type)
+            for suffix, labels, value in family.samples:
+                metric.add_sample(metric.name + suffix, labels, value)
+            yield metric
+
+    def _common(self) -> Iterator[MetricFamily]:
+        role, beats = self._role, self.heartbeats
+        ready = not self.why_not_ready()
+        yield gauge("ready", "Whether the process does its work.", {role: ready}, "role")
+        reaches = ready or self.reaches_kafka
+        yield gauge("kafka_reachable", "Whether Kafka acknowledges its heartbeats.", reaches)
+        took_s = None if beats is None else beats.round_trip_s
+        yield gauge("kafka_round_trip_seconds", "Duration of the last heartbeat.", took_s)
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Listen as ``metrics_listen`` says, within the block. Raises :class:`ConfigError`."""
+        if self._config.metrics_listen == "off":
+            yield
+            return
+        with _listen(self, *as_address(self._config.metrics_listen, "metrics_listen")) as server:
+            host, port = server.socket.getsockname()[:2]
+            host = socket.gethostname() if host in ("0.0.0.0", "::") else host
+            self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            log.info("metrics of this %s: http://%s/metrics", self._role, self.address)
+            threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
+            try:
+                yield
+            finally:
+                with suppress(OSError):  # wakes the thread, where the system allows it
+                    server.socket.shutdown(socket.SHUT_RDWR)
+                server.shutdown()
+
+
+def _listen(monitor: Monitor, host: str, first: int) -> _MetricsServer:
+    """On the first free port from ``first`` on: processes of one machine share their settings."""
+    ports = range(first, min(first + _PORTS, 1 << 16))
+    for port in (*ports, 0):
+        try:
+            return _MetricsServer(monitor, host, port)
+        except OSError as error:
+            problem = error
+            if error.errno != errno.EADDRINUSE:
+                break
+    raise ConfigError(f"cannot listen at {host}:{first}: {problem}; change metrics_listen")
+
+
+class _MetricsServer(ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = 64
+
+    def __init__(self, monitor: Monitor, host: str, port: int) -> None:
+        self.monitor = monitor
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        super().__init__((host, port), _MetricsRequest)
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        log.error("a request for metrics failed", exc_info=sys.exception())
+
+
+class _MetricsRequest(BaseHTTPRequestHandler):
+    server: _MetricsServer
+    timeout = 10
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):
+            super().handle()
+
+    def do_GET(self) -> None:
+        status, content_type, body = self.server.monitor.answer(self.path.partition("?")[0])
+        self.send_response(status)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def log_message(self, *_: Any, **__: Any) -> None:
+        pass

@@ -1,0 +1,162 @@
+"""What long-running programs share: logging, garbage collection, heartbeats, signals."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+from headwater.agent.lease import Heartbeats
+from headwater.config import Config
+from headwater.errors import HeadwaterError, RetryableError
+from headwater.fleet.conditions import condition_headers
+from headwater.fleet.records import ProcessRole
+from headwater.kafka.topics import connect_topics
+from headwater.process.endpoint import Monitor
+from headwater.text import error_text, log_to_stderr
+
+log = logging.getLogger("headwater")
+
+_LEAST_IDLE_MS = 6000
+_AGAIN_S = 2.0
+
+
+def run_program(name: str, run: Callable[[], object]) -> int:
+    """Call ``run`` with logging to stderr. Exit code 1 if it raised one of Headwater's errors."""
+    log_to_stderr()
+    logging.getLogger("headwater").setLevel(logging.INFO)
+    try:
+        run()
+    except HeadwaterError as error:
+        logging.getLogger(f"headwater.{name}").error("%s", error)
+        return 1
+    return 0
+
+
+def end_forked_process(parent: int, problem: BaseException | None) -> None:
+    """End a process that user code forked, once that code has ended there with ``problem``, or with
+    none: it must not go on as a copy of ``parent``, the process whose threads called the code.
+
+    The exit code is the one that Python would give: that of ``sys.exit``, or 1 for an exception.
+    """
+    if os.getpid() == parent:
+        return
+    status = 1
+    try:
+        if problem is None:
+            status = 0
+        elif isinstance(problem, SystemExit) and isinstance(problem.code, int | None):
+            status = problem.code or 0
+        else:
+            os.write(2, f"{error_text(problem)}\n".encode())
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status & 0xFF)
+
+
+def exit_after(seconds: float) -> None:
+    """End the process with exit code 1 after so long, whatever its threads are doing then."""
+
+    def end() -> None:
+        log.critical("the process did not end within %g s; it exits now", seconds)
+        os._exit(1)
+
+    timer = threading.Timer(seconds, end)
+    timer.daemon = True
+    timer.start()
+
+
+@contextmanager
+def settled() -> Iterator[None]:
+    """For the length of the block garbage is looked for more rarely, and not among what is in
+    memory now. Looking through all of it held up the threads of a node that took 500 agents over
+    for half a second, on busy processors, of which its lease had 0.6.
+    """
+    before = gc.get_threshold()
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(10_000, 20, 10)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+        gc.unfreeze()
+
+
+@contextmanager
+def stop_on_signal() -> Iterator[threading.Event]:
+    """Within the block, SIGTERM and SIGINT set the event that it yields. Main thread only."""
+    stop = threading.Event()
+
+    def end(number: int, frame: FrameType | None) -> None:
+        stop.set()
+
+    before = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        with settled():
+            yield stop
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def heartbeats_of(
+    config: Config, role: ProcessRole, monitor: Monitor | None = None
+) -> Iterator[Heartbeats]:
+    """For the length of the block, heartbeats say that this process runs a service. If it dies, or
+    an exception ends the block, detectors report a failure.
+    """
+    connect_topics(config)
+    # It needs one leader. Brokers would close its other connections, too, after ten minutes.
+    idle_ms = max(_LEAST_IDLE_MS, 2 * config.timing.lease_ms)
+    heartbeats = Heartbeats(config, connections_max_idle_ms=idle_ms)
+    address = "" if monitor is None else monitor.address
+    heartbeats.report = lambda _: {"role": role.value, "address": address}
+    if monitor is not None:
+        monitor.heartbeats = heartbeats
+        heartbeats.headers = lambda: condition_headers(monitor.reported_conditions())
+    heartbeats.begin()
+    in_order = False
+    try:
+        yield heartbeats
+        in_order = True
+    finally:
+        heartbeats.stop(in_order=in_order)
+
+
+def serve(
+    config: Config,
+    role: ProcessRole,
+    work: Callable[[threading.Event], object],
+    monitor: Monitor | None = None,
+) -> None:
+    """Run a service with heartbeats and metrics until SIGTERM or SIGINT, which set the event that
+    ``work`` receives. It outlasts an outage at its start; see :func:`outlast`.
+    """
+    monitor = monitor or Monitor(config, role)
+
+    def beating(stop: threading.Event) -> None:
+        with heartbeats_of(config, role, monitor):
+            outlast(work, stop)
+
+    with stop_on_signal() as stop, monitor.serving():
+        outlast(beating, stop)
+
+
+def outlast(work: Callable[[threading.Event], object], stop: threading.Event) -> None:
+    """Call ``work(stop)``, and again after each retryable error, until ``stop`` is set."""
+    while not stop.is_set():
+        try:
+            work(stop)
+            return
+        except RetryableError as error:
+            log.warning("not running, trying again in %g s: %s", _AGAIN_S, error)
+        stop.wait(_AGAIN_S)

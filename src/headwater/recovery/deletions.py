@@ -1,0 +1,138 @@
+"""Finds where an agent's past ends: at its last deletion, and for good at its last erasure."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from headwater.errors import (
+    AgentNotFound,
+    PointNotFound,
+    UndecodableRecord,
+    Unprovable,
+    UnsupportedFormat,
+)
+from headwater.log.deletions import (
+    ERASES,
+    KEEPS,
+    Deletion,
+    decode_deletion,
+    deletion_mark,
+    is_deletion_key,
+)
+from headwater.log.fold import Admission, Head, admit, advance, genesis
+from headwater.log.records import parse
+from headwater.log.snapshots import POSITION_KEY, IndexEntry
+from headwater.recovery.log_reader import LogReader
+
+# A record ends with its patch, behind the patch's length, and a time of at most 10 bytes.
+_LAST_BYTES = 12
+_KEEPS, _ERASES = b"\x02" + KEEPS, b"\x02" + ERASES
+
+
+@dataclass(slots=True)
+class _Marks:
+    """The deletions in one partition of checkpoints, by agent and whether they erase."""
+
+    next_offset: int = 0
+    found: dict[tuple[str, bool], Deletion] = field(default_factory=dict)
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+class Deletions:
+    """Every answer includes the end of the log. Thread-safe.
+
+    Remembers the deletions of the partitions that it has read, about 400 bytes each.
+    """
+
+    def __init__(self, log: LogReader) -> None:
+        self._log = log
+        self._marks = [_Marks() for _ in range(log.partitions)]
+
+    def last(self, agent_id: str, *, erasing: bool = False) -> Deletion | None:
+        """An agent's last deletion; with ``erasing`` the last one that erased it."""
+
+        def read(entry: IndexEntry | None, start: int) -> list[Deletion]:
+            return [*self._in_tail(agent_id, entry, start), *self._compacted(agent_id)]
+
+        found = [each for each in self._log.from_index(agent_id, read) if each.erases >= erasing]
+        return max(found, key=lambda each: each.version, default=None)
+
+    def check_readable(
+        self, agent_id: str, version: int, indexed: tuple[IndexEntry | None, int]
+    ) -> None:
+        """Raise :class:`PointNotFound` for an erased version, or :class:`AgentNotFound` if no agent
+        has had the id since. ``indexed`` is a result of ``LogReader.lookup``.
+        """
+        entry, start = indexed
+        # The indexed snapshots begin after every deletion that the entry includes.
+        is_current = entry is None or any(each.to_version <= version for each in entry.snapshots)
+        try:
+            found = self._in_tail(agent_id, entry, start)
+        except Unprovable:  # the entry is old, or events were lost: the snapshots remain readable
+            partition, is_current = self._log.partition_of(agent_id), False
+            entry, start = self._log.lookup(partition, agent_id.encode())
+            start = max(start, self._log.events_range(partition)[0])
+            found = self._in_tail(agent_id, entry, start)
+        if not is_current:
+            found += self._compacted(agent_id)
+        erased = max((each.version for each in found if each.erases), default=0)
+        if version < erased:
+            head, _ = self._folded(agent_id, entry, start)
+            if head.deleted and head.version == erased:
+                raise AgentNotFound(f"agent {agent_id!r} was erased")
+            raise PointNotFound(f"agent {agent_id!r}: its versions before {erased} were erased")
+
+    def erasures(
+        self, partition: int, keys: Collection[bytes] | None = None
+    ) -> dict[str, Deletion]:
+        """The last erasure of each agent in a partition, or at least of those with ``keys``."""
+        _, start = self._log.lookup(partition, POSITION_KEY)
+        start = max(start, self._log.events_range(partition)[0])
+        recent = {
+            (event.key() or b"").decode(errors="replace")
+            for event in self._log.events(partition, keys, start)
+            if _ERASES in (event.value() or b"")[-_LAST_BYTES:]
+        }
+        found = [each for each in self._read(partition).copy().values() if each.erases]
+        found += filter(None, (self.last(agent_id, erasing=True) for agent_id in sorted(recent)))
+        return {each.agent_id: each for each in found}
+
+    def _in_tail(self, agent_id: str, entry: IndexEntry | None, start: int) -> list[Deletion]:
+        events = self._log.events(self._log.partition_of(agent_id), {agent_id.encode()}, start)
+        ends = [(event.value() or b"")[-_LAST_BYTES:] for event in events]
+        if not any(_KEEPS in end or _ERASES in end for end in ends):
+            return []
+        return self._folded(agent_id, entry, start)[1]
+
+    def _folded(
+        self, agent_id: str, entry: IndexEntry | None, start: int
+    ) -> tuple[Head, list[Deletion]]:
+        head, found = genesis(agent_id) if entry is None else entry.head, []
+        for event in self._log.events(self._log.partition_of(agent_id), {agent_id.encode()}, start):
+            with suppress(UndecodableRecord, UnsupportedFormat):
+                change = parse(event.key(), event.value(), self._log.skips)
+                if admit(head, change) is Admission.ADMITTED:
+                    head = advance(head, change)
+                    if (marked := deletion_mark(head, change)) is not None:
+                        found.append(Deletion.of(marked))
+        return head, found
+
+    def _compacted(self, agent_id: str) -> Iterator[Deletion]:
+        found = self._read(self._log.partition_of(agent_id))
+        return filter(None, (found.get((agent_id, erases)) for erases in (False, True)))
+
+    def _read(self, partition: int) -> dict[tuple[str, bool], Deletion]:
+        marks, topic = self._marks[partition], self._log.config.topic("checkpoints")
+        with self._log.undecided.lend() as reader:  # with transactions that are not visible yet
+            first, end = reader.range(topic, partition)
+        with marks.lock, self._log.scans.lend() as reader:
+            for batch in reader.scan(topic, partition, max(first, marks.next_offset), end):
+                for message in batch:
+                    if is_deletion_key(message.key() or b"") and (value := message.value()):
+                        deletion = decode_deletion(value)
+                        marks.found[deletion.agent_id, deletion.erases] = deletion
+            marks.next_offset = max(marks.next_offset, end)
+        return marks.found

@@ -1,0 +1,215 @@
+"""Reads the records of events and index, without folding or proving them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+from confluent_kafka import Message
+
+from headwater.config import Config
+from headwater.errors import (
+    Unavailable,
+    Unprovable,
+)
+from headwater.kafka import clients
+from headwater.kafka.follower import Follower
+from headwater.kafka.outcomes import TransactionOutcomes
+from headwater.kafka.reader import ReaderPool
+from headwater.log.chain import partition_of
+from headwater.log.snapshots import IndexEntry
+from headwater.recovery.index import IndexFollower, IndexPartition, read_entry, read_index
+
+T = TypeVar("T")
+
+OnProgress = Callable[[int, int], None]
+"""Called with the partition that is being read and the number of records read so far."""
+
+
+class LogReader:
+    """The follower and the pools of readers for the topics of one cluster. Thread-safe."""
+
+    def __init__(self, config: Config, partitions: int, follow_index: bool = False) -> None:
+        self.config = config
+        self.partitions = partitions
+        self.points = ReaderPool(config, clients.POINT_READS)
+        self.near = ReaderPool(config, clients.NEAR_READS)
+        self.scans = ReaderPool(config, clients.SCANS_TO_THE_END)
+        self.undecided = ReaderPool(config, clients.UNDECIDED)
+        self._pools = self.points, self.near, self.scans, self.undecided
+        self.follower = Follower(config)
+        self.transactions = TransactionOutcomes(
+            config.topic("events"),
+            config.read_timeout.total_seconds(),
+            self.undecided,
+            self.scans,
+        )
+        self.skips: set[bytes] = set()
+        """Digests of the records that operators decided to skip, as far as the index was read."""
+        self._index = IndexFollower(config, partitions, self.skips) if follow_index else None
+
+    def close(self) -> None:
+        """Stop following the index and close the readers."""
+        if self._index is not None:
+            self._index.close()
+        self.follower.close()
+        for pool in self._pools:
+            pool.close()
+
+    def stay_connected(self) -> None:
+        """Keep one idle reader of each kind, so that no read waits for a login."""
+        for pool in self._pools:
+            pool.kept = 1
+
+    def doubt_leaders(self) -> None:
+        """Have each reader look up partition leaders again."""
+        self.follower.doubt_leaders()
+        for pool in self._pools:
+            pool.doubt_leaders()
+
+    def partition_of(self, agent_id: str) -> int:
+        """The agent's partition of events, snapshots and index."""
+        return partition_of(agent_id.encode(), self.partitions)
+
+    def by_partition(
+        self, agent_ids: Iterable[str] | None
+    ) -> Iterator[tuple[int, set[bytes] | None]]:
+        """Partitions in order, each with the keys of its agents. For None every partition, with
+        None instead of keys.
+        """
+        if agent_ids is None:
+            yield from ((number, None) for number in range(self.partitions))
+            return
+        wanted: dict[int, set[bytes]] = {}
+        for key in map(str.encode, agent_ids):
+            wanted.setdefault(partition_of(key, self.partitions), set()).add(key)
+        yield from sorted(wanted.items())
+
+    def events_range(self, partition: int) -> tuple[int, int]:
+        """The offsets of the oldest event that is kept and of the next one to be written."""
+        with self.undecided.lend() as reader:
+            return reader.range(self.config.topic("events"), partition)
+
+    def events_end(self, partition: int) -> int:
+        """The offset of the next event to be written."""
+        with self.undecided.lend() as reader:
+            return reader.end(self.config.topic("events"), partition)
+
+    def events(
+        self,
+        partition: int,
+        keys: Container[bytes] | None,
+        start: int | None,
+        until: int | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> Iterator[Message]:
+        """The events of some agents (None: of all) in a partition, from offset ``start`` (None: the
+        oldest) to before ``until`` (None: to the end). Without those of aborted transactions; an
+        open one is waited for only if it has an event of these agents.
+        """
+        records = 0
+        with self.undecided.lend() as reader:
+            for batch in reader.scan(self.config.topic("events"), partition, start, until):
+                wanted = []
+                for message in batch:
+                    key = message.key()
+                    if key is not None and (keys is None or key in keys):
+                        wanted.append(message)
+                yield from self.transactions.counted(partition, wanted)
+                records += len(batch)
+                if on_progress is not None:
+                    on_progress(partition, records)
+
+    def read_events(self, agent_id: str, offsets: Sequence[int]) -> dict[int, bytes]:
+        """The values of an agent's events by offset, without deleted ones.
+
+        Raises :class:`Unavailable` if one is missing that was not deleted: an isolated broker that
+        still claims to lead the partition has an old end of the log.
+        """
+        with self.undecided.lend() as reader:
+            topic, partition = self.config.topic("events"), self.partition_of(agent_id)
+            return reader.get_many_strict(topic, partition, offsets)
+
+    def from_oldest_event(self, partition: int, read: Callable[[int], T]) -> T:
+        """Call ``read`` with the offset of the partition's oldest event.
+
+        If retention deletes events that ``read`` was about to read, repeat the call.
+        """
+        while True:
+            first, _ = self.events_range(partition)
+            try:
+                return read(first)
+            except Unprovable:
+                if self.events_range(partition)[0] <= first:
+                    raise
+
+    def read_decided(self, topic: str, partition: int) -> Iterator[list[Message]]:
+        """Batches of a whole partition up to its current end. Waits for open transactions.
+
+        A transaction becomes visible in each partition at another moment, and an open one hides
+        later ones. So a normal scan may lack records that the index already refers to.
+        """
+        name = self.config.topic(topic)
+        with self.undecided.lend() as reader:
+            end = reader.range(name, partition)[1]
+        with self.scans.lend() as reader:
+            yield from reader.scan(name, partition, None, end)
+
+    def index(self, partition: int) -> IndexPartition:
+        """One whole partition of the index."""
+        if self._index is not None:
+            return self._index.partition(partition)
+        return self._read_index(partition, None)
+
+    def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
+        """An agent's newest index entry, and the offset where the tail of its events begins."""
+        if self._index is not None:
+            return self._index.lookup(partition, key)
+        return self._reread(partition, key)
+
+    def from_index(self, agent_id: str, read: Callable[[IndexEntry | None, int], T]) -> T:
+        """Call ``read`` with the result of :meth:`lookup` for an agent.
+
+        If the events from there on were deleted, read the index again and repeat the call: the
+        known entry may be old, because this process was suspended or follows the index late.
+        """
+        key, partition = agent_id.encode(), self.partition_of(agent_id)
+        entry, start = self.lookup(partition, key)
+        try:
+            return read(entry, start)
+        except Unprovable:
+            newer = self.current_index(partition, key)
+            if newer.next_offset <= start:
+                raise
+            return read(newer.entry(key), newer.next_offset)
+
+    def current_index(self, partition: int, key: bytes | None = None) -> IndexPartition:
+        """A partition's index, or its entry for ``key``, from the brokers.
+
+        Retention keeps the tail. An index that points before the oldest event shows a loss, or is
+        that of an isolated former leader. Where both are possible, this raises Unavailable.
+        """
+        first = self.events_range(partition)[0]  # first, since both advance
+        self.scans.doubt_leaders()
+        index = self._read_index(partition, key)
+        if index.next_offset < first and self._has_replicated_index(partition):
+            raise Unavailable(
+                f"the index covers {self.config.topic('events')}[{partition}] up to offset "
+                f"{index.next_offset}, but records below offset {first} were deleted. Its broker "
+                "may be isolated; try again. If this lasts, events were deleted before the "
+                "compactor read them: run `headwater doctor`"
+            )
+        return index
+
+    def _has_replicated_index(self, partition: int) -> bool:
+        with self.scans.lend() as reader:
+            return reader.replicas(self.config.topic("index"), partition) != 1
+
+    def _read_index(self, partition: int, key: bytes | None) -> IndexPartition:
+        if key is None:
+            return read_index(self.config, self.scans, partition, skips=self.skips)
+        return read_entry(self.config, self.scans, partition, key, self.skips)
+
+    def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
+        index = self._read_index(partition, key)
+        return index.entry(key), index.next_offset

@@ -1,0 +1,115 @@
+"""States that a repair replaced, read from a source that appears later.
+
+Retention deletes the records of a replaced state like any others. So a repair first writes all that
+the proof needs, except the missing snapshot, to ``dead-letters``, where only an erasure removes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cache
+from hashlib import sha256
+from itertools import chain
+
+import msgspec
+
+from headwater.errors import HeadwaterError, Unprovable
+from headwater.kafka.rewritten import in_first_order
+from headwater.log.deadletters import DeadLetter, decode_letter
+from headwater.log.fold import Agent, Head
+from headwater.log.records import parse
+from headwater.log.snapshots import PROOF_ERRORS, Snapshot
+from headwater.recovery.layers import OLDER, Event, Events, Search, from_sources, replay_to
+from headwater.recovery.past import Point
+from headwater.recovery.recover import Recovery
+
+_PIECE_BYTES = 1_000_000
+
+
+class Remains(msgspec.Struct, frozen=True, kw_only=True):
+    """What is left of the state at ``head``, which includes the events below ``next_offset``.
+
+    ``indexed`` and ``snapshot_hash`` are from its index entry. ``events`` has values by offset,
+    claims and the parts of large changes included.
+    """
+
+    head: Head
+    next_offset: int
+    indexed: Head
+    snapshot_hash: bytes
+    increments: list[Snapshot]
+    events: dict[int, bytes]
+
+    def pieces(self) -> Iterator[tuple[str, bytes]]:
+        """Keys and values of its dead letters. The key ends with the digest of the whole."""
+        whole = msgspec.msgpack.encode(self)
+        key = _prefix(self.head.agent_id, self.head.version) + sha256(whole).hexdigest()
+        for at in range(0, len(whole), _PIECE_BYTES):
+            yield key, whole[at : at + _PIECE_BYTES]
+
+    def read_events(self, agent_id: str, offsets: Sequence[int]) -> dict[int, bytes]:
+        """The values of events by offset, without missing ones."""
+        return {offset: self.events[offset] for offset in offsets if offset in self.events}
+
+
+def _prefix(agent_id: str, version: int) -> str:
+    return f"{agent_id}\0replaced-{version}-"
+
+
+def find_replaced(recovery: Recovery, agent_id: str, version: int) -> Point | None:
+    """The agent at a version that a repair replaced; None if none did. Raises :class:`Unprovable`
+    with the error of each source.
+    """
+    try:
+        remains = _read(recovery, _prefix(agent_id, version).encode())
+    except HeadwaterError as error:
+        raise Unprovable(f"whether a repair replaced it is unknown: {error}") from error
+    return None if remains is None else Point(_prove(recovery, remains), remains.next_offset)
+
+
+def read_letters(recovery: Recovery) -> Iterator[DeadLetter]:
+    """All dead letters, oldest first; those of erased agents without their content."""
+    with recovery.scans.lend() as reader:
+        batches = reader.scan(recovery.config.topic("dead-letters"), 0, None)
+        messages = in_first_order(chain.from_iterable(batches))
+    erasures = cache(recovery.deletions.erasures)
+    for letter in (decode_letter(message.value() or b"") for message in messages):
+        erasure = erasures(recovery.partition_of(letter.agent_id)).get(letter.agent_id)
+        yield letter if erasure is None or erasure.at < letter.found_at else letter.erased()
+
+
+def _read(recovery: Recovery, prefix: bytes) -> Remains | None:
+    """The newest complete remains: a repair may have been interrupted, and repeated."""
+    found: dict[bytes, bytearray] = {}
+    batches = recovery.read_decided("dead-letters", 0)
+    for message in in_first_order(m for b in batches for m in b if prefix in (m.value() or b"")):
+        try:
+            letter = decode_letter(message.value() or b"")
+        except PROOF_ERRORS:
+            continue
+        if letter.offset < 0 and letter.key and letter.key.startswith(prefix):
+            found.setdefault(letter.key, bytearray()).extend(letter.value or b"")
+    for key, whole in reversed(found.items()):
+        if key == prefix + sha256(whole).hexdigest().encode():
+            return msgspec.msgpack.decode(whole, type=Remains)
+    return None
+
+
+def _prove(recovery: Recovery, remains: Remains) -> Agent:
+    key, read = remains.head.agent_id.encode(), remains.read_events
+    own = [
+        Event(offset=offset, change=parse(key, value, recovery.skips), value=value)
+        for offset, value in sorted(remains.events.items())
+    ]
+    events = Events(first=0, own=own)
+    search = Search(remains.indexed, remains.snapshot_hash, read)
+    search.add(OLDER, remains.increments)
+    for layer, snapshots in from_sources(recovery.sources, search):
+        search.add(layer, snapshots)
+        if (agent := search.prove(events)) is not None:
+            agent, refused = replay_to(agent, 0, events, remains.head, read)
+            if refused is None:
+                return agent
+            raise Unprovable(f"a repair replaced it, and {refused}")
+    tried = "; ".join(map(str, search.tried))
+    raise Unprovable(f"a repair replaced it; set HEADWATER_BACKUP to a backup with it ({tried})")

@@ -1,0 +1,42 @@
+"""Ids of agents, sessions and requests."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from headwater.errors import ConfigError, describe
+
+MAX_AGENT_ID_BYTES = 512
+
+IdLike = str | UUID
+"""The id of an agent, a session or a request; a UUID stands for its text."""
+
+
+def as_id(value: object, name: str) -> str:
+    """An id as plain text. Raises a :class:`ConfigError` that names the argument."""
+    if isinstance(value, UUID):
+        return str(value)
+    if not isinstance(value, str):
+        raise ConfigError(f"{name} must be a string or a UUID, not {describe(value)}")
+    try:
+        return value.encode().decode()  # also the value of an enum, where str() gives its name
+    except UnicodeEncodeError as error:
+        raise ConfigError(f"{name} {value!r} is not valid Unicode: {error}") from error
+
+
+def check_agent_id(agent_id: IdLike) -> str:
+    """Return ``agent_id`` as text if it is valid. Raises :class:`ConfigError`."""
+    if type(agent_id) is not str or not agent_id.isascii():
+        agent_id = as_id(agent_id, "agent id")
+    if not agent_id:
+        raise ConfigError(f"an agent id must be a non-empty string, not {agent_id!r}")
+    if "\0" in agent_id:
+        raise ConfigError(
+            f"agent id {agent_id!r} contains a zero byte, which separates ids in keys"
+        )
+    if agent_id.startswith("!"):
+        raise ConfigError(f"agent id {agent_id!r}: ids that start with '!' are reserved")
+    size = len(agent_id.encode())
+    if size > MAX_AGENT_ID_BYTES:
+        raise ConfigError(f"agent id has {size} bytes; the limit is {MAX_AGENT_ID_BYTES}")
+    return agent_id

@@ -1,0 +1,224 @@
+"""Messages as an agent sees them: ``state.inbox``, and the cursor that says which it has taken.
+
+The messages are stored apart from the agent (`headwater.log.inboxes`). The cursor is in the agent's
+own state, so taking a message and reacting to it are one change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import islice, takewhile
+from typing import Any, NamedTuple, Protocol
+
+from headwater.errors import ChangeRejected, ConfigError, describe
+from headwater.state.model import Document
+from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runtime
+from headwater.state.types import Types
+from headwater.state.values import unpack
+
+_ENTRY = "inbox"
+
+
+class StoredMessage(NamedTuple):
+    """A message as an inbox holds it: ``payload`` is packed, ``sent_at`` in ms since 1970."""
+
+    id: int
+    topic: str
+    payload: bytes
+    key: str | None
+    sender: str
+    sent_at: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Message:
+    """A message to an agent. Its ``id`` is greater than that of each earlier one to this agent.
+
+    ``attempts`` counts the changes that took it and failed; after too many it is ``set_aside``.
+    """
+
+    id: int
+    topic: str
+    payload: Any
+    key: str | None
+    sender: str
+    sent_at: datetime
+    attempts: int = 0
+    set_aside: bool = False
+
+
+@dataclass(slots=True)
+class InboxCursor:
+    """Every message up to the id ``last`` was taken, except those in ``passed``.
+
+    It holds only ids of unread messages, so the limit of the inbox bounds its size.
+    """
+
+    last: int
+    passed: set[int]
+    attempts: dict[int, int]
+    aside: set[int]
+
+    @classmethod
+    def of(cls, runtime: Mapping[str, Any] | None) -> InboxCursor:
+        """The cursor among an agent's runtime entries."""
+        last, passed, attempts, aside = (runtime or {}).get(_ENTRY) or (0, (), (), ())
+        return cls(last, set(passed), dict(attempts), set(aside))
+
+    def store(self, draft: RuntimeDraft) -> None:
+        """Write it as one value, which a repair can apply although earlier changes are lost."""
+        attempts = sorted(map(list, self.attempts.items()))
+        set_runtime(draft, _ENTRY, [self.last, sorted(self.passed), attempts, sorted(self.aside)])
+
+    def is_unread(self, message_id: int) -> bool:
+        """Whether the message was not taken; also true of one that is set aside."""
+        return message_id > self.last or message_id in self.passed
+
+    def select(
+        self, messages: Iterable[StoredMessage], topics: Collection[str], *, aside: bool = False
+    ) -> Iterator[StoredMessage]:
+        """The unread messages of some topics (none: of all) that are set aside, or are not."""
+        for message in messages:
+            wanted = not topics or "*" in topics or message.topic in topics
+            if wanted and self.is_unread(message.id) and (message.id in self.aside) == aside:
+                yield message
+
+    def advance(self, messages: Iterable[StoredMessage], taken: Collection[int]) -> None:
+        """Note that some of ``messages``, the whole inbox, are taken."""
+        last = max(self.last, *taken)
+        self.passed.update(each.id for each in messages if self.last < each.id < last)
+        self.passed.difference_update(taken)
+        self.aside.difference_update(taken)
+        for message_id in taken:
+            self.attempts.pop(message_id, None)
+        self.last = last
+
+    def load(self, message: StoredMessage, types: Types) -> Message:
+        """A message for the program, with a payload of its own."""
+        return Message(
+            id=message.id,
+            topic=message.topic,
+            payload=types.load(unpack(message.payload)),
+            key=message.key,
+            sender=message.sender,
+            sent_at=datetime.fromtimestamp(message.sent_at / 1000, UTC),
+            attempts=self.attempts.get(message.id, 0),
+            set_aside=message.id in self.aside,
+        )
+
+
+class MessageSource(Protocol):
+    """Where a session's drafts find the agent's messages."""
+
+    max_attempts: int
+
+    def messages(self) -> Sequence[StoredMessage]:
+        """All that the inbox holds, oldest first. Some may have been taken."""
+
+
+class InboxDraft(RuntimeDraft, Protocol):
+    """What this module needs of a `Recorder`."""
+
+    refusal: str | None
+    types: Types
+    source: MessageSource | None
+    taken: dict[int, int] | None
+
+    def shown(self, container: Any) -> Any:
+        """A container without the open draft of another caller."""
+
+
+class Inbox:
+    """``state.inbox``: the messages that were sent to the agent and not taken yet."""
+
+    __slots__ = ("_draft", "_source")
+
+    def __init__(self, draft: InboxDraft) -> None:
+        if draft.source is None:
+            raise ChangeRejected("only the state of an open agent has an inbox; use hw.inbox(id)")
+        self._draft, self._source = draft, draft.source
+
+    def take(
+        self, *topics: str, limit: int | None = None, set_aside: bool = False
+    ) -> list[Message]:
+        """Take the messages of these topics (none: of all), oldest first. Does not wait for any.
+
+        They are taken if and only if the change counts. A message whose changes keep failing gets
+        its last attempt alone, and is then set aside; ``set_aside=True`` takes only such messages.
+        """
+        draft = self._draft
+        if draft.refusal is not None:
+            raise ChangeRejected(draft.refusal)
+        stored, cursor = self._source.messages(), self._cursor()
+        found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
+        if not set_aside:
+            found = self._isolated(found, cursor)
+        messages = [cursor.load(each, draft.types) for each in found]
+        if messages:
+            cursor.advance(stored, [each.id for each in messages])
+            cursor.store(draft)
+            counted = {each.id: each.attempts for each in messages if not each.set_aside}
+            draft.taken = (draft.taken or {}) | counted
+        return messages
+
+    def peek(
+        self, *topics: str, limit: int | None = None, set_aside: bool = False
+    ) -> list[Message]:
+        """As :meth:`take`, but the messages stay unread. Also works outside of a change."""
+        stored, cursor = self._source.messages(), self._cursor()
+        found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
+        return [cursor.load(each, self._draft.types) for each in found]
+
+    def __len__(self) -> int:
+        stored = self._source.messages()
+        return sum(1 for _ in self._cursor().select(stored, ()))
+
+    def _cursor(self) -> InboxCursor:
+        draft, shown = self._draft, self._draft.shown
+        if draft.refusal is None:
+            return InboxCursor.of(draft.runtime)
+        runtime = shown(shown(draft.document)["tool_contexts"]).get(RUNTIME)
+        return InboxCursor.of(None if runtime is None else shown(runtime))
+
+    def _isolated(self, found: list[StoredMessage], cursor: InboxCursor) -> list[StoredMessage]:
+        """A last attempt shares its change with no other message, so its failure is its own."""
+        suspect, before = max(1, self._source.max_attempts - 1), self._draft.taken or {}
+        if any(attempts >= suspect for attempts in before.values()):
+            return []
+        sound = list(takewhile(lambda each: cursor.attempts.get(each.id, 0) < suspect, found))
+        return sound if sound or before else found[:1]
+
+
+def has_taken(document: Document) -> bool:
+    """Whether an agent has ever taken a message."""
+    return _ENTRY in runtime_of(document)
+
+
+def note_failure(draft: RuntimeDraft, taken: Collection[int], max_attempts: int) -> list[int]:
+    """Count an attempt for the messages that a failed change took; returns those set aside."""
+    cursor = InboxCursor.of(draft.runtime)
+    for message_id in filter(cursor.is_unread, taken):
+        cursor.attempts[message_id] = cursor.attempts.get(message_id, 0) + 1
+        if len(taken) == 1 and cursor.attempts[message_id] >= max_attempts:
+            cursor.aside.add(message_id)
+    cursor.store(draft)
+    return [each for each in taken if each in cursor.aside]
+
+
+def as_topics(topics: Iterable[Any]) -> frozenset[str]:
+    """Topics that are given one by one, or in collections. Raises `ConfigError`."""
+    names: list[Any] = []
+    for each in topics:
+        names += each if isinstance(each, list | tuple | set | frozenset) else [each]
+    for name in names:
+        if not isinstance(name, str):
+            raise ConfigError(f"topic must be a string, not {describe(name)}")
+    return frozenset(map(str.__str__, names))  # of an enum, its value
+
+
+def _first(messages: Iterator[StoredMessage], limit: int | None) -> list[StoredMessage]:
+    if limit is not None and (type(limit) is not int or limit < 0):
+        raise ConfigError(f"limit must be a whole number from 0, not {describe(limit)}")
+    return list(islice(messages, limit))

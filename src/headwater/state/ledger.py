@@ -1,0 +1,335 @@
+"""The effect ledger as a state holds it: a map in ``tool_contexts``, from key to a tuple.
+
+========== ===========================================================================
+name       what the program calls the effect
+epoch      of the owner that began it
+version    of the agent with its intent; with the epoch, the fencing token
+began_at   when it began, in milliseconds since 1970
+step       the state's ``step`` if the key was made from it, else None
+ended_at   when the call returned; None while there is no result
+result     what the call returned; ``(ended_at, reason)`` if that could not be stored
+========== ===========================================================================
+
+A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
+those before them are lost.
+
+Effects without a key need two kinds of notes, `StepCall` and `Rounds`. Readers of format 2 reject
+any other shape of entry, so a note is stored as the result of a finished effect named `NOTE`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Self
+
+from headwater.errors import EffectUnknown, InvalidState
+from headwater.state.model import Document
+from headwater.state.patch import SET, Op, PatchError, apply_patch
+from headwater.state.types import NO_TYPES, Stored
+from headwater.state.values import copy_value
+from headwater.state.views import MapView, unwrap
+
+LEDGER = "headwater.effects"
+"""The ledger's key in ``tool_contexts``. Only this module changes what is there."""
+
+NOTE = "headwater.note"
+"""The name of entries that are notes, and the beginning of their keys."""
+
+MAX_RESULT_BYTES = 16 << 20
+
+Token = tuple[int, int]
+StepPosition = tuple[int, int]
+"""Round and step. It decreases only by a restore: a change that lowers the step begins a round."""
+
+_FIELD = "tool_contexts"
+_ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
+_NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
+_LAST_STEP = 2**63 - 1  # an entry of this step never expires
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordedEffect:
+    """An effect as the ledger has it. Times are in ms since 1970; ``step`` is None with a key."""
+
+    key: str
+    name: str
+    epoch: int
+    version: int
+    began_at: int
+    step: int | None = None
+    ended_at: int | None = None
+    result: Any = None
+    lost: str | None = None
+    """Why the result of a call that returned was not stored."""
+
+    @property
+    def token(self) -> Token:
+        """The fencing token: never less than those of effects that the agent began before."""
+        return self.epoch, self.version
+
+    @property
+    def finished(self) -> bool:
+        """Whether its call is known to have been made."""
+        return self.ended_at is not None
+
+    @property
+    def decidable(self) -> bool:
+        """Whether it can block its agent, and so can be confirmed or withdrawn."""
+        return not self.finished or self.lost is not None or self.step is not None
+
+    def entry(self) -> tuple[Any, ...]:
+        """The ledger's entry."""
+        begun = self.name, self.epoch, self.version, self.began_at, self.step
+        if self.lost is None:
+            return (*begun, self.ended_at, self.result)
+        # Unknown to readers of format 2, so they neither repeat it nor return a false result.
+        return (*begun, None, (self.ended_at, self.lost))
+
+    @classmethod
+    def of(cls, key: str, entry: Any) -> Self:
+        """The inverse of :meth:`entry`; :class:`InvalidState` for anything else."""
+        fields = dict(zip(_ENTRY, _checked(key, entry), strict=True))
+        match entry[_ENDED_AT:]:
+            case (None, (ended_at, lost)):
+                fields.update(ended_at=ended_at, lost=lost, result=None)
+        return cls(key=key, **fields)
+
+
+def _checked(key: str, entry: Any) -> tuple[Any, ...]:
+    if type(entry) is not tuple or len(entry) != len(_ENTRY):
+        where = f"{_FIELD}[{LEDGER!r}][{key!r}]"
+        raise InvalidState(f"{where} is not an effect: {entry!r}; remove it", "effects")
+    return entry
+
+
+class StepCall(NamedTuple):
+    """The note on an effect without a key, which tells its repetition from another call."""
+
+    round: int
+    idempotent: bool = False
+    inputs: bytes | None = None
+    """The digest of the call's inputs; None matches any."""
+    outputs: tuple[str, ...] = ()
+    """The values that are not in that digest, because they changed during the call."""
+    spent: bool = False
+    """Whether the program has continued past it: asking for it again is no repetition."""
+
+
+class Rounds(NamedTuple):
+    """The note on the agent's steps."""
+
+    current: int = 0
+    forgotten: StepPosition = (0, -1)
+    """The last step of which an effect was removed that must not be repeated."""
+    highest_step: int = -1
+    """The highest such step of any round."""
+
+    def has_forgotten(self, position: StepPosition) -> bool:
+        """Whether such an effect of this step may have been removed."""
+        return position <= self.forgotten and position[1] <= self.highest_step
+
+
+class LedgerEntries:
+    """Reads and changes the ledger in a draft's or a document's ``tool_contexts``.
+
+    Results are in their stored form, and are not copied.
+    """
+
+    def __init__(self, tool_contexts: MapView | Mapping[str, Any]) -> None:
+        self._contexts: Any = tool_contexts
+
+    @property
+    def _entries(self) -> dict[str, Any]:
+        entries: dict[str, Any] = unwrap(self._contexts).get(LEDGER, {})
+        return entries
+
+    def _set(self, key: str, entry: tuple[Any, ...]) -> None:
+        entries = self._contexts.setdefault(LEDGER, {})
+        entries[key] = Stored(entry) if isinstance(entries, MapView) else entry
+
+    def _delete(self, key: str) -> None:
+        if key in self._entries:
+            del self._contexts[LEDGER][key]
+
+    def get(self, key: str) -> RecordedEffect | None:
+        """The effect of this key."""
+        entry = self._entries.get(key)
+        return None if entry is None or key.startswith(NOTE) else RecordedEffect.of(key, entry)
+
+    def _scan(self) -> Iterator[tuple[str, tuple[Any, ...]]]:
+        entries = self._entries.copy()  # another thread may be making an effect
+        return (item for item in entries.items() if _checked(*item)[_NAME] != NOTE)
+
+    def effects(self, *, with_result: bool = True) -> list[RecordedEffect]:
+        """All effects, oldest first; or only those that have no result."""
+        found = (item for item in self._scan() if with_result or item[1][_ENDED_AT] is None)
+        return [RecordedEffect.of(*item) for item in found]
+
+    def keyless(self) -> list[RecordedEffect]:
+        """The effects whose key was made from a step."""
+        return [RecordedEffect.of(*item) for item in self._scan() if item[1][_STEP] is not None]
+
+    def put(self, effect: RecordedEffect, call: StepCall | None = None) -> None:
+        """Add or replace an effect."""
+        self._set(effect.key, effect.entry())
+        if call is not None:
+            self.note(effect, call)
+
+    def note(self, effect: RecordedEffect, call: StepCall) -> None:
+        """Set the note on an effect without a key."""
+        self._set(f"{NOTE}:{effect.key}", (NOTE, *effect.token, 0, effect.step, 0, tuple(call)))
+
+    def _note_on(self, effect: RecordedEffect) -> StepCall | None:
+        entry = self._entries.get(f"{NOTE}:{effect.key}")
+        return StepCall(*entry[_RESULT]) if entry and entry[1:3] == effect.token else None
+
+    def call_of(self, effect: RecordedEffect) -> StepCall:
+        """The note on an effect without a key. Format 2 has none: it is of the current round."""
+        return self._note_on(effect) or StepCall(self.rounds.current)
+
+    def position_of(self, effect: RecordedEffect) -> StepPosition | None:
+        """The step that an effect belongs to; None for one with a key."""
+        return None if effect.step is None else (self.call_of(effect).round, effect.step)
+
+    @property
+    def rounds(self) -> Rounds:
+        """The note on the agent's steps."""
+        entry = self._entries.get(NOTE)
+        return Rounds() if entry is None else Rounds(*entry[_RESULT])
+
+    def _set_rounds(self, rounds: Rounds) -> None:
+        if rounds != self.rounds:
+            self._set(NOTE, (NOTE, 0, 0, 0, _LAST_STEP, 0, tuple(rounds)))
+
+    def _forget_through(self, position: StepPosition) -> None:
+        current, forgotten, highest_step = self.rounds
+        self._set_rounds(Rounds(current, max(forgotten, position), max(highest_step, position[1])))
+
+    def expire(self, effect: RecordedEffect) -> None:
+        """Remove a finished effect."""
+        position = self.position_of(effect)
+        if position is not None and not self.call_of(effect).idempotent:
+            self._forget_through(position)
+        self._delete(effect.key)
+        self._delete(f"{NOTE}:{effect.key}")
+
+    def withdraw(self, effect: RecordedEffect) -> None:
+        """Remove an effect that is to be made. In a forgotten step its note stays, to say so."""
+        position = self.position_of(effect)
+        if position is not None and self.rounds.has_forgotten(position):
+            self.note(effect, StepCall(position[0]))
+        else:
+            self._delete(f"{NOTE}:{effect.key}")
+        self._delete(effect.key)
+
+    def may_have_expired(self, key: str, position: StepPosition) -> bool:
+        """Whether an effect that is not in the ledger may have been made before a restore."""
+        note = self._entries.get(f"{NOTE}:{key}")
+        withdrawn = note is not None and StepCall(*note[_RESULT]).round == position[0]
+        return self.rounds.has_forgotten(position) and not withdrawn
+
+    def begin_round(self) -> None:
+        """The program has lowered the step: the effects that follow are new ones."""
+        if NOTE in self._entries or self.keyless():
+            self.enter_round(self.rounds.current + 1)
+
+    def enter_round(self, number: int) -> None:
+        """Continue in another round, or at another step of this one."""
+        for effect in self.keyless():
+            if effect.step is not None and self._note_on(effect) is None:
+                # Format 2 removed the effects of the steps before it without a trace.
+                self._forget_through((self.rounds.current, effect.step - 1))
+                self.note(effect, self.call_of(effect))
+        self._set_rounds(self.rounds._replace(current=number))
+
+
+def recorded_effects(
+    tool_contexts: Mapping[str, Any], *, finished: bool = True
+) -> Iterator[RecordedEffect]:
+    """The effects in a document's ``tool_contexts``, oldest first; without the ``finished`` ones,
+    if that is False.
+    """
+    for effect in LedgerEntries(tool_contexts).effects(with_result=finished):
+        if finished or not effect.finished:
+            yield replace(effect, result=NO_TYPES.load(effect.result))
+
+
+def expired(ledger: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> list[str]:
+    """The keys of finished effects that are no longer needed: those of earlier steps with a key
+    made from the step, and others that ended ``keep_ms`` ago.
+    """
+    entries = LedgerEntries({LEDGER: ledger})
+    limits = expiry_limits(entries, step, now_ms - keep_ms)
+    return [
+        effect.key
+        for effect in entries.effects()
+        if effect.finished and age_of(entries, effect) < limits[effect.step is None]
+    ]
+
+
+def age_of(entries: LedgerEntries, effect: RecordedEffect) -> tuple[int, ...]:
+    """What a finished effect expires by: its step or, with a key, the time at which it ended."""
+    return entries.position_of(effect) or (effect.ended_at or 0,)
+
+
+def expiry_limits(entries: LedgerEntries, step: int, oldest_ms: int) -> dict[bool, tuple[int, ...]]:
+    """The least `age_of` an effect that stays, by whether it has a key."""
+    return {False: (entries.rounds.current, step), True: (oldest_ms,)}
+
+
+def keep_ledger(document: Document, current: Document) -> None:
+    """Let a document that replaces ``current`` have its ledger: what was done stays done. Without
+    any, as in a new agent, the document's own remains.
+    """
+    if LEDGER in current[_FIELD]:
+        document[_FIELD][LEDGER] = copy_value(current[_FIELD][LEDGER])
+
+
+def restore_ledger(document: Document, current: Document) -> None:
+    """`keep_ledger` for a state of the agent's past, which continues in its own round.
+
+    Its own finished effects with a key stay, too: a repair may have lost them since.
+    """
+    entries = LedgerEntries(document[_FIELD])
+    number, past = entries.rounds.current, entries.effects()
+    keep_ledger(document, current)
+    for effect in past:
+        if not effect.decidable and entries.get(effect.key) is None:
+            entries.put(effect)
+    if (number, document["step"]) != (entries.rounds.current, current["step"]):
+        entries.enter_round(number)
+
+
+def replace_ledger(document: Document, current: Document) -> None:
+    """`keep_ledger` for a state from the program: with a lower step, it begins a round."""
+    keep_ledger(document, current)
+    if document["step"] < current["step"]:
+        LedgerEntries(document[_FIELD]).begin_round()
+
+
+def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
+    """Apply the ledger's changes alone, of patches that may not apply to this document."""
+    entries = LedgerEntries(document[_FIELD])
+    number = entries.rounds.current
+    for op in (op for patch in patches for op in patch):
+        path = list(op[1])
+        if path[:2] == [_FIELD, LEDGER]:
+            document[_FIELD].setdefault(LEDGER, {})
+            with suppress(PatchError):  # it removes an effect that was lost before
+                apply_patch(document, [op])
+        elif op[0] == SET and path == [_FIELD] and LEDGER in op[2]:
+            document[_FIELD][LEDGER] = copy_value(op[2][LEDGER])
+    entries.enter_round(number)
+
+
+def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectUnknown:
+    """The error for effects that must be decided before the agent continues."""
+    keys = ", ".join(repr(effect.key) for effect in effects)
+    return EffectUnknown(
+        f"agent {agent_id!r}: it is not known whether {keys} took place; find out, then call "
+        "agent.effect.confirm(key, result) or agent.effect.withdraw(key), or run "
+        "`headwater effects`",
+        effects,
+    )

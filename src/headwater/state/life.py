@@ -1,0 +1,245 @@
+"""An agent's life as its runtime entries hold it.
+
+========== ===========================================================================
+start      `StartRecord`: how the agent was started
+next       `StoredWait` or `AgentOutcome`: what follows its last step
+children   the kind of each child, by id
+outbox     the children that may not have been started yet: their start and task, by id
+reported   True once the parent has the outcome
+========== ===========================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from headwater.errors import AgentFailed, ChangeRejected, ConfigError, HeadwaterError, describe
+from headwater.state.ids import IdLike, as_id, check_agent_id
+from headwater.state.model import Document
+from headwater.state.runtime import (
+    NEXT,
+    RUNTIME,
+    RuntimeDraft,
+    reinstate_runtime,
+    runtime_of,
+    set_runtime,
+)
+
+START, CHILDREN, OUTBOX, REPORTED = "start", "children", "outbox", "reported"
+
+KindLike = type | str
+"""A subclass of `HostedAgent`, or the name of its kind."""
+LabelsLike = Mapping[str, Any]
+"""Names with values: strings, or UUIDs and whole numbers, which stand for their text."""
+
+_MOST_LABELS = 64
+_LONGEST_LABEL = 1024
+_LONGEST_KIND = 1000
+_LONGEST_TOPIC = 200
+_LONGEST_REASON = 10_000
+
+
+class NextStep(Protocol):
+    """`Wait`, `Done` or `Failed`."""
+
+    def _entry(self) -> dict[str, Any]:
+        """The entry ``next``, without the time of its change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """A step returns this when the agent's work is finished. ``value`` is its result: anything that
+    a state can hold. ``headwater.DONE`` finishes without a result.
+    """
+
+    value: Any = None
+
+    def _entry(self) -> dict[str, Any]:
+        return {"value": self.value}
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Failed:
+    """A step returns ``Failed(reason)`` when the agent's work has failed for good.
+
+    Calls about many agents also yield it, with ``agent_id`` and ``error``, for an agent that could
+    not be recovered.
+    """
+
+    agent_id: str
+    error: HeadwaterError
+
+    def __init__(
+        self, reason: object = "", *, agent_id: str = "", error: HeadwaterError | None = None
+    ) -> None:
+        if error is None:
+            text = str(reason)
+            if isinstance(reason, BaseException):
+                text = f"{type(reason).__name__}: {text}".removesuffix(": ")
+            error = AgentFailed(agent_id, text or "no reason was given")
+        object.__setattr__(self, "agent_id", agent_id)
+        object.__setattr__(self, "error", error)
+
+    @property
+    def reason(self) -> str:
+        """Why it failed."""
+        return self.error.reason if isinstance(self.error, AgentFailed) else str(self.error)
+
+    def _entry(self) -> dict[str, Any]:
+        return {"error": _encodable(self.reason, _LONGEST_REASON)}
+
+
+class StartRecord(NamedTuple):
+    """How an agent was started. A child's outcome goes to the ``topic`` of its ``parent``. Epochs
+    up to ``epoch`` belong to deleted agents with the same id.
+    """
+
+    kind: str
+    labels: dict[str, str]
+    parent: str | None = None
+    topic: str = ""
+    epoch: int = 0
+
+
+class StoredWait(NamedTuple):
+    """A wait for a message of ``topics`` (None: of any), or until ``due_at``, in ms since 1970."""
+
+    topics: tuple[str, ...] | None
+    due_at: int | None
+
+
+class AgentOutcome(NamedTuple):
+    """How an agent finished: with a ``value`` in its stored form, or with an ``error``."""
+
+    value: Any
+    error: str | None
+    at: int = 0
+
+
+def start_of(document: Document) -> StartRecord | None:
+    """How the agent was started; None unless by ``start()`` or ``spawn()``."""
+    entry = runtime_of(document).get(START)
+    return None if entry is None else StartRecord(**entry)
+
+
+def parent_of(document: Document) -> str | None:
+    """The agent that spawned this one."""
+    start = start_of(document)
+    return None if start is None else start.parent
+
+
+def children_of(document: Document) -> dict[str, str]:
+    """The kind of each spawned agent, by id. An id may have been another agent's already, so check
+    `parent_of` before acting on a child.
+    """
+    return dict(runtime_of(document).get(CHILDREN, ()))
+
+
+def wait_of(document: Document) -> StoredWait | None:
+    """What the agent waits for."""
+    entry = runtime_of(document).get(NEXT)
+    if entry is None or "topics" not in entry:
+        return None
+    topics, after_ms = entry["topics"], entry.get("after_ms")
+    due_at = entry.get("until") if after_ms is None else entry.get("at", 0) + after_ms
+    return StoredWait(None if topics is None else tuple(topics), due_at)
+
+
+def outcome_of(document: Document) -> AgentOutcome | None:
+    """How the agent finished."""
+    entry = runtime_of(document).get(NEXT)
+    if entry is None or "topics" in entry:
+        return None
+    return AgentOutcome(entry.get("value"), entry.get("error"), entry.get("at", 0))
+
+
+def set_next(draft: RuntimeDraft, following: NextStep) -> None:
+    """See ``StateView.then``."""
+    if isinstance(following, type) or not hasattr(following, "_entry"):
+        raise ConfigError(f"then() takes a Wait, Done or Failed, not {describe(following)}")
+    reinstate_runtime(draft)
+    if (outcome := outcome_of(draft.document)) is not None and outcome.at:
+        raise ChangeRejected("the agent has finished; restore an earlier version to continue it")
+    set_runtime(draft, NEXT, following._entry())
+
+
+def seal_next(draft: RuntimeDraft, ended_wait: Any, now_ms: int) -> None:
+    """At the end of a change: date a new entry ``next``, or remove a wait that has ended.
+
+    A step's first change removes the wait. Otherwise an agent that took its message and crashed
+    would wait again, instead of repeating the step. A number tells a wait from an equal one before.
+    """
+    entry = runtime_of(draft.document)[NEXT]
+    if "at" not in entry:
+        _entries(draft)[NEXT].update(at=now_ms, number=(ended_wait or {}).get("number", 0) + 1)
+    elif entry == ended_wait:
+        set_runtime(draft, NEXT, None)
+
+
+def add_child(draft: RuntimeDraft, agent_id: IdLike, start: StartRecord, task: Any) -> str:
+    """See ``StateView.spawn``."""
+    agent_id = check_agent_id(agent_id)
+    if len(start.topic.encode()) > _LONGEST_TOPIC:
+        raise ConfigError(f"the topic of a child has at most {_LONGEST_TOPIC} bytes")
+    reinstate_runtime(draft)
+    if agent_id not in runtime_of(draft.document).get(CHILDREN, ()):
+        for name, value in ((OUTBOX, [start._asdict(), task]), (CHILDREN, start.kind)):
+            if name not in runtime_of(draft.document):
+                set_runtime(draft, name, {})
+            _entries(draft)[name][agent_id] = value
+    return agent_id
+
+
+def note_started(draft: RuntimeDraft, agent_id: str) -> None:
+    """Remove a child from the outbox."""
+    if agent_id in runtime_of(draft.document).get(OUTBOX, ()):
+        del _entries(draft)[OUTBOX][agent_id]
+
+
+def _entries(draft: RuntimeDraft) -> Any:
+    return draft.view.tool_contexts[RUNTIME]
+
+
+def _encodable(text: str, length: int) -> str:
+    kept = text[: length + 1].encode(errors="backslashreplace").decode()
+    return kept if len(kept) <= length else kept[: length - 1] + "…"
+
+
+def kind_name(kind: KindLike) -> str:
+    """The name under which nodes know a class."""
+    if isinstance(kind, type) and hasattr(kind, "step"):
+        return _encodable(getattr(kind, "kind", "") or kind.__name__, _LONGEST_KIND)
+    if not (isinstance(kind, str) and 0 < len(kind) <= _LONGEST_LABEL):
+        raise ConfigError(f"kind must be a HostedAgent class or its name, not {describe(kind)}")
+    return as_id(kind, "kind")
+
+
+def as_labels(labels: LabelsLike | None) -> dict[str, str]:
+    """Labels as text. Raises `ConfigError`."""
+    found = as_selector({} if labels is None else labels)
+    return {name: as_id(value, f"label {name!r}") for name, value in found.items()}
+
+
+def as_selector(labels: object) -> dict[str, str | None]:
+    """`as_labels`, where a value may be ``...``, which becomes None. None itself is refused: a
+    missing user id must not select the agents of all users.
+    """
+    if not isinstance(labels, Mapping):
+        raise ConfigError(f"labels must be a mapping of names to values, not {describe(labels)}")
+    if len(labels) > _MOST_LABELS:
+        raise ConfigError(f"{len(labels)} labels are over the limit of {_MOST_LABELS}")
+    return {
+        _label_text(name, "a label's name"): (
+            None if value is ... else _label_text(value, f"label {name!r}")
+        )
+        for name, value in labels.items()
+    }
+
+
+def _label_text(value: object, name: str) -> str:
+    text = str(value) if type(value) is int else as_id(value, name)
+    if len(text) > _LONGEST_LABEL:
+        raise ConfigError(f"{name} has {len(text)} characters; the limit is {_LONGEST_LABEL}")
+    return text

@@ -1,0 +1,365 @@
+"""A node for tests: one step at a time, by a clock that the test advances."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import weakref
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Self
+
+from headwater.agent.async_session import AsyncSession
+from headwater.agent.current import as_current
+from headwater.agent.steps import StepCycle
+from headwater.client.results import describe_wait
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.config.convert import DurationLike, as_duration
+from headwater.errors import AgentFailed, ConfigError, EffectUnknown, SessionClosed, describe
+from headwater.log.records import IdLike, check_agent_id
+from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s
+from headwater.node.host import _terminal_cause
+from headwater.node.hosted import HostedAgent, kind_of
+from headwater.state.inbox import InboxCursor, Message
+from headwater.state.life import (
+    KindLike,
+    LabelsLike,
+    StartRecord,
+    as_labels,
+    as_selector,
+    kind_name,
+    outcome_of,
+    parent_of,
+    start_of,
+    wait_of,
+)
+from headwater.state.model import AgentState
+from headwater.state.runtime import runtime_of
+from headwater.state.types import Types
+from headwater.testing.memory import MemoryCluster, MemoryProcess
+from headwater.text import error_text
+from headwater.threads import retire_threads
+
+
+@dataclass(slots=True)
+class _HarnessSlot:
+    """What the node remembers of an agent. It takes no step before ``due_ms``."""
+
+    slot: AgentSlot
+    run: AgentRun | None = None
+    due_ms: float = 0
+
+
+class Harness:
+    """Runs agents of ``kinds`` in memory, on real sessions. For one thread, with or without a loop.
+
+    :meth:`start`, :meth:`send` and :meth:`advance` return when no step is due, and raise
+    AssertionError after ``max_steps``. They raise a step's exception, too; with ``retry``, it is
+    handled as on a node and added to ``errors``. The clock begins at ``now``. The process dies at
+    its point number ``crash_at``, counted from 0. ``types`` and ``settings``: see ``connect``.
+    """
+
+    def __init__(
+        self,
+        *kinds: type[HostedAgent],
+        now: datetime | None = None,
+        retry: bool = False,
+        max_steps: int = 10_000,
+        crash_at: int | None = None,
+        types: Iterable[Any] = (),
+        **settings: Any,
+    ) -> None:
+        for cls in kinds:
+            if HostedAgent not in getattr(cls, "__mro__", ()):
+                raise ConfigError(f"a Harness takes subclasses of HostedAgent, not {describe(cls)}")
+        self.config = Config(bootstrap_servers="memory").with_(**settings)
+        self.errors: list[Exception] = []
+        classes = [*types, *(each for cls in kinds for each in cls.types)]
+        named = Types(classes, max_bytes=self.config.max_state_bytes)
+        now_ms = wall_ms() if now is None else round(now.timestamp() * 1000)
+        self._cluster = MemoryCluster(self.config, named, now_ms)
+        self._kinds = {kind.name: kind for kind in map(kind_of, kinds)}
+        self._retry, self._max_steps, self._crash_at = retry, max_steps, crash_at
+        self._points = 0
+        self._crashed = ""
+        self._slots: dict[str, _HarnessSlot] = {}
+        self._process = MemoryProcess(self._cluster, self._dies_at)
+        self._outside = MemoryProcess(self._cluster)
+        self._in_step = False
+        self._loop = asyncio.new_event_loop()
+        self._close = weakref.finalize(self, self._loop.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Cancel the tasks that steps have left, and close their event loop."""
+        if self._close.alive:
+            self._complete(_cancel_tasks())
+            self._close()
+
+    def start(
+        self,
+        agent_id: IdLike,
+        *,
+        kind: KindLike,
+        task: Any = None,
+        labels: LabelsLike | None = None,
+        run: bool = True,
+    ) -> bool:
+        """As ``Client.start``. Without ``run``, no step is taken yet."""
+        start = StartRecord(kind_name(kind), as_labels(labels))
+        agent_id = check_agent_id(agent_id)
+        if agent_id not in self._slots:  # otherwise another kind raises AgentExists
+            self._check_kind(agent_id, start.kind)
+        created = self._caller.lives.start(agent_id, start, task)
+        if run:
+            self.advance(0)
+        return created
+
+    def send(
+        self,
+        agent_id: IdLike,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: str | None = None,
+        sender: str = "",
+        run: bool = True,
+    ) -> int:
+        """As ``Client.send``. Without ``run``, no step is taken yet."""
+        message_id = self._caller.context.inboxes.send(
+            check_agent_id(agent_id), payload, topic=topic, key=key, sender=sender
+        )
+        if run:
+            self.advance(0)
+        return message_id
+
+    def advance(self, duration: DurationLike) -> None:
+        """Let time pass, and take each step at the time when it is due."""
+        cluster, passing = self._cluster, as_duration(duration, "duration")
+        if passing < timedelta(0):
+            raise ConfigError(f"time cannot go back by {-passing}")
+        end_ms, steps = cluster.now_ms + round(passing.total_seconds() * 1000), 0
+        while not self._in_step:
+            due = {agent_id: self._due_ms(agent_id) for agent_id in list(cluster.agents)}
+            next_ms = min(due.values(), default=math.inf)
+            cluster.now_ms = int(min(next_ms, end_ms))
+            if next_ms > end_ms:
+                return
+            for agent_id in (name for name, due_ms in due.items() if due_ms == next_ms):
+                if (steps := steps + 1) > self._max_steps:
+                    raise AssertionError(
+                        f"agent {agent_id!r} is still busy after {self._max_steps} steps: return a "
+                        "Wait, a pause or Done from its step, or raise max_steps"
+                    )
+                if self._due_ms(agent_id) == next_ms:  # also after a crash in another's step
+                    self._step(self._slots[agent_id])
+
+    def call(self, agent_id: IdLike, program: Callable[[Any], Any]) -> Any:
+        """Return ``program(agent)``, called as in the block of ``hw.agent()``, and again after a
+        crash. An ``async def`` gets an ``AsyncSession``.
+        """
+        agent_id, is_async = check_agent_id(agent_id), inspect.iscoroutinefunction(program)
+        self._slots.pop(agent_id, None)
+        results = []
+
+        def attempt() -> None:
+            session = self._process.open(agent_id)
+
+            async def run_async() -> Any:
+                with as_current(session):
+                    return await program(AsyncSession(session))
+
+            with as_current(session):
+                results.append(self._complete(run_async()) if is_async else program(session))
+            session.release()
+
+        while not self._survives(attempt):
+            pass
+        return results[-1]
+
+    def crash(self) -> None:
+        """Kill the process: agents continue from the log, with new objects of their classes."""
+        self._process.is_dead = True
+        self._complete(_cancel_tasks())
+        self._process = MemoryProcess(self._cluster, self._dies_at)
+        self._slots = {name: each for name, each in self._slots.items() if each.slot.paused}
+
+    def now(self) -> datetime:
+        """The time that ``agent.now()`` returns."""
+        return datetime.fromtimestamp(self._cluster.now_ms / 1000, UTC)
+
+    def agents(self, *, labels: LabelsLike | None = None) -> list[str]:
+        """The ids of all agents, oldest first; with ``labels``, as ``Client.agents``."""
+        found = [name for name, agent in self._cluster.agents.items() if agent.head.exists]
+        for label, value in as_selector({} if labels is None else labels).items():
+            found = [name for name in sorted(found) if label in self.labels(name)]
+            found = [name for name in found if value in (None, self.labels(name)[label])]
+        return found
+
+    def labels(self, agent_id: IdLike) -> dict[str, str]:
+        """The labels with which an agent was started or spawned."""
+        agent = self._cluster.agents.get(check_agent_id(agent_id))
+        start = None if agent is None else start_of(agent.document)
+        return {} if start is None else dict(start.labels)
+
+    def state(self, agent_id: IdLike) -> AgentState:
+        """A copy of the state, as folded from the log. Raises ``AgentNotFound``."""
+        agent = self._cluster.existing(check_agent_id(agent_id))
+        return AgentState.from_document(agent.head.agent_id, agent.document, self._cluster.types)
+
+    def inbox(self, agent_id: IdLike) -> list[Message]:
+        """As ``Client.inbox``."""
+        cluster, agent_id = self._cluster, check_agent_id(agent_id)
+        cursor = InboxCursor.of(runtime_of(cluster.existing(agent_id).document))
+        unread = (each for each in cluster.messages(agent_id) if cursor.is_unread(each.id))
+        return [cursor.load(each, cluster.types) for each in unread]
+
+    def result(self, agent_id: IdLike) -> Any:
+        """The agent's result. Raises ``AgentFailed``, and AssertionError if it has not finished."""
+        agent_id = check_agent_id(agent_id)
+        document = self._cluster.existing(agent_id).document
+        if (outcome := outcome_of(document)) is None:
+            unread = sorted({each.topic for each in self.inbox(agent_id)})
+            raise AssertionError(
+                f"agent {agent_id!r} has not finished"
+                + (f": {describe_wait(wait)}" if (wait := wait_of(document)) else "")
+                + (f"; topics of its unread messages: {unread}" if unread else "")
+            )
+        if outcome.error is not None:
+            raise AgentFailed(agent_id, outcome.error)
+        return self._cluster.types.load(outcome.value)
+
+    @property
+    def _caller(self) -> MemoryProcess:
+        return self._process if self._in_step else self._outside
+
+    def _dies_at(self, point: str) -> bool:
+        dies, self._points = self._points == self._crash_at, self._points + 1
+        self._crashed = point if dies else self._crashed
+        return dies
+
+    def _check_kind(self, agent_id: str, kind: str) -> None:
+        if kind not in self._kinds:
+            raise ConfigError(f"agent {agent_id!r} is of kind {kind!r}: pass it to Harness()")
+
+    def _due_ms(self, agent_id: str) -> float:
+        """When the next step is due. Claims a started agent that has no session."""
+        start = start_of(self._cluster.agents[agent_id].document)
+        if start is None:
+            self._slots.pop(agent_id, None)
+            return math.inf
+        self._check_kind(agent_id, start.kind)
+        kind = self._kinds[start.kind]
+        if (held := self._slots.get(agent_id)) is None:
+            held = self._slots[agent_id] = _HarnessSlot(AgentSlot(agent_id, kind))
+        if held.due_ms == math.inf:
+            return math.inf
+        if held.run is None:
+            session = self._process.open(agent_id)
+            handle = AsyncSession(session) if kind.is_async else session
+            cycle = StepCycle(session, kind.pause_s, held.slot.failure)
+            held.run = AgentRun(session, partial(self._make, kind.cls), handle, cycle)
+        return max(held.due_ms, self._cluster.now_ms + round(held.run.cycle.due_in_s() * 1000, 0))
+
+    def _make(self, cls: type[HostedAgent]) -> HostedAgent:
+        agent = cls()
+        if not hasattr(cls, "hw"):
+            calls = {name: getattr(self, name) for name in ("config", "start", "send", "inbox")}
+            vars(agent).setdefault("hw", SimpleNamespace(partitions=1, **calls))
+        return agent
+
+    def _step(self, held: _HarnessSlot) -> None:
+        run, slot = held.run, held.slot
+        assert run is not None
+
+        def attempt() -> None:
+            pause = run.step()
+            if slot.kind.is_async:
+                pause = self._complete(asyncio.wait_for(pause, slot.kind.deadline_s))
+            slot.failed_steps = slot.terminal_steps = 0
+            self._pause(held, pause.total_seconds() if isinstance(pause, timedelta) else math.inf)
+
+        try:
+            self._survives(attempt)
+        except Exception as error:
+            run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
+            held.run = None
+            if not self._retry:
+                raise
+            self._back_off(held, error)
+
+    def _back_off(self, held: _HarnessSlot, error: Exception) -> None:
+        self.errors.append(error)
+        slot, cause = held.slot, _terminal_cause(error)
+        attempts = slot.count_failure(terminal=cause is not None)
+        if attempts and parent_of(self._cluster.agents[slot.agent_id].document):
+            steps = "a step" if attempts == 1 else f"{attempts} steps in a row"
+            slot.failure = f"{steps} failed: {error_text(cause or error)}"
+        else:
+            slot.paused = bool(attempts) or isinstance(cause, EffectUnknown)
+        self._pause(held, math.inf if slot.paused else back_off_s(slot.failed_steps))
+
+    def _pause(self, held: _HarnessSlot, pause_s: float) -> None:
+        held.due_ms = self._cluster.now_ms + round(pause_s * 1000, 0)
+
+    def _survives(self, attempt: Callable[[], None]) -> bool:
+        """Run the agent's code; False if the process died, whatever the code made of that."""
+        self._in_step = True
+        try:
+            attempt()
+        except BaseException as error:
+            if not self._process.is_dead or isinstance(error, KeyboardInterrupt):
+                raise
+        finally:
+            self._in_step = False
+        if died := self._process.is_dead:
+            self.crash()
+        return not died
+
+    def _complete(self, work: Awaitable[Any]) -> Any:
+        if asyncio._get_running_loop() is None:
+            return self._loop.run_until_complete(work)
+        with ThreadPoolExecutor(1) as thread:  # the test is a coroutine itself
+            return thread.submit(self._loop.run_until_complete, work).result()
+
+
+async def _cancel_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    retire_threads()
+
+
+def crash_at_every_point(
+    scenario: Callable[[Harness], object], *kinds: type[HostedAgent], **options: Any
+) -> int:
+    """Run ``scenario`` on a new :class:`Harness` without a crash, and then once for each point at
+    which the agents' process can die: before and after each of its writes.
+
+    Returns the number of points. An exception gets a note that names its point.
+    """
+    if inspect.iscoroutinefunction(scenario):
+        raise ConfigError("the scenario must be a plain function; the agents may be asynchronous")
+    with Harness(*kinds, **options) as undisturbed:
+        scenario(undisturbed)
+    for number in range(undisturbed._points):
+        with Harness(*kinds, crash_at=number, **options) as harness:
+            try:
+                scenario(harness)
+            except BaseException as error:
+                where = harness._crashed or "was not reached: does the scenario reset its mocks?"
+                error.add_note(f"with Harness(..., crash_at={number}); the crash: {where}")
+                raise
+    return undisturbed._points

@@ -1,0 +1,289 @@
+"""What a session needs of Kafka, in memory. Records are encoded, admitted and folded as usual."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NoReturn
+
+from msgspec import structs
+
+from headwater.agent.claim import Claimer, same_session
+from headwater.agent.context import Context
+from headwater.agent.inboxes import limits_for, new_message
+from headwater.agent.operations import OperationRecorder
+from headwater.agent.pending import Pending
+from headwater.agent.session import Session
+from headwater.client.lives import AgentLives
+from headwater.config import Config
+from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
+from headwater.log.fold import Agent, apply_all, fold, new_agent
+from headwater.log.inboxes import InboxChange, messages_of
+from headwater.log.large import joined
+from headwater.log.records import parse
+from headwater.recovery import Recovered
+from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.state.life import START, StartRecord, children_of, parent_of, start_of
+from headwater.state.runtime import runtime_of, set_runtime
+from headwater.state.types import Types
+from headwater.state.values import copy_value
+
+
+class Crash(BaseException):
+    """The process has died. Not an Exception, so that an agent's handlers do not run."""
+
+
+class MemoryCluster:
+    """What survives a crash: the log, the inboxes and the time. Stands in for ``Recovery``."""
+
+    is_open = True
+
+    def __init__(self, config: Config, types: Types, now_ms: int) -> None:
+        self.config = config
+        self.types = types
+        self.now_ms = now_ms
+        self.formats = self
+        self.agents: dict[str, Agent] = {}
+        self.inboxes: dict[str, Agent] = {}
+        self.lock = threading.RLock()
+        self._records: list[bytes] = []
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise ConfigError("a Harness keeps no past: test this with the fixture headwater_kafka")
+
+    def require(self) -> None:
+        """No process is of an older format."""
+
+    def partition_of(self, agent_id: str) -> int:
+        """There is one partition."""
+        return 0
+
+    def doubt_leaders(self) -> None:
+        """There are none."""
+
+    def append(self, key: bytes, value: bytes) -> int:
+        """Add a record, and return its offset."""
+        change = parse(key, value)
+        with self.lock:
+            offset = len(self._records)
+            self._records.append(value)
+            agent = self.agents.setdefault(change.agent_id, new_agent(change.agent_id))
+            fold(agent, joined(agent.head, change, offset, self._read))
+        return offset
+
+    def _read(self, agent_id: str, offsets: Sequence[int]) -> dict[int, bytes]:
+        return {offset: self._records[offset] for offset in offsets}
+
+    def look(self, agent_id: str, *, until: int | None = None) -> Recovered:
+        """A copy of an agent, which may not exist."""
+        with self.lock:
+            agent = self.agents.get(agent_id) or new_agent(agent_id)
+            return Recovered(
+                agent=replace(agent, document=copy_value(agent.document)), types=self.types,
+                partition=0, next_offset=len(self._records), records=0, size_bytes=0, snapshots=0,
+                tail_records=0, seconds=0.0,
+            )  # fmt: skip
+
+    def existing(self, agent_id: str) -> Agent:
+        """An agent itself, for reading. Raises :class:`AgentNotFound`."""
+        agent = self.agents.get(agent_id)
+        if agent is None or not agent.head.exists:
+            raise AgentNotFound(f"agent {agent_id!r} was not started, or was deleted")
+        return agent
+
+    def messages(self, agent_id: str) -> list[StoredMessage]:
+        """What an inbox holds."""
+        with self.lock:
+            return messages_of(self.inboxes[agent_id].document) if agent_id in self.inboxes else []
+
+
+class MemoryProcess:
+    """What a crash loses. Stands in for lease, claims and publisher.
+
+    ``dies_at`` is asked before and after each write, with a description of that point.
+    """
+
+    node_id, incarnation, lease_ms = "harness", bytes(16), 3000
+
+    def __init__(
+        self, cluster: MemoryCluster, dies_at: Callable[[str], bool] = lambda _: False
+    ) -> None:
+        self.cluster = cluster
+        self.is_dead = False
+        self._dies_at = dies_at
+        self.lives = _MemoryLives(self)
+        process: Any = self
+        recovery: Any = cluster
+        self.context = Context(
+            config=cluster.config,
+            recovery=recovery,
+            replica=recovery,
+            directory=recovery,
+            lease=process,
+            publisher=process,
+            claims=process,
+            claimer=Claimer(recovery, process, process),
+            operations=OperationRecorder(cluster.config, self.incarnation, process),
+            inboxes=_MemoryInboxes(self),
+            lives=self.lives,
+            delete=self._delete,
+        )
+
+    def reach(self, point: str) -> None:
+        """Raise :class:`Crash` if the process dies here, or has died."""
+        with self.cluster.lock:
+            self.is_dead = self.is_dead or self._dies_at(point)
+        if self.is_dead:
+            raise Crash(point)
+
+    def open(self, agent_id: str) -> Session:
+        """Claim an agent, which fences its owner."""
+        found = self.cluster.look(agent_id)
+        who = same_session(found)
+        claim = self.context.claimer.attempt(who, found.head.epoch + 1, [])
+        session = _MemorySession(self.context, who, claim)
+        session._now_ms = lambda: self.cluster.now_ms
+        return session
+
+    def _delete(self, session: Session, erase: bool) -> None:
+        for child in children_of(session._document):
+            if parent_of(self.cluster.look(child).agent.document) == session.agent_id:
+                self.open(child).delete(erase=erase)
+        self.lives.report(session.agent_id, session._document, "it was deleted")
+        session._write_deletion(erase)
+
+    def start(self) -> int:
+        """The generation of the lease."""
+        if self.is_dead:
+            raise Crash
+        return 1
+
+    def holds(self, generation: int) -> bool:
+        """Whether the lease holds."""
+        return not self.is_dead
+
+    def send_claim(self, partition: int, key: bytes, value: bytes) -> int:
+        """Write a claim."""
+        return self.cluster.append(key, value)
+
+    def send(
+        self, partition: int, key: bytes, value: bytes, delivered: Any, *_: object, **__: object
+    ) -> None:
+        """Write a record, and report its delivery at once."""
+        head = self.cluster.agents[key.decode()].head
+        what = f"agent {head.agent_id!r} writes what follows its version {head.version}"
+        self.reach(f"before {what}")
+        offset = self.cluster.append(key, value)
+        self.reach(f"after {what}")
+        delivered(None, _Report(offset))
+
+    def wait(self, done: Callable[[], bool], timeout_s: float) -> bool:
+        """Nothing is ever in flight."""
+        return done()
+
+    async def wait_async(self, pending: Pending, timeout_s: float) -> None:
+        """Nothing is ever in flight."""
+
+    def __contains__(self, nonce: object) -> bool:
+        return False  # no claim has to be released: the next one does not wait
+
+    def _ignore(self, *_: object, **__: object) -> None:
+        pass
+
+    add = discard = give_up = audit = record_operation = doubt_leaders = _ignore
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    at: int
+
+    def offset(self) -> int:
+        return self.at
+
+
+class _MemorySession(Session):
+    def _see_admitted(self, pending: Pending) -> None:
+        """A record is folded before it is acknowledged."""
+
+
+class _MemoryLives(AgentLives):
+    def __init__(self, process: MemoryProcess) -> None:
+        super().__init__(lambda: process.context)
+        self._process = process
+
+    def start(self, agent_id: str, start: StartRecord, task: Any) -> bool:
+        process, cluster = self._process, self._process.cluster
+        process.reach(f"before agent {agent_id!r} is started")
+        found = cluster.look(agent_id)
+        first = start_of(found.agent.document)
+        if found.head.exists and start.parent not in (None, parent_of(found.agent.document)):
+            raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
+        if first is not None and first.kind != start.kind:
+            raise AgentExists(f"agent {agent_id!r} is of kind {first.kind!r}, not {start.kind!r}")
+        if first is None:
+            with MemoryProcess(cluster).open(agent_id).change() as state:
+                if task is not None:
+                    state.task = task
+                set_runtime(state._recorder, START, start._asdict())
+            if found.head.deleted:
+                cluster.inboxes.pop(agent_id, None)
+        process.reach(f"after agent {agent_id!r} is started")
+        return first is None
+
+
+class _MemoryInboxes:
+    """Implements ``InboxStore``."""
+
+    def __init__(self, process: MemoryProcess) -> None:
+        self._process = process
+        self._cluster = process.cluster
+
+    def open(self, agent_id: str, offset: int, notify: object) -> _MemoryFeed:
+        return _MemoryFeed(self._cluster, agent_id)
+
+    def send(
+        self,
+        agent_id: str,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: str | None = None,
+        sender: str = "",
+        unlimited: bool = False,
+    ) -> int:
+        cluster = self._cluster
+        message = new_message(cluster.types, payload, topic, key, sender, cluster.now_ms)
+        limits = None if unlimited else limits_for(cluster.config, agent_id, message)
+        self._process.reach(f"before a message is sent to agent {agent_id!r}")
+        with cluster.lock:
+            agent = cluster.existing(agent_id)
+            inbox = cluster.inboxes.setdefault(agent_id, new_agent(agent_id))
+            change = InboxChange(agent_id, inbox, InboxCursor.of(runtime_of(agent.document)))
+            if isinstance(message_id := change.add(message, limits), InboxFull):
+                raise message_id
+            apply_all(inbox, [change.ops(agent.head.version)])
+            inbox.head = structs.replace(inbox.head, version=inbox.head.version + 1)
+        self._process.reach(f"after a message is sent to agent {agent_id!r}")
+        return message_id
+
+    def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
+        self._cluster.inboxes.pop(agent_id, None)
+
+
+@dataclass(frozen=True, slots=True)
+class _MemoryFeed:
+    """Implements ``InboxFeed``."""
+
+    cluster: MemoryCluster
+    agent_id: str
+
+    def messages(self) -> Sequence[StoredMessage]:
+        return self.cluster.messages(self.agent_id)
+
+    def sync(self) -> None:
+        """Every message has arrived."""
+
+    arrived, close = messages, sync

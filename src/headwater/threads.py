@@ -1,0 +1,286 @@
+"""Between asyncio and threads: blocking calls on threads, and wakes of tasks from other threads.
+
+A thread cannot be stopped from outside. When the task of a blocking call is cancelled, the call is
+stopped at its next wait, where :func:`check_cancelled` raises, and the task's CancelledError is
+raised once the thread has ended. So no part of a cancelled call runs beside what comes after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import queue
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from concurrent.futures import Executor, Future
+from contextvars import ContextVar, copy_context
+from functools import partial
+from types import MappingProxyType
+from typing import Any, TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+_END: Any = object()
+_THREADS = 32
+_WATCH_THREADS = 8
+_IDLE_S = 1.0
+
+
+class ElasticThreads(Executor):
+    """Up to ``limit`` threads for calls. Each ends after a second without one."""
+
+    def __init__(self, limit: int, name: str) -> None:
+        self._limit = limit
+        self._name = name
+        self._lock = threading.Lock()
+        self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._threads: dict[queue.SimpleQueue[None], threading.Thread] = {}
+        """By the queue that wakes each."""
+        self._idle: dict[queue.SimpleQueue[None], None] = {}
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        """Make a call on one of the threads."""
+        future: Future[T] = Future()
+        with self._lock:
+            if self._idle:
+                self._idle.popitem()[0].put(None)  # the last one used, so that the others can end
+            elif len(self._threads) < self._limit:
+                wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+                thread = threading.Thread(None, self._work, self._name, (wake,), daemon=True)
+                thread.start()
+                self._threads[wake] = thread
+            self._calls.append((future, partial(fn, *args, **kwargs)))
+        return future
+
+    def retire(self) -> None:
+        """End the idle threads now. Later calls get new ones."""
+        with self._lock:
+            if self._calls:
+                return
+            idle, self._idle = self._idle, {}
+            threads = [self._threads.pop(wake) for wake in idle]
+        for wake, thread in zip(idle, threads, strict=True):
+            wake.put(None)
+            thread.join()
+
+    def _work(self, wake: queue.SimpleQueue[None]) -> None:
+        is_expired = False
+        while True:
+            with self._lock:
+                self._idle.pop(wake, None)
+                if wake not in self._threads or (is_expired and not self._calls):
+                    self._threads.pop(wake, None)
+                    return
+                calls = [self._calls.popleft()] if self._calls else []
+                if not calls:
+                    self._idle[wake] = None
+            is_expired = False
+            if calls:
+                self._call(wake, *calls.pop())  # an idle thread must not keep a result alive
+                continue
+            try:
+                wake.get(timeout=_IDLE_S)
+            except queue.Empty:
+                is_expired = True
+
+    def _call(
+        self, wake: queue.SimpleQueue[None], future: Future[T], call: Callable[[], T]
+    ) -> None:
+        if not future.set_running_or_notify_cancel():
+            return
+        try:
+            report = partial(future.set_result, call())
+        except BaseException as error:  # noqa: BLE001 - the caller gets it
+            report = partial(future.set_exception, error)
+        with self._lock:  # first, so that the caller's next call finds this thread
+            self._idle[wake] = None
+        report()
+        del future, call, report  # an error's traceback refers to this frame
+
+
+class CallThreads:
+    """The threads for blocking calls of a loop's tasks, in two groups: calls of the first may wait
+    until a session releases its agent, which the second group does. In one group, waiting calls
+    could take all threads. Watches, which wake in crowds, have a third.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.clients = ElasticThreads(_THREADS, "headwater-call")
+        self.sessions = ElasticThreads(_THREADS, "headwater-session")
+        self.watches = ElasticThreads(_WATCH_THREADS, "headwater-watch")
+
+
+_cancelled: ContextVar[threading.Event | None] = ContextVar("headwater_cancelled", default=None)
+
+Caller: TypeAlias = "asyncio.Task[Any] | threading.Thread"
+
+_acting_for: ContextVar[Caller | None] = ContextVar("headwater_acting_for", default=None)
+
+
+def current_caller() -> Caller:
+    """The running task, the task whose blocking call this thread makes, or else this thread."""
+    loop = asyncio._get_running_loop()
+    task = _acting_for.get() if loop is None else asyncio.current_task(loop)
+    return task or threading.current_thread()
+
+
+class CallCancelled(BaseException):
+    """Stops a blocking call whose task was cancelled; the task itself gets a CancelledError."""
+
+
+def is_cancelled() -> bool:
+    """Whether the task that waits for this thread's call was cancelled."""
+    cancelled = _cancelled.get()
+    return cancelled is not None and cancelled.is_set()
+
+
+def check_cancelled() -> None:
+    """Raise :class:`CallCancelled` if this thread's call was cancelled. Every loop that waits for
+    something calls this in each round.
+    """
+    if is_cancelled():
+        raise CallCancelled
+
+
+async def in_thread(
+    call: Callable[..., T],
+    *args: Any,
+    undo: Callable[[T], object] | None = None,
+    **options: Any,
+) -> T:
+    """Run a blocking call on a thread. Where it is cancelled, it is stopped and waited for.
+
+    ``undo`` is called, on a thread, with the result of a call that ended before it was stopped.
+    """
+    return await _run(_of_loop(CallThreads).clients, call, args, options, undo)
+
+
+async def in_session_thread(
+    call: Callable[..., T],
+    *args: Any,
+    undo: Callable[[T], object] | None = None,
+    **options: Any,
+) -> T:
+    """Like :func:`in_thread`, for calls that wait for brokers alone, never for another session."""
+    return await _run(_of_loop(CallThreads).sessions, call, args, options, undo)
+
+
+async def in_watch_thread(call: Callable[..., T], *args: Any, **options: Any) -> T:
+    """Like :func:`in_thread`, for the reads of watches."""
+    return await _run(_of_loop(CallThreads).watches, call, args, options)
+
+
+def retire_threads() -> None:
+    """End the running loop's idle threads."""
+    threads = _of_loop(CallThreads)
+    for group in (threads.clients, threads.sessions, threads.watches):
+        group.retire()
+
+
+async def stepped(start: Callable[[], Iterator[T]]) -> AsyncIterator[T]:
+    """The items of a blocking iterator. It has its own thread, because it may wait without end."""
+    threads = ElasticThreads(1, "headwater-iterator")
+    try:
+        iterator = await _run(threads, start)
+        try:
+            while (item := await _run(threads, next, (iterator, _END))) is not _END:
+                yield item
+        finally:
+            close = getattr(iterator, "close", None)
+            if close is not None:
+                await _run(threads, close)
+    finally:
+        threads.retire()
+
+
+async def _run(
+    threads: ElasticThreads,
+    call: Callable[..., T],
+    args: tuple[Any, ...] = (),
+    options: Mapping[str, Any] = MappingProxyType({}),
+    undo: Callable[[T], object] | None = None,
+) -> T:
+    loop = asyncio.get_running_loop()
+    cancelled, caller = threading.Event(), current_caller()
+    starts = [None]  # taken by the thread, or by a cancellation that comes before it
+
+    def run() -> T:
+        starts.pop()
+        _cancelled.set(cancelled)
+        _acting_for.set(caller)
+        return call(*args, **options)
+
+    ended = loop.run_in_executor(threads, copy_context().run, run)
+    stopped = await _finished(ended, cancelled, starts)
+    if stopped is None:
+        return ended.result()
+    succeeded = not ended.cancelled() and ended.exception() is None
+    if succeeded and undo is not None:
+        await _finished(loop.run_in_executor(threads, undo, ended.result()), threading.Event(), [])
+    raise stopped
+
+
+async def _finished(
+    call: asyncio.Future[Any], cancelled: threading.Event, starts: list[None]
+) -> asyncio.CancelledError | None:
+    """Wait until a call has ended; the cancellation that came meanwhile."""
+    stopped = None
+    while not call.done():
+        try:
+            await asyncio.wait((call,))
+        except asyncio.CancelledError as error:
+            stopped = error
+            cancelled.set()
+            with contextlib.suppress(IndexError):
+                starts.pop()
+                call.cancel()  # no thread was free for it yet
+                return stopped
+    return stopped
+
+
+class Waker:
+    """Sets events of one loop from any thread. Many are set by one call into the loop: each such
+    call is a system call, and a turn of the interpreter for the loop's thread.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._events: deque[asyncio.Event] = deque()
+        self._called = False
+
+    def wake(self, event: asyncio.Event) -> None:
+        """Set an event soon."""
+        self._events.append(event)
+        if not self._called:
+            self._called = True
+            with contextlib.suppress(RuntimeError):  # the loop has ended, and all its tasks
+                self.loop.call_soon_threadsafe(self._set)
+
+    def _set(self) -> None:
+        # First, so that what is added from now on has a call of its own, if a needless one.
+        self._called = False
+        while self._events:
+            self._events.popleft().set()
+
+
+_mine = threading.local()
+
+
+L = TypeVar("L", CallThreads, Waker)
+
+
+def _of_loop(kind: type[L]) -> L:
+    """The running loop's object of a class."""
+    loop = asyncio.get_running_loop()
+    known: L | None = getattr(_mine, kind.__name__, None)
+    if known is None or known.loop is not loop:
+        known = kind(loop)
+        setattr(_mine, kind.__name__, known)
+    return known
+
+
+def waker() -> Waker:
+    """That of the running loop."""
+    return _of_loop(Waker)

@@ -1,0 +1,47 @@
+"""Checks that no process uses an installation, and ends what killed ones left open."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+from headwater.config import Config
+from headwater.errors import Conflict, Unavailable
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped
+from headwater.kafka.writer import TransactionalWriter
+
+_GROUPS = ("compactor", "backup", "detectors", "strategies", "insights")
+
+
+def still_running(evidence: str) -> Conflict:
+    """The error for an installation that is in use."""
+    return Conflict(
+        f"the installation is still running: {evidence}; stop all its programs, nodes and "
+        "services, and run `headwater upgrade` again. No data was changed"
+    )
+
+
+def check_no_services(config: Config) -> None:
+    """Raise :class:`Conflict` if the consumer group of a service has members."""
+    admin, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
+    with mapped("listing consumer groups"):
+        listed = admin.list_consumer_groups(request_timeout=timeout_s).result()
+    if listed.errors:  # a broker that did not answer may coordinate a running service
+        raise Unavailable(f"not all brokers list their groups, try again: {listed.errors[0]}")
+    ours = {config.prefix + name for name in _GROUPS}
+    for group in listed.valid:
+        if group.group_id in ours and group.state.name not in ("EMPTY", "DEAD"):
+            raise still_running(
+                f"consumer group {group.group_id} has members (a killed one stays until its "
+                "session times out)"
+            )
+
+
+def abort_transactions(config: Config, partitions: int) -> None:
+    """Fence compactors and retention: their open transactions hide the records behind them."""
+    timeout_s = config.send_timeout.total_seconds()
+    for name in ("retention", *(f"compactor-{number}" for number in range(partitions))):
+        make = partial(clients.producer, config, transactional_id=config.prefix + name)
+        with closing(TransactionalWriter(make, timeout_s, f"fencing {name}")) as writer:
+            writer.take_over(config.topic("index"))

@@ -1,0 +1,177 @@
+"""The topics under one prefix as an upgrade uses them: read whole, recreated, and filled."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import closing, suppress
+
+import msgspec
+from confluent_kafka import KafkaError
+from confluent_kafka.admin import ConfigResource, ConfigSource, NewTopic, ResourceType
+
+from headwater.config import Config
+from headwater.crash import crash_point
+from headwater.errors import Conflict, RetryableError, TopicMismatch, Unavailable
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
+from headwater.kafka.reader import Reader
+from headwater.kafka.topics import partition_counts
+from headwater.kafka.writer import Writer
+from headwater.log.deadletters import MESSAGE_BYTES
+from headwater.upgrade.spool import FILLER_KEY, LogRecord
+
+_AGAIN_S = 0.05
+
+Ranges = list[tuple[int, int]]
+"""For each partition its first offset and its end."""
+
+
+class TopicShape(msgspec.Struct, frozen=True, kw_only=True):
+    """What it takes to create a topic again, and the offsets that it has."""
+
+    replication: int
+    settings: dict[str, str]
+    ranges: Ranges
+
+
+Shapes = Mapping[str, TopicShape]
+
+
+class TopicSet:
+    """Topics by their names without the prefix. ``guard`` is called before each change."""
+
+    def __init__(self, config: Config, guard: Callable[[], None] = lambda: None) -> None:
+        self.config = config
+        self._guard = guard
+        self._admin = clients.admin(config)
+        self._timeout_s = config.read_timeout.total_seconds()
+
+    def existing(self) -> dict[str, int]:
+        """The number of partitions of each topic."""
+        found = partition_counts(self._admin, self.config)
+        return {name.removeprefix(self.config.prefix): count for name, count in found.items()}
+
+    def shape(self, name: str) -> TopicShape:
+        """A topic as it is now, with the settings that it does not inherit from the brokers."""
+        topic = self.config.topic(name)
+        resource = ConfigResource(ResourceType.TOPIC, topic)
+        with mapped(f"describing topic {topic}"):
+            found = self._admin.list_topics(topic, timeout=self._timeout_s).topics[topic]
+            asked = self._admin.describe_configs([resource], request_timeout=self._timeout_s)
+            entries = asked[resource].result().values()
+        own = [e for e in entries if ConfigSource(e.source) is ConfigSource.DYNAMIC_TOPIC_CONFIG]
+        return TopicShape(
+            replication=min(len(each.replicas) for each in found.partitions.values()),
+            settings={entry.name: entry.value for entry in own},
+            ranges=self.ranges(name, len(found.partitions)),
+        )
+
+    def ranges(self, name: str, partitions: int) -> Ranges:
+        """The offsets of a topic, with those of open transactions."""
+        topic, numbers = self.config.topic(name), range(partitions)
+        firsts, ends = (
+            list_offsets(self._admin, topic, numbers, spec, self._timeout_s)
+            for spec in (EARLIEST, LATEST)
+        )
+        return [(firsts[number], ends[number]) for number in numbers]
+
+    def differing(self, shapes: Shapes) -> str | None:
+        """The full name of a topic that does not have the offsets of its shape, if there is one."""
+        for name, shape in shapes.items():
+            if self.ranges(name, len(shape.ranges)) != shape.ranges:
+                return self.config.topic(name)
+        return None
+
+    def read(self, name: str, ranges: Ranges) -> Iterator[tuple[int, LogRecord]]:
+        """The committed records of the partitions that are not empty, each with its partition."""
+        with closing(Reader(self.config, clients.SCANS_TO_THE_END)) as reader:
+            for partition in (number for number, (a, b) in enumerate(ranges) if a < b):
+                batches = reader.scan(self.config.topic(name), partition, None)
+                # An abandoned scan must end before its reader is closed.
+                with closing(batches):
+                    for m in (each for batch in batches for each in batch):
+                        record = LogRecord(m.offset() or 0, m.timestamp()[1], m.key(), m.value())
+                        yield partition, record
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete the topics, if they exist."""
+        if topics := [self.config.topic(name) for name in names]:
+            self._guard()
+            answers = self._admin.delete_topics(topics, request_timeout=self._timeout_s)
+            _succeeded(answers, "deleting", KafkaError.UNKNOWN_TOPIC_OR_PART)
+
+    def recreate(self, shapes: Shapes) -> None:
+        """Replace topics by empty ones."""
+        self._until(lambda: self._recreated(shapes))
+        empty = {
+            name: msgspec.structs.replace(shape, ranges=[(0, 0)] * len(shape.ranges))
+            for name, shape in shapes.items()
+        }
+        # A new client: the other one remembers the deleted topics and their leaders.
+        self._admin = clients.admin(self.config)
+        self._until(lambda: self._has(empty))
+
+    def _recreated(self, shapes: Shapes) -> bool:
+        self.delete(shapes)
+        crash_point("upgrade.deleted")
+        wanted = [
+            NewTopic(self.config.topic(name), len(s.ranges), s.replication, config=s.settings)
+            for name, s in shapes.items()
+        ]
+        answers = self._admin.create_topics(wanted, request_timeout=self._timeout_s)
+        # A process that starts now creates missing topics before it finds the upgrade.
+        return _succeeded(answers, "creating", KafkaError.TOPIC_ALREADY_EXISTS)
+
+    def _has(self, shapes: Shapes) -> bool:
+        with suppress(RetryableError, TopicMismatch):  # a broker does not know the topic yet
+            return self.differing(shapes) is None
+        return False
+
+    def _until(self, done: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + self._timeout_s
+        while not done():
+            if time.monotonic() > deadline:
+                raise Unavailable(f"topics {self.config.prefix}* were not recreated; try again")
+            time.sleep(_AGAIN_S)
+
+    def fill(self, name: str, ranges: Ranges, records: Iterable[tuple[int, LogRecord]]) -> None:
+        """Write consecutive records into an empty topic, which then has the offsets ``ranges``.
+
+        Raises :class:`Conflict` if another process wrote to it, too.
+        """
+        if not any(end for _, end in ranges):
+            return
+        topic, timeout_s = self.config.topic(name), self.config.send_timeout.total_seconds()
+        producer = clients.producer(self.config, linger_ms=20, message_max_bytes=MESSAGE_BYTES)
+        with mapped(f"asking for the leaders of {topic}"):  # unasked, that can take a second
+            producer.list_topics(topic, timeout=timeout_s)
+        # Older than every record, or it would be the result of each search by time.
+        filler = LogRecord(0, 1, FILLER_KEY, None)
+        fillers = [(p, filler) for p, (first, _) in enumerate(ranges) for _ in range(first)]
+        with closing(Writer(producer, timeout_s, f"writing to {topic}")) as writer:
+            self._write(writer, topic, fillers)
+            self._write(writer, topic, records)
+        crash_point("upgrade.filled")
+        self._guard()
+        delete_before(self._admin, topic, {p: ranges[p][0] for p, _ in fillers}, timeout_s)
+        if self.ranges(name, len(ranges)) != ranges:
+            raise Conflict(f"another process wrote to {topic}: stop it, and run the upgrade again")
+
+    def _write(self, writer: Writer, topic: str, records: Iterable[tuple[int, LogRecord]]) -> None:
+        for partition, record in records:
+            self._guard()
+            writer.put(topic, partition, record.key, record.value, timestamp_ms=record.timestamp)
+            writer.check()
+        writer.settle()
+
+
+def _succeeded(answers: Mapping[str, Future[None]], doing: str, expected: int) -> bool:
+    """Whether no answer is the error ``expected``. Raises every other one."""
+    errors = {name: answer.exception() for name, answer in answers.items()}
+    for name, error in errors.items():
+        if error is not None and error.args[0].code() != expected:
+            raise to_headwater(error.args[0], f"{doing} topic {name}") from error
+    return not any(errors.values())

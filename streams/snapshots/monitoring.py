@@ -1,0 +1,104 @@
+"""The compactor's metrics, and the conditions that it reports: lag, and parked partitions."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from datetime import timedelta
+
+from headwater.clock import Clock, suspended_clock
+from headwater.fleet.components import events_component
+from headwater.fleet.conditions import Condition
+from headwater.process.endpoint import MetricFamily, counter, gauge, loop_problem
+
+from .compactor import Compactor, PartitionStats
+
+_MOST_ENDS = 3600
+_COUNTERS = {
+    "events": "Events that were committed to snapshots.",
+    "commits": "Transactions that were committed.",
+    "snapshot_bytes": "Bytes of the snapshots that were written.",
+    "dead_letters": "Records that were set aside.",
+}
+
+
+class Backlog:
+    """For how long the oldest uncommitted event of a partition has been known. Until the partition
+    has ``caught_up`` once, it may be older.
+    """
+
+    def __init__(self) -> None:
+        self.age_s = 0.0
+        self.caught_up = False
+        self._ends: deque[tuple[int, float]] = deque()
+
+    def take(self, stats: PartitionStats, now_s: float) -> None:
+        """Apply the partition's progress."""
+        if stats.committed_offset is None or stats.lag is None:
+            return
+        ends, committed = self._ends, stats.committed_offset
+        if not ends or (ends[-1][0] < committed + stats.lag and len(ends) < _MOST_ENDS):
+            ends.append((committed + stats.lag, now_s))
+        while ends and ends[0][0] <= committed:
+            ends.popleft()
+            self.caught_up = True
+        self.age_s = now_s - ends[0][1] if ends else 0.0
+
+
+class CompactorMetrics:
+    """Reads a compactor's statistics. A backlog older than ``max_lag`` is reported until it is
+    half as old.
+    """
+
+    def __init__(
+        self, compactor: Compactor, max_lag: timedelta, clock: Clock = suspended_clock
+    ) -> None:
+        self._compactor = compactor
+        self._max_lag_s = max_lag.total_seconds()
+        self._clock = clock
+        self._backlogs: dict[int, Backlog] = {}
+        self._lagging = False
+
+    def problem(self) -> str:
+        """Why it does not compact; empty if it does."""
+        compactor = self._compactor
+        if problem := loop_problem(compactor.ran_s, joined=compactor.joined):
+            return problem
+        for number, each in compactor.stats().partitions.items():
+            if each.parked or each.committed_offset is None:
+                return f"events[{number}] is {'parked' if each.parked else 'not loaded'}"
+        return ""
+
+    def conditions(self) -> list[Condition] | None:
+        """To be called regularly by one thread, since it also measures the backlogs."""
+        partitions = self._compactor.stats().partitions
+        backlogs = self._backlogs = {n: self._backlogs.get(n) or Backlog() for n in partitions}
+        for number, stats in partitions.items():
+            backlogs[number].take(stats, self._clock())
+        found = [_parked(number, each) for number, each in partitions.items() if each.parked]
+        limit_s = self._max_lag_s / (2 if self._lagging else 1)
+        late = [
+            n for n, each in partitions.items() if backlogs[n].age_s > limit_s and not each.parked
+        ]
+        self._lagging = bool(late)
+        if late:
+            message = f"the compactor is more than {self._max_lag_s:g} s behind in events{late}"
+            found.append(Condition("CompactorLag", "fleet", message))
+        return found if found or all(each.caught_up for each in backlogs.values()) else None
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        """Its totals, and the progress of its partitions."""
+        stats = self._compactor.stats()
+        for name, about in _COUNTERS.items():
+            yield counter(f"compactor_{name}", about, getattr(stats.counts, name))
+        lags = {number: each.lag for number, each in stats.partitions.items()}
+        ages = {number: each.age_s for number, each in self._backlogs.items()}
+        parked = {number: each.parked for number, each in stats.partitions.items()}
+        yield gauge("compactor_lag_records", "Events not yet in snapshots.", lags, "partition")
+        yield gauge("compactor_lag_seconds", "Age of the oldest of them.", ages, "partition")
+        yield gauge("compactor_parked", "Whether the partition is parked.", parked, "partition")
+
+
+def _parked(number: int, stats: PartitionStats) -> Condition:
+    message = f"events[{number}] is parked at offset {stats.next_offset}"
+    return Condition("PartitionParked", events_component(number), message)

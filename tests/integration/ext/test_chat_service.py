@@ -1,0 +1,189 @@
+"""The example chat service: its agents in memory, and the whole over HTTP while nodes fail."""
+
+import json
+import socket
+import threading
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from uuid import uuid4
+
+import httpx
+import psutil
+import pytest
+from openai import AsyncOpenAI
+
+import headwater
+from examples.mock_server import echo, mock_server
+from headwater.testing import crash_at_every_point
+from tests.support.clusters import fresh_config
+from tests.support.processes import eventually, programs
+
+AGENTS = "examples.chat_service.agents"
+RESEARCHED = "About: Argue against: tabs About: Argue for: tabs"
+PATIENCE_S = 120
+
+
+def texts(messages):
+    return [each["content"] for each in messages]
+
+
+def test_a_conversation_survives_a_crash_at_every_point(monkeypatch):
+    def ask(harness, text):
+        return harness.send("chat", {"text": text, "research": True}, topic="user")
+
+    def scenario(harness):
+        client = httpx.AsyncClient(verify=False, trust_env=False)  # loading certificates is slow
+        monkeypatch.setattr(agents, "llm", AsyncOpenAI(http_client=client))
+        harness.start("chat", kind=agents.Chat)
+        expired, question = ask(harness, "vim"), ask(harness, "tabs")
+        harness.advance("1d")
+        harness.send("chat", {"question": expired, "approved": True}, topic="approval")
+        assert harness.agents() == ["chat"]
+        harness.send("chat", {"question": question, "approved": True}, topic="approval")
+        assert texts(harness.state("chat").messages) == ["vim", "1", "tabs", "2"]
+
+    def count_notes(messages):
+        notes = sum(each["role"] == "system" for each in messages)
+        return {"role": "assistant", "content": str(notes)}
+
+    with mock_server(count_notes) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        agents = import_module(AGENTS)
+        assert crash_at_every_point(scenario, agents.Chat, agents.Researcher) > 30
+
+
+class Conversation:
+    def __init__(self, http, user):
+        self.http, self.id = http, str(uuid4())
+        self.path = f"/chats/{self.id}"
+        assert http.put(f"/users/{user}{self.path}").json() == {"created": True}
+
+    def say(self, text, **more):
+        body, headers = {"text": text, **more}, {"Idempotency-Key": text}
+        sent = self.http.post(f"{self.path}/messages", json=body, headers=headers)
+        return sent.raise_for_status().json()["question"]
+
+    def approve(self, question):
+        body = {"question": question, "approved": True}
+        self.http.post(f"{self.path}/approvals", json=body).raise_for_status()
+
+    def until(self, status, messages):
+        def has_arrived():
+            found.update(self.http.get(self.path).raise_for_status().json())
+            return found["status"] == status and len(found["messages"]) >= messages
+
+        found = {}
+        eventually(has_arrived, PATIENCE_S, f"{status} with {messages} messages", 0.2)
+        return texts(found["messages"])
+
+    def events(self, after, until):
+        """The updates up to the first that has a text."""
+        headers = {"Last-Event-ID": str(after)}
+        with self.http.stream("GET", f"{self.path}/events", headers=headers) as stream:
+            for line in stream.iter_lines():
+                if line.startswith("data: "):
+                    yield json.loads(line.removeprefix("data: "))
+                    if until in line:
+                        return
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return str(server.getsockname()[1])
+
+
+@contextmanager
+def connected(port):
+    def answers():
+        with suppress(httpx.TransportError):
+            return http.get("/users/u1/chats").is_success
+
+    url, limits = f"http://127.0.0.1:{port}", httpx.Limits(max_keepalive_connections=0)
+    with httpx.Client(base_url=url, timeout=PATIENCE_S, limits=limits, trust_env=False) as http:
+        eventually(answers, PATIENCE_S, "the API answers", 0.3)
+        yield http
+
+
+@pytest.mark.kafka
+@pytest.mark.fault
+@pytest.mark.timeout(600)
+def test_over_http_through_a_kill_and_a_rolling_restart(headwater_kafka, tmp_path):
+    config, port = fresh_config(headwater_kafka, partitions=1, profile="default"), free_port()
+    killed = threading.Event()
+
+    def reply(messages):
+        def stalling():
+            yield "Half"
+            killed.wait(PATIENCE_S)
+
+        return echo(messages) if killed.is_set() else {"role": "assistant", "content": stalling()}
+
+    def node(name):
+        words = ["node", "run", AGENTS, "--no-supervise", "--data-dir", str(tmp_path / name)]
+        started = run.start(name, "headwater", words, **model)
+        eventually(lambda: " started at " in started.log.read_text(), PATIENCE_S, name, 0.1)
+        return started
+
+    with (
+        mock_server(reply) as model,
+        programs(config, tmp_path) as run,
+        headwater.connect(config) as hw,
+    ):
+        run.start("api", "uvicorn", ["examples.chat_service.api:app", "--port", port])
+        for service in ("detect", "heal"):
+            run.start(service, "headwater", [service])
+        first = node("a")
+        with connected(port) as http:
+            chat, other = Conversation(http, "u1"), Conversation(http, "u2")
+            assert chat.say("hello") == chat.say("hello")
+            seen = list(chat.events(0, until="Half"))
+            second = node("b")
+            first.kill()
+            killed.set()
+            question = chat.say("tabs", research=True)
+            seen += chat.events(seen[-1]["version"], until="asking")
+            assert [each["version"] for each in seen] == list(range(1, len(seen) + 1))
+
+            third = node("c")
+            second.end()
+            node("d")
+            chat.approve(question)
+            chat.say("thanks")
+            third.end()
+            assert chat.until("idle", 6) == [
+                *("hello", "About: hello"),
+                *("tabs", f"About: tabs {RESEARCHED}"),
+                *("thanks", "About: thanks"),
+            ]
+
+            assert http.get("/users/u1/chats").json() == [chat.id]
+            assert len(list(hw.agents())) == 4
+            http.delete("/users/u1").raise_for_status()
+            assert http.get("/users/u1/chats").json() == []
+            assert http.get(chat.path).status_code == 404
+            assert list(hw.agents()) == [other.id]
+            with pytest.raises(headwater.errors.AgentNotFound, match="erased"):
+                hw.at(f"{chat.id}/{question}/for", 1)
+
+
+@pytest.mark.kafka
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_one_command_starts_everything_and_an_approval_expires(tmp_path):
+    port = free_port()
+    unset = dict.fromkeys(
+        ["HEADWATER_BOOTSTRAP_SERVERS", "HEADWATER_NODE_ID", "OPENAI_API_KEY", "OPENAI_BASE_URL"],
+        "",
+    )
+    with programs(headwater.Config(bootstrap_servers="unused", partitions=1), tmp_path) as run:
+        service = run.start(
+            "all", "examples.chat_service", [], PORT=port, APPROVAL_SECONDS="1", **unset
+        )
+        with connected(port) as http:
+            chat = Conversation(http, "u1")
+            assert chat.say("tabs", research=True) == 100
+            assert chat.until("idle", 2)[1] == "About: tabs The research was not approved."
+        children = psutil.Process(service.pid).children(recursive=True)
+        service.end()
+        assert not psutil.wait_procs(children, timeout=30)[1]

@@ -1,0 +1,122 @@
+import asyncio
+import uuid
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import AgentMiddleware
+from langchain.tools import ToolRuntime
+from langchain_core.messages import ToolMessage
+from langgraph.types import Command, interrupt
+
+import headwater
+from headwater.ext.langchain import HeadwaterMiddleware
+from headwater.ext.langgraph import HeadwaterSaver
+from tests.support.clusters import fresh_config
+from tests.support.graphs import AES, on
+from tests.support.killed_graphs import NotingModel, calls, note
+
+pytestmark = pytest.mark.kafka
+
+TASK = {"messages": ["Pay 1."]}
+
+
+@pytest.fixture(scope="module")
+def config(headwater_kafka):
+    """With a long lease, so that only the tests make calls fail."""
+    return fresh_config(headwater_kafka, profile="default", lease="30s", partitions=1)
+
+
+@pytest.fixture(params=["sync", "async"])
+def run(request, hw, tmp_path, monkeypatch):
+    """Runs a graph in a new session of the same agent; returns the last message."""
+    monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
+
+    def run(graph, given, durability="sync"):
+        graph.checkpointer = HeadwaterSaver(hw, serde=AES)
+        with hw.agent(run.name):
+            if request.param == "sync":
+                output = graph.invoke(given, on(run.name), durability=durability)
+            else:
+                output = asyncio.run(graph.ainvoke(given, on(run.name), durability=durability))
+        return output["messages"][-1].content
+
+    run.name = uuid.uuid4().hex
+    return run
+
+
+class LosesEachResultOnce(AgentMiddleware):
+    """Fails after the ledger has a result, and before LangGraph has it."""
+
+    lost = False
+
+    def _after(self, result):
+        self.lost = not self.lost
+        if self.lost:
+            raise ConnectionError
+        return result
+
+    def wrap_model_call(self, request, handler):
+        return self._after(handler(request))
+
+    async def awrap_model_call(self, request, handler):
+        return self._after(await handler(request))
+
+    wrap_tool_call, awrap_tool_call = wrap_model_call, awrap_model_call
+
+
+def test_no_finished_call_is_repeated(hw, run):
+    def pay(invoice: int, runtime: ToolRuntime) -> Command:
+        """Pay."""
+        note(invoice)
+        return Command(
+            update={"messages": [ToolMessage("paid", tool_call_id=runtime.tool_call_id)]}
+        )
+
+    middleware = [LosesEachResultOnce(), HeadwaterMiddleware()]
+    graph = create_agent(NotingModel(), [pay], middleware=middleware)
+    for given in (TASK, None, None):
+        with pytest.raises(ConnectionError):
+            run(graph, given)
+    assert run(graph, None) == "1 invoices are paid."
+    assert calls() == ["model", "1", "model"]
+    assert "invoices" not in repr(hw.recover(run.name).state.tool_contexts)
+
+
+@pytest.mark.parametrize("idempotent", [[], ["pay"]])
+def test_a_tool_that_did_not_return_is_repeated_only_if_idempotent(hw, run, idempotent):
+    def pay(invoice: int) -> str:
+        """Pay."""
+        note(invoice)
+        if calls().count("1") == 1:
+            raise ConnectionError
+        return "paid"
+
+    middleware = [HeadwaterMiddleware(idempotent=idempotent)]
+    graph = create_agent(NotingModel(), [pay], middleware=middleware)
+    with pytest.raises(ConnectionError):
+        run(graph, TASK)
+    if not idempotent:
+        with pytest.raises(headwater.EffectUnknown) as unknown:
+            run(graph, None)
+        with hw.agent(run.name) as agent:
+            agent.effect.confirm(unknown.value.effects[0].key, "paid")
+    assert run(graph, None) == "1 invoices are paid."
+    assert calls().count("1") == 1 + len(idempotent)
+
+
+def test_a_tool_may_interrupt(run):
+    def pay(invoice: int) -> str:
+        """Pay."""
+        return interrupt(invoice)
+
+    graph = create_agent(NotingModel(), [pay], middleware=[HeadwaterMiddleware()])
+    run(graph, TASK)
+    assert run(graph, Command(resume="paid")) == "1 invoices are paid."
+
+
+def test_it_needs_stored_checkpoints_but_only_within_an_agent(run):
+    graph = create_agent(NotingModel(), middleware=[HeadwaterMiddleware()])
+    graph.invoke({"messages": ["Hello"]})
+    with pytest.raises(headwater.ConfigError, match="durability='sync'"):
+        run(graph, TASK, "async")
+    assert calls() == ["model"]

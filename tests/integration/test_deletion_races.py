@@ -1,0 +1,62 @@
+"""A claim revives a deleted agent, but calls that lose a race with a deletion must not."""
+
+import pytest
+
+import headwater
+from headwater import AgentNotFound, PointNotFound
+from headwater.agent.owning import own
+from tests.support.clusters import fresh_config
+
+pytestmark = pytest.mark.kafka
+
+
+@pytest.fixture(scope="module")
+def hw(headwater_kafka):
+    config = fresh_config(headwater_kafka, profile="default", partitions=1)
+    with headwater.connect(config, lease="30s") as client:
+        yield client
+
+
+def before_the_next_claim(monkeypatch, rival):
+    def own_later(*arguments, **options):
+        monkeypatch.undo()
+        rival()
+        return own(*arguments, **options)
+
+    for module in ("deleting", "lives", "sync"):
+        monkeypatch.setattr(f"headwater.client.{module}.own", own_later)
+
+
+def test_rival_erasures_of_a_deleted_family_leave_no_agent(hw, monkeypatch):
+    with hw.agent("parent") as agent, agent.change() as state:
+        state.spawn("child", kind="Any")
+    hw.delete("parent")
+    before_the_next_claim(monkeypatch, lambda: hw.delete("parent", erase=True))
+    hw.delete("parent", erase=True)
+    assert {"parent", "child"}.isdisjoint(hw.agents())
+
+
+def test_an_erasure_that_loses_to_a_deletion_erases_the_children_too(hw, monkeypatch):
+    with hw.agent("user") as agent, agent.change() as state:
+        state.spawn("note", kind="Any", task="secret")
+    before_the_next_claim(monkeypatch, lambda: hw.delete("user"))
+    hw.delete("user", erase=True)
+    for name in ("user", "note"):
+        with pytest.raises(AgentNotFound, match="erased"):
+            hw.at(name, 1)
+
+
+def test_a_stop_that_loses_to_a_deletion_leaves_no_agent(hw, monkeypatch):
+    hw.start("stopped", kind="Any")
+    before_the_next_claim(monkeypatch, lambda: hw.delete("stopped"))
+    with pytest.raises(AgentNotFound):
+        hw.stop("stopped")
+    assert "stopped" not in hw.agents()
+
+
+def test_a_restore_that_loses_to_an_erasure_leaves_no_agent(hw, monkeypatch):
+    hw.start("restored", kind="Any")
+    before_the_next_claim(monkeypatch, lambda: hw.delete("restored", erase=True))
+    with pytest.raises(PointNotFound, match="erased"):
+        hw.restore("restored", 1)
+    assert "restored" not in hw.agents()

@@ -1,0 +1,71 @@
+"""The code of the README, the tutorial and the page on testing, run as a reader would."""
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+import headwater
+from tests.support.clusters import fresh_config
+from tests.support.processes import ROOT, Program, environment, programs
+
+pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
+
+
+def blocks(page, language):
+    text = (ROOT / page).read_text(encoding="utf-8")
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+
+
+@pytest.fixture
+def terminal(headwater_kafka, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    config = fresh_config(headwater_kafka).with_(profile="default", heartbeat=None, lease=None)
+    with programs(config, tmp_path) as started:
+        yield started
+
+
+def follow(page, terminal):
+    """Save the page's files, run its commands in one shell, and find the output that it shows."""
+    for code in blocks(page, "python"):
+        if name := re.match(r"# (\w+\.py)\n", code):
+            Path(name[1]).write_text(code)
+        else:
+            assert code in (ROOT / "examples/tool_agent.py").read_text(), "no file, no excerpt"
+    script = "".join(blocks(page, "sh")) + "wait\n"
+    script = re.sub(r"(?m)^headwater diff [^#\n]*", r"\g<0> || [ $? = 1 ] ", script)
+    variables = environment(terminal.config)
+    del variables["HEADWATER_NODE_ID"]
+    shell = Program(terminal.spawn("shell", ["sh", "-ec", f"exec > output\n{script}"], variables))
+    shell.await_status(0, 180)
+    output = Path("output").read_text()
+    for shown in blocks(page, "text"):
+        assert re.search(".*".join(map(re.escape, shown.split("..."))), output), output
+    return output
+
+
+def test_the_readme_stores_a_state_that_show_and_diff_print(terminal):
+    assert follow("README.md", terminal).count("searching") == 2
+
+
+def test_the_example_of_a_users_test_passes(terminal):
+    output = follow("docs/testing.md", terminal)
+    assert "2 passed" in output and "1 passed" in output
+
+
+@pytest.mark.parametrize("services", ["detect heal", pytest.param("up", marks=pytest.mark.long)])
+def test_the_tutorials_agents_survive_their_kills(terminal, services):
+    for service in services.split():
+        terminal.start(service, "headwater", [service])
+    output = follow("docs/tutorial.md", terminal)
+    assert re.search(r"starting after page [1-7]\n", output)
+    assert re.search(r"SUCCEEDED +node north", output)
+    with headwater.connect(terminal.config) as hw:
+        assert hw.locate("amazon").node_id == "south"
+        for agent in ("nile", "amazon"):
+            assert hw.recover(agent).state.messages == [f"summary {n}" for n in range(1, 9)]
+            assert Path(f"{agent}.calls").read_text().count("page 1\n") == 1

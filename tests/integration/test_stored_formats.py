@@ -1,0 +1,116 @@
+"""What each format's own release stored opens, whole. `test_upgrade` has clusters of format 1."""
+
+import pytest
+from msgspec.structs import replace
+
+import headwater
+from consumers.backup import run_once
+from headwater.backup.archive import Archive
+from headwater.backup.names import MANIFEST_KEY, encode_manifest
+from headwater.errors import UnsupportedFormat
+from headwater.kafka.layout import read_layout, recorded_format
+from headwater.state.life import wait_of
+from headwater.tiers import open_tier
+from headwater.upgrade.cluster import upgrade_cluster
+from headwater.wire import FORMAT, OLDEST_FORMAT
+from tests.support import typed_values
+from tests.support.clusters import fresh_config
+from tests.support.living import node_in_process
+from tests.support.stored import assert_whole, command, installed, saved
+from tools.write_fixture import hashes, read_fixture, rendered
+
+FORMATS = range(1, FORMAT + 1)
+UNCHANGED = range(OLDEST_FORMAT, FORMAT + 1)
+
+
+@pytest.mark.parametrize("number", UNCHANGED)
+@pytest.mark.parametrize("name", [pytest.param("whole", marks=pytest.mark.long), "pruned"])
+def test_an_installation_opens_with_the_same_hashes(headwater_kafka, number, name):
+    stored = read_fixture(number)[name]
+    config = installed(headwater_kafka, stored["topics"])
+    layout = read_layout(config)[0].value()
+    assert upgrade_cluster(config) is None
+    assert_whole(config, stored)
+    with headwater.connect(config) as hw:
+        assert hashes(hw) == stored["hashes"]
+    records = read_layout(config)
+    assert (records[0].value(), recorded_format(records)) == (layout, number)
+    assert len(records) == (2 if number == 2 else 1)
+
+
+def test_the_values_that_format_3_added_come_back(headwater_kafka):
+    config = installed(headwater_kafka, read_fixture(3)["typed"])
+    with headwater.connect(config, types=typed_values.TYPES) as hw:
+        assert hw.recover("typed").state.data == typed_values.VALUES
+
+
+def test_the_messages_waits_and_children_of_format_3_continue(headwater_kafka):
+    config = installed(headwater_kafka, read_fixture(3)["lives"])
+    with headwater.connect(config) as hw:
+        assert sorted(hw.agents()) == ["chat", "done", "first"]
+        assert (hw.labels("chat"), hw.result("done")) == ({"user": "u1"}, 7)
+        assert wait_of(hw.recover("chat").agent.document) == (("user",), 4_102_444_800_000)
+        with pytest.raises(headwater.AgentNotFound):
+            hw.at("erased", 1)
+        hw.send("chat", "again", key="taken")
+        unread = [(each.topic, each.set_aside) for each in hw.inbox("chat")]
+        assert unread == [("other", False), ("poison", True), ("user", False)]
+        with node_in_process(config, "one"):
+            results = hw.result("chat", timeout=90)
+    assert sorted(each["value"]["found"] for each in results) == ["lakes", "rivers"]
+
+
+def test_a_new_layout_names_its_format_in_the_schema_of_format_2(hw, config):
+    _, _, _, earlier, _ = read_fixture(2)["whole"]["topics"]["layout"]["partitions"][0]["records"][
+        0
+    ]
+    records = read_layout(config)
+    assert (recorded_format(records), records[0].value()[:10]) == (FORMAT, earlier[:10])
+
+
+def test_an_installation_of_a_newer_format_is_refused(headwater_kafka):
+    layout = read_fixture(2)["whole"]["topics"]["layout"]
+    layout["partitions"][0]["records"][0][4] = [("headwater.format", b"%d" % (FORMAT + 1))]
+    config = installed(headwater_kafka, {"layout": layout})
+    with pytest.raises(UnsupportedFormat, match="upgrade headwater"), headwater.connect(config):
+        pass
+
+
+@pytest.mark.parametrize("number", FORMATS)
+def test_an_export_is_imported(hw, number):
+    fixture = read_fixture(number)
+    _, [*_, expected] = fixture["whole"]["observed"][f"values at {fixture['export']['id']}"]
+    imported = hw.import_checkpoint(fixture["export"]["file"], f"from-{number}")
+    assert rendered(imported.state) == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", FORMATS)
+def test_a_backup_is_restored(headwater_kafka, tmp_path, number):
+    backup = read_fixture(number)["backup"]
+    config, url = fresh_config(headwater_kafka, partitions=None), saved(backup, tmp_path)
+    for arguments in (["backup", "verify", "--to"], ["restore-cluster", "--yes", "--from"]):
+        done = command(config, *arguments, url)
+        assert done.returncode == 0, done.stderr
+    assert_whole(config, backup)
+
+
+@pytest.mark.parametrize(
+    "url", ["kafka:tier", pytest.param("kafka://{}/{}tier?partitions=2", marks=pytest.mark.long)]
+)
+def test_a_backup_in_the_former_kafka_tier_is_restored(headwater_kafka, url):
+    backup = read_fixture(1)["backup"]
+    config = installed(headwater_kafka, backup["topics"])
+    url = url.format(config.bootstrap_servers, config.prefix)
+    done = command(config, "restore-cluster", "--yes", "--from", url)
+    assert done.returncode == 0, done.stderr
+    assert_whole(config, backup)
+
+
+def test_a_backup_without_a_format_is_continued(hw, config):
+    with open_tier("memory:") as tier:
+        run_once(config, tier)
+        manifest = Archive(tier).manifest()
+        tier.save(MANIFEST_KEY, encode_manifest(replace(manifest, format=None)))
+        run_once(config, tier)
+        assert Archive(tier).manifest() == replace(manifest, format=FORMAT)

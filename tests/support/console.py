@@ -1,0 +1,58 @@
+"""A console in a thread of the test, requests to it, and a browser."""
+
+import shutil
+import threading
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from types import SimpleNamespace
+from urllib.parse import urlsplit
+
+import pytest
+
+from headwater.console.access import listen, url_of
+
+FLAGS = (
+    *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
+    *("--disable-component-update", "--disable-sync", "--no-proxy-server"),
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+)
+
+
+@contextmanager
+def serving(config, token=""):
+    """Yields the console's URL, without a slash at its end."""
+    from headwater.console.server import serve
+
+    stop = threading.Event()
+    with listen("127.0.0.1:0", token) as listening:
+        thread = threading.Thread(target=lambda: serve(config, listening, stop, token=token))
+        thread.start()
+        try:
+            yield url_of(listening).rstrip("/")
+        finally:
+            stop.set()
+            thread.join()
+
+
+def fetch(url, method="GET", body=None, **headers):
+    """Status, headers and text; follows no redirect."""
+    address = urlsplit(url).netloc
+    with closing(HTTPConnection(address, timeout=90)) as connection:
+        connection.request(method, url.partition(address)[2] or "/", body, headers)
+        got = connection.getresponse()
+        return SimpleNamespace(status=got.status, headers=got.headers, text=got.read().decode())
+
+
+@contextmanager
+def chromium():
+    """The Chromium on PATH, which can reach only loopback."""
+    path = shutil.which("chromium") or shutil.which("chromium-browser")
+    if path is None:
+        pytest.skip("no chromium on PATH; on Debian: apt-get install chromium")
+    from playwright.sync_api import sync_playwright
+
+    with (
+        sync_playwright() as playwright,
+        closing(playwright.chromium.launch(executable_path=path, args=FLAGS)) as browser,
+    ):
+        yield browser

@@ -1,0 +1,131 @@
+"""The follower and its subscribers, over a log in memory."""
+
+import random
+import threading
+import time
+
+import pytest
+
+from headwater import Conflict, SessionClosed
+from headwater.kafka import follower
+from headwater.kafka.outcomes import HEADER
+from headwater.recovery.agent_log import AgentLog
+from headwater.recovery.follower import Replica
+from tests.support.memory_log import AGENT, memory_process
+from tests.support.processes import eventually
+from tests.support.sessions import append
+
+
+@pytest.fixture
+def process(monkeypatch):
+    with memory_process(monkeypatch) as made:
+        yield made
+
+
+def followed(log):
+    eventually(lambda: log.follower.position(0) == len(log.records), 30, "all is read", 0.002)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_subscribers_of_any_speed_get_each_record_once(process, monkeypatch, seed):
+    monkeypatch.setattr(follower, "_BUFFER_BYTES", 3000)
+    monkeypatch.setattr(follower, "_RECENT_BYTES", 3000)
+    monkeypatch.setattr("headwater.recovery.agent_log._AHEAD_BYTES", 500)
+    rng, log, session, readers = random.Random(seed), process.log, process.open(), []
+    for number in range(100):
+        append(session, number)
+        for _ in range(rng.randrange(3)):
+            log.append(b"another", b"")
+        if number % 10 == 0:
+            start = rng.randrange(len(log.records))
+            readers.append((AgentLog(log, AGENT, 0, start), start, rng.random() ** 3, []))
+            followed(log)
+        for records, _, speed, seen in readers:
+            if rng.random() < speed:
+                seen += [at for at, _ in records.read(block=rng.random() < 0.5)]
+    for records, start, _, seen in readers:
+        seen += [at for at, _ in records.read_through(len(log.records) - 1)]
+        assert seen == [r.offset() for r in log.records[start:] if r.key() == AGENT.encode()]
+    with log.follower.lock:
+        assert sum(map(len, records.subscription._buffer.records)) <= 3000
+
+
+def test_only_subscribers_of_the_key_are_notified_and_all_at_close(process):
+    log, mine, idle = process.log, threading.Event(), threading.Event()
+    calls = (AGENT, lambda: 1 / 0), (AGENT, mine.set), ("idle", idle.set)
+    kept = [AgentLog(log, name, 0, 0, notify) for name, notify in calls]
+    process.open()
+    assert mine.wait(30)
+    assert not idle.is_set()
+    log.follower.close()
+    assert idle.is_set()
+    with pytest.raises(SessionClosed):
+        kept[2].read()
+
+
+def test_the_follower_ends_with_its_last_subscription_and_begins_again(process, monkeypatch):
+    monkeypatch.setattr(follower, "_LINGER_S", 0.01)
+    log = process.log
+    for _ in range(2):
+        closed, dropped = AgentLog(log, AGENT, 0, 0), AgentLog(log, "b", 0, 0)
+        process.open()
+        followed(log)
+        closed.close()
+        del dropped
+        eventually(lambda: log.follower._thread is None, 30, "it has ended")
+
+
+def test_a_change_that_follows_what_was_read_reads_nothing(process):
+    session, rival = process.open_unclaimed(), process.open_unclaimed()
+    process.log.visible = 0
+    append(session, 1)
+    assert not session.refresh()
+    append(session, 2)
+    process.log.visible = 1000
+    with pytest.raises(Conflict):
+        append(rival, 3)
+    append(rival, 3)
+    assert session.refresh()
+    assert session.state.messages == [1, 2, 3]
+
+
+def test_an_agent_in_memory_is_the_newest_though_the_follower_is_stuck(process, monkeypatch):
+    session, replica = process.open(), process.context.replica
+    append(session, 1)
+    before = replica.newest(AGENT)
+    process.log.following = False
+    monkeypatch.delattr(type(process.log), "look")
+    append(session, 2)
+    assert replica.newest(AGENT).state.messages == [1, 2]
+    assert before.state.messages == [1]
+
+
+def test_an_open_transaction_delays_only_its_own_agent(process, monkeypatch):
+    log, session, replica = process.log, process.open(), process.context.replica
+    replica.follow([log.look(AGENT), log.look("stock")])
+    asked, decided = threading.Event(), threading.Event()
+
+    def counted(_, records):
+        if records[0].key() == b"stock":
+            asked.set()
+            decided.wait(60)
+        return records
+
+    monkeypatch.setattr(log, "counted", counted)
+    log.append(b"stock", b"", [(HEADER, b"dead")])
+    try:
+        assert asked.wait(30)
+        append(session, 1)
+        assert replica.read(AGENT, len(log.records), time.monotonic() + 20).agent.head.version == 1
+    finally:
+        decided.set()
+
+
+def test_a_full_replica_drops_what_was_not_read_for_longest(process):
+    replica = Replica(process.log, 1000)
+    for number in range(30):
+        replica.newest("favourite")
+        replica.newest(f"agent-{number}")
+        assert "favourite" in replica
+    assert "agent-29" in replica and "agent-0" not in replica
+    replica.close()

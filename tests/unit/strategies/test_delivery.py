@@ -1,0 +1,92 @@
+"""Notifications: retries, redirects, secrets, and Slack's format."""
+
+import sys
+import traceback
+from types import SimpleNamespace
+
+import pytest
+
+from consumers.strategies import delivery, notifiers
+from consumers.strategies.delivery import DeliveryQueue
+from consumers.strategies.escalation import Escalator
+from consumers.strategies.notifiers import CommandNotifier, WebhookNotifier, make_notifiers
+from headwater.clock import wall_ms
+from headwater.errors import ConfigError, Unavailable
+from headwater.fleet.alerts import Alert, escalation_of, resolved
+from headwater.fleet.conditions import Condition
+from tests.support.processes import eventually
+from tests.support.receiver import receiving
+
+PAUSED = Condition("AgentPaused", "agent:-a; b", "<!channel> & more")
+OPEN = escalation_of(PAUSED, "", 1)
+PATH = "/SECRET é?key=SECRET"
+
+
+@pytest.fixture
+def receiver():
+    with receiving() as made:
+        yield made
+
+
+def is_discreet(raised):
+    return "SECRET" not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308, 404, 500])
+def test_only_success_is_a_delivery_and_errors_keep_the_secret(receiver, status):
+    receiver.status = status
+    with pytest.raises(Unavailable, match=f"status {status}") as raised:
+        WebhookNotifier(receiver.url + PATH).notify(OPEN)
+    assert is_discreet(raised) and receiver.requests == 1
+
+
+@pytest.mark.parametrize("url", ["http://me:SECRET/x@host", "http://[SECRET]/", "host/SECRET"])
+def test_a_bad_url_is_not_quoted(url):
+    with pytest.raises(ConfigError) as raised:
+        WebhookNotifier(url)
+    assert is_discreet(raised)
+
+
+@pytest.mark.parametrize(("code", "limit_s"), [("time.sleep(60)", 0.1), ("exit(sys.argv[1])", 60)])
+def test_a_commands_url_is_not_quoted(monkeypatch, code, limit_s):
+    monkeypatch.setattr(notifiers, "_TIMEOUT_S", limit_s)
+    command = [sys.executable, "-c", f"import sys, time; {code}", "https://host/SECRET"]
+    with pytest.raises(Unavailable) as raised:
+        CommandNotifier(command).notify(OPEN)
+    assert is_discreet(raised)
+
+
+def test_foreign_text_stays_text_in_slack_and_in_the_shell(receiver):
+    WebhookNotifier(receiver.url, slack=True).notify(OPEN)
+    assert "&lt;!channel&gt; &amp; more" in receiver.accepted[0]["text"]
+    assert Alert.of(OPEN).command == "headwater resume -- '-a; b'"
+
+
+def test_notifications_are_retried_and_arrive_once_in_order(receiver, monkeypatch):
+    monkeypatch.setattr(delivery, "_FIRST_S", 0.01)
+    queue, receiver.status = DeliveryQueue(WebhookNotifier(receiver.url)), 503
+    for each in (OPEN, OPEN, resolved(OPEN, 2, "")):
+        queue.put(each)
+    eventually(lambda: receiver.requests >= 3, 60, "it is retried")
+    receiver.status = 200
+    eventually(lambda: not queue, 90, "all are delivered")
+    assert receiver.statuses("AgentPaused") == ["OPEN", "RESOLVED"]
+
+
+def test_the_next_instance_delivers_only_what_has_no_receipt(receiver):
+    keys = []
+
+    def take_over(*escalations):
+        sender = SimpleNamespace(send=lambda topic, key, _: keys.append(key))
+        escalator = Escalator(sender, None, make_notifiers(slack=[receiver.url] * 2), "h")
+        for key in tuple(keys):
+            escalator.receipts.take(key)
+        for each in escalations:
+            escalator.notify_later(each, again=True)
+        eventually(lambda: not escalator.undelivered, 60, "all are delivered")
+        return len(receiver.accepted)
+
+    then = wall_ms() - 60_000
+    fired = escalation_of(PAUSED, "", then)
+    over = resolved(fired, then + 1, "")
+    assert [take_over(each) for each in (over, fired, fired, over, over)] == [0, 2, 2, 4, 4]

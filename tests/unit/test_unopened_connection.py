@@ -1,0 +1,8 @@
+import pytest
+
+import headwater
+
+
+def test_a_connection_that_is_used_as_a_client_says_how_to_open_it():
+    with pytest.raises(AttributeError, match=r"'agent'.*connect\(\)\.open\(\)"):
+        headwater.connect(bootstrap_servers="unused:1").agent("a")
