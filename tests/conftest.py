@@ -61,6 +61,15 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Schedulin
     return Scheduling(config, log)
 
 
+@pytest.fixture(scope="session")
+def headwater_kafka(headwater_kafka):
+    """The broker, at a higher priority than the tests and the processes that they start. With an
+    equal share of a busy machine, it can stall for longer than a lease.
+    """
+    os.nice(5)
+    return headwater_kafka
+
+
 @pytest.fixture(autouse=True)
 def loggers() -> Iterator[None]:
     """Commands that run in this process set levels; they are for their own time only."""

@@ -32,7 +32,8 @@ STRATEGIES.append(NodeFailureStrategy(patience_s=2.0))
 @pytest.fixture(scope="module")
 def fleet(headwater_kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeFleet]:
     """Two nodes, with agents that work on the first, and a handler of failures."""
-    config = fresh_config(headwater_kafka, partitions=2)
+    # A node whose lease expires is fenced, and neither accepts agents nor reports its mode.
+    config = fresh_config(headwater_kafka, partitions=2, lease="3s")
     with (
         nodes_on(config, tmp_path_factory.mktemp("nodes")) as fleet,
         healing(config.with_(node_id="healer"), *STRATEGIES),
@@ -64,6 +65,10 @@ def owner(fleet: NodeFleet, agent: str) -> tuple[str, int]:
     """The node that reports an agent in its latest epoch, and that epoch."""
     eventually(lambda: bool(fleet.sight.holders(agent)), PATIENCE_S, f"a node has {agent}")
     return max(fleet.sight.holders(agent), key=lambda holder: holder[1])
+
+
+def await_mode(fleet, node, mode):
+    eventually(lambda: fleet.life(node).mode is mode, PATIENCE_S, f"{node} is {mode}")
 
 
 def test_a_dead_clients_agents_continue_on_nodes_if_a_kind_was_given(
@@ -166,11 +171,7 @@ def test_a_minority_changes_nothing_until_its_links_are_back(
     """Then all of its agents are compared with the log, and go on."""
     cut = failure(FailureType.NETWORK_PARTITION, "partition:n-1")
     detector.report(cut)
-
-    def frozen() -> bool:
-        return fleet.life("n-1").mode is NodeMode.READ_ONLY
-
-    eventually(frozen, PATIENCE_S, "the minority is frozen")
+    await_mode(fleet, "n-1", NodeMode.READ_ONLY)
     held = fleet.on("n-1")
     before = {agent: hw.recover(agent).version for agent in held}
     fleet.await_acks([AGENTS[1]])
@@ -193,17 +194,17 @@ def test_agents_of_a_lasting_minority_continue_on_the_other_side(
     detector.report(cut)
     eventually(lambda: set(held) <= set(fleet.on("n-2")), PATIENCE_S, "the agents move")
     fleet.await_acks(held)
-    assert fleet.life("n-1").mode is NodeMode.READ_ONLY
+    await_mode(fleet, "n-1", NodeMode.READ_ONLY)
     detector.clears(cut)
     result = detector.ended(cut, PATIENCE_S)
     assert result.status is RecoveryStatus.SUCCEEDED, result
     assert {item.agent_id: item.node_id for item in result.items} == dict.fromkeys(held, "n-2")
-    eventually(lambda: fleet.life("n-1").mode is NodeMode.RUNNING, PATIENCE_S, "it is writable")
-    fleet.move(held, "n-1")
+    await_mode(fleet, "n-1", NodeMode.RUNNING)
 
 
 def test_the_agents_of_a_killed_node_go_on_elsewhere(fleet: NodeFleet, detector: Detector) -> None:
     """From their last acknowledged changes."""
+    fleet.move(AGENTS[2:], "n-1")
     life = fleet.life("n-1")
     held = set(fleet.on("n-1"))
     assert len(held) >= 3
