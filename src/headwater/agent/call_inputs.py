@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
+from pathlib import PurePath
 from types import FunctionType
 from typing import Any
 
@@ -24,8 +27,9 @@ _NOT_DATA = (HeadwaterError, AttributeError, LookupError, RuntimeError, TypeErro
 class CallInputs:
     """The data that a call gets: its arguments, and the variables that its function captures.
 
-    Objects that no state can hold, such as clients, are left out. A call that is given its agent is
-    taken to read the state, and so is an ``idempotent`` one without any input.
+    Objects that no state can hold, such as clients, are left out, except paths, deques and numpy
+    arrays. A call that is given its agent is taken to read the state, and so is an ``idempotent``
+    one without any input.
     """
 
     def __init__(
@@ -90,8 +94,7 @@ def _digest(value: Any, depth: int = 0) -> bytes:
         return sha256(value).digest()
     if _is_agent(value):
         return b""
-    types = Types.any()
-    types.max_bytes = _LARGEST_BYTES
+    types = Types.any().limited(_LARGEST_BYTES)
     with suppress(*_NOT_DATA):
         return sha256(canonical(types.store(value)[0])).digest()
     parts = [_digest(part, depth + 1) for part in _parts(value)] if depth < _DEEPEST else []
@@ -99,9 +102,14 @@ def _digest(value: Any, depth: int = 0) -> bytes:
 
 
 def _parts(value: Any) -> Sequence[Any]:
-    """The items of a container that cannot be stored as a whole."""
+    """The data in a value that cannot be stored as a whole."""
     with suppress(ChangeRejected):  # a view of a draft that has ended
         value = unwrap(value)
     if isinstance(value, dict):
         return [part for item in value.copy().items() for part in item]
-    return list(value) if isinstance(value, list | tuple) else ()
+    if isinstance(value, PurePath):
+        return [str(value)]
+    if (numpy := sys.modules.get("numpy")) is not None and isinstance(value, numpy.ndarray):
+        is_data = value.nbytes <= _LARGEST_BYTES and not value.dtype.hasobject
+        return [value.shape, value.tobytes()] if is_data else ()
+    return list(value) if isinstance(value, list | tuple | deque) else ()

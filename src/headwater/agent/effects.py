@@ -12,7 +12,6 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from copy import copy
 from dataclasses import replace
 from functools import partial
 from types import FunctionType, MethodType
@@ -22,6 +21,7 @@ from headwater._compat import FormerLedger
 from headwater.agent.call_inputs import CallInputs
 from headwater.agent.ledger_writer import CallOutcome, LedgerWriter
 from headwater.clock import wall_ms
+from headwater.config.convert import as_switch
 from headwater.config.levels import EVENTUAL, WEAK
 from headwater.crash import crash_point
 from headwater.errors import (
@@ -84,6 +84,8 @@ class EffectBlock:
         self._session, self._mine = self._writer.session, self._writer.mine
         self._name = _as_text(name, "an effect's name")
         self._given_key = None if key is None else _as_text(key, "an effect's key")
+        if isinstance(idempotent, str):
+            idempotent = as_switch(idempotent, "idempotent")
         self._idempotent = idempotent
         self._level = WEAK if idempotent else EVENTUAL
         self._types = ledger._types.including(result_type)
@@ -424,19 +426,33 @@ class AsyncEffect(EffectBlock):
     ) -> T:
         """:meth:`Effect.run` for an async function."""
         bound = _bind(call, args, kwargs)
+        if in_thread := bound.func is asyncio.to_thread:
+            bound = partial(*bound.args, **bound.keywords)
+            if inspect.iscoroutinefunction(bound):
+                raise UnsupportedValue(f"effect {self._name!r}: an async function needs no thread")
         if not self._must_call(bound):
             return cast("T", self._recorded_result())
         await self._writer.write_async()
         await self._session._ensure_ownership_async()
         self._begin_call()
+        # A thread outlasts a cancelled task. An idempotent call may have been repeated by then.
+        ends_itself = in_thread and not self._idempotent
         with self._calling():
-            result: Any = bound()
-            if inspect.isawaitable(result):  # else a plain function has made the call already
+            if in_thread:
+                work = partial(self._call_and_end, bound) if ends_itself else bound
+                result: Any = await asyncio.to_thread(work)
+            elif inspect.isawaitable(result := bound()):  # else the call was made already
                 result = await result
-        self._end_call(result)
+        if not ends_itself:
+            self._end_call(result)
         await self._writer.write_async()
         self._after_recording()
         return cast("T", result)
+
+    def _call_and_end(self, call: partial[Any]) -> Any:
+        result = call()
+        self._end_call(result)
+        return result
 
 
 class EffectLedger(FormerLedger):
@@ -629,8 +645,7 @@ def _check_arguments(call: partial[Any]) -> None:
 
 def _stored(types: Types, key: str, result: Any) -> tuple[Any, int]:
     """The stored form of a result, and its size. Raises `UnsupportedValue`, and `TooLarge`."""
-    types = copy(types)
-    types.max_bytes = MAX_RESULT_BYTES
+    types = types.limited(MAX_RESULT_BYTES)
     stored, packed = types.store(result, ("tool_contexts", LEDGER, key, "result"))
     if len(packed) > MAX_RESULT_BYTES:
         what = f"effect {key!r}: its result (return a reference to it instead)"

@@ -90,6 +90,12 @@ class Types:
         types._takes_any = True
         return types
 
+    def limited(self, max_bytes: int) -> Types:
+        """These types with another limit for values."""
+        types = copy(self)
+        types.max_bytes, types._room = max_bytes, max_bytes // 4
+        return types
+
     def including(self, annotation: Any) -> Types:
         """These types and those in ``annotation``; `ConfigError` if its values cannot be stored."""
         try:

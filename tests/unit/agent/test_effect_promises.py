@@ -2,11 +2,15 @@
 
 import asyncio
 import threading
+import tracemalloc
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from uuid import UUID
 
+import numpy
 import pytest
 
 from headwater.agent import ledger_writer
@@ -407,3 +411,71 @@ def test_call_is_the_name_of_an_argument_or_of_the_function(process):
     session = process.open()
     with session.effect("send", key="a") as a, session.effect("send", key="b") as b:
         assert (a.run(dict, call=1), b.run(call=dict, n=1)) == ({"call": 1}, {"n": 1})
+
+
+@pytest.mark.parametrize("given", [Path, deque, lambda text: numpy.array([ord(text)])])
+def test_after_a_restart_inputs_count_that_no_state_holds(process, given):
+    for text in "ab":
+        session = process.open()
+        assert make(session, repr, given(text), idempotent=True) == repr(given(text))
+        session.release()
+
+
+def test_a_call_in_a_thread_is_checked_and_told_apart_like_any_other(process):
+    async def work(text):
+        agent = AsyncSession(process.open())
+        with pytest.raises(TypeError):
+            await make_async(agent, asyncio.to_thread, lambda number: number, key="k")
+        with pytest.raises(UnsupportedValue):
+            await make_async(agent, asyncio.to_thread, asyncio.sleep, 0, key="k")
+        assert agent.effect.pending() == []
+        assert await make_async(agent, asyncio.to_thread, lambda: text, idempotent=True) == text
+        await agent.release()
+        assert "k" not in results(process)
+
+    for text in "ab":
+        asyncio.run(work(text))
+
+
+@pytest.mark.parametrize("withdrawn", [False, True])
+def test_a_thread_that_returns_after_its_task_was_cancelled_is_recorded(process, tool, withdrawn):
+    session, running, may_end = process.open(), threading.Event(), threading.Event()
+
+    def pay():
+        running.set()
+        may_end.wait(10)
+        return "late"
+
+    async def work():
+        agent = AsyncSession(session)
+        task = asyncio.create_task(make_async(agent, asyncio.to_thread, pay, key="k"))
+        await asyncio.to_thread(running.wait, 10)
+        task.cancel()
+        await asyncio.wait([task])
+        if withdrawn:
+            await agent.effect.withdraw("k")
+            await make_async(agent, str, "again", key="k")
+        may_end.set()
+
+    asyncio.run(work())  # which waits for the thread
+    assert session.effect.pending() == []
+    session.release()
+    assert results(process) == {"k": "again" if withdrawn else "late"}
+
+
+def test_idempotent_as_text_is_a_switch(process):
+    session = process.open()
+    with pytest.raises(ValueError):
+        make(session, int, "declined", key="k", idempotent="no")
+    assert [effect.key for effect in session.effect.pending()] == ["k"]
+
+
+def test_an_oversized_result_or_input_is_not_copied(process):
+    session, large = process.open(), [b"x" * (1 << 20)] * 64
+    tracemalloc.start()
+    try:
+        with pytest.raises(TooLarge):
+            make(session, lambda: large)
+        assert tracemalloc.get_traced_memory()[1] < 8 << 20
+    finally:
+        tracemalloc.stop()
