@@ -30,6 +30,7 @@ from headwater.clock import back_offs, wall_ms
 from headwater.config import Config
 from headwater.config.convert import as_switch
 from headwater.config.levels import EVENTUAL
+from headwater.config.settings import MOST_STATE_BYTES
 from headwater.errors import (
     AgentNotFound,
     ChangeRejected,
@@ -44,6 +45,7 @@ from headwater.errors import (
 )
 from headwater.recovery import Recovered
 from headwater.state.draft import StateView, plain
+from headwater.state.types import Types
 from headwater.state.views import MapView
 from headwater.threads import check_cancelled, in_thread
 
@@ -431,6 +433,7 @@ class SharedState:
         writer: str,
         resolution: Resolution | Custom | str,
         versions: bool,
+        max_bytes: int = MOST_STATE_BYTES,
     ) -> None:
         if isinstance(resolution, str):
             name = resolution.strip().upper().replace("-", "_")
@@ -446,6 +449,7 @@ class SharedState:
         self._log = log
         self._recover = recover
         self._writer = writer
+        self._max_bytes = max_bytes
         self._resolution = resolution if versions else None
         self._lock = threading.Lock()
         self._seen: dict[str, VersionVector] = {}
@@ -490,7 +494,7 @@ class SharedState:
         writes = [
             FieldWrite(
                 name=name,
-                value=value if value is _DELETED else plain(value),
+                value=value if value is _DELETED else self._copy(name, value),
                 seen=seen[name],
                 writer=self._writer,
                 resolution=self._resolution,
@@ -504,6 +508,11 @@ class SharedState:
         version, concurrent = self._log.write(apply)
         self._take({name: value is not _DELETED for name, value in fields.items()}, version)
         return concurrent
+
+    def _copy(self, name: str, value: Any) -> Any:
+        """Raises :class:`TooLarge` before it copies anything large."""
+        Types.any().limited(self._max_bytes).store(value, ("data", str(name)))
+        return plain(value)
 
     def update(
         self, function: Callable[[MapView], T], *, transaction: Transaction | None = None
@@ -552,8 +561,10 @@ class SharedState:
 
 def _changed_fields(state: StateView, before: int) -> list[str]:
     """The fields that the operations of a draft have changed since there were ``before``."""
-    paths = [op[1] for op in filter(None, state._recorder.ops[before:])]
-    names = dict.fromkeys(path[1] for path in paths if len(path) > 1)
+    recorder = state._recorder
+    recorder.write_back()  # objects that were changed in place
+    paths = [op[1] for op in filter(None, recorder.ops[before:])]
+    names = dict.fromkeys(recorder.types.load_key(path[1]) for path in paths if len(path) > 1)
     if any(len(path) == 1 for path in paths):  # the dict as a whole was cleared
         names |= dict.fromkeys(_versions(state))
     return list(names)
@@ -610,7 +621,8 @@ class SharedStates:
                 self._recent.append(log)
         writer = f"{client.node_id}/{secrets.token_hex(4)}"
         recover = partial(self._read, agent_id)
-        return SharedState(agent_id, log, recover, writer, conflicts, versions)
+        limit = client.config.max_state_bytes
+        return SharedState(agent_id, log, recover, writer, conflicts, versions, limit)
 
     def _session(self, agent_id: str) -> UnclaimedSession:
         session = self._client.open(agent_id, session=SESSION, claim=None)

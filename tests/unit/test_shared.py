@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -33,6 +35,7 @@ from headwater.shared import (
     increment,
     merge,
 )
+from headwater.state.types import Types
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 
 vectors = st.dictionaries(st.sampled_from("abc"), st.integers(1, 3)).map(VersionVector)
@@ -464,3 +467,33 @@ def test_a_write_with_a_transaction_points_to_update(board, process):
         ann.write(n=1, transaction=process.transaction())
     ann.write(transaction="t-17")
     assert ann.read() == {"transaction": "t-17"}
+
+
+@dataclass
+class Route:
+    stops: list[str]
+
+
+@pytest.mark.parametrize("name", ["route", 17])
+def test_an_update_is_a_concurrent_write_whatever_it_changes(
+    process: MemoryProcess, board: Open, name: Any
+) -> None:
+    """Also an object that it changes in place, and a field whose name is no text."""
+    process.log.types = Types([Route])
+    ann, bob = board("ann", MULTI_VALUE), board("bob", MULTI_VALUE)
+    ann.write({name: Route([])})
+    bob.update(lambda data: data[name].stops.append("north"))
+    assert ann.write({name: Route(["south"])}) == (name,)
+    assert len(ann.read_all()[name]) == 2
+
+
+def test_an_oversized_write_is_not_copied(board: Open) -> None:
+    """It may be larger than the memory that is left."""
+    ann, large = board("ann"), [b"x" * (1 << 20)] * 100
+    tracemalloc.start()
+    try:
+        with pytest.raises(TooLarge):
+            ann.write(large=large)
+        assert tracemalloc.get_traced_memory()[1] < 8 << 20
+    finally:
+        tracemalloc.stop()
