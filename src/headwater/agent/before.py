@@ -10,6 +10,7 @@ from headwater.state.draft import Recorder
 from headwater.state.model import Document
 from headwater.state.patch import Undo, roll_back
 from headwater.state.types import Types
+from headwater.state.values import copy_stored
 from headwater.state.views import READ_ONLY
 
 Rewind = Callable[[Any, Undo], Any]
@@ -42,10 +43,12 @@ class StateReader(Recorder):
         return session._hide_draft(container, container_before_draft)
 
     def whole(self, container: Any) -> Any:
-        """The container, or a deep copy from before the draft."""
+        """A deep copy, from before an open draft: another may begin while it is being read."""
         session = self._session()
-        if session is None or not session._open:
+        if session is None:
             return container
+        if not session._open:
+            return session._read(copy_stored, container)
         return session._hide_draft(container, before_draft)
 
     def load(self, stored: Any) -> Any:

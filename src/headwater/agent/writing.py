@@ -22,7 +22,7 @@ from headwater.agent.context import Context
 from headwater.agent.notes import Metadata
 from headwater.agent.pending import Pending, Settled
 from headwater.agent.unreported import OutcomeReport, UnreportedOutcomes
-from headwater.config.convert import DurationLike, LevelLike, as_duration
+from headwater.config.convert import DurationLike, LevelLike, as_count, as_duration
 from headwater.config.levels import EVENTUAL, WEAK, Level
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, RetryableError
@@ -74,6 +74,8 @@ class WritingSession(SessionBase, ABC):
         first, even if the block changes nothing or raises; and :class:`AgentOwned` if the agent has
         an owner.
         """
+        if isinstance(expected_version, str):
+            expected_version = as_count(expected_version, "expected_version")
         if is_tracing():
             return TracedChange(self, self._level_of(level, wait), expected_version, self.agent_id)
         return Change(self, self._level_of(level, wait), expected_version)

@@ -465,6 +465,16 @@ class StateView(Proxy):
         fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in FIELDS)
         return f"StateView({fields})"
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy has the values, without the session and the connection behind them."""
+        recorder = self._recorder
+        return _state_of, (recorder.load(recorder.document), recorder.refusal)
+
+
+def _state_of(fields: dict[str, Any], refusal: str | None) -> StateView:
+    types = Types.any()
+    return Recorder(types.store(fields)[0], refusal, types=types).view
+
 
 def read_only(
     document: Document, refusal: str = READ_ONLY, *, types: Types = NO_TYPES

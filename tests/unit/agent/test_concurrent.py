@@ -1,11 +1,13 @@
 """One session, called by several threads and tasks at once."""
 
 import asyncio
+import pickle
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
+from copy import deepcopy
 
 import pytest
 
@@ -392,3 +394,37 @@ def test_replace_without_a_claim_is_a_compare_and_set(process):
             behind.replace(whole)
     with pytest.raises(ChangeRejected, match="needs a claim"):
         session.effect("pay")
+
+
+def test_a_reader_is_not_disturbed_by_a_change_that_begins_meanwhile(session):
+    class Changes:
+        """Makes a change in the midst of a comparison, as another thread may."""
+
+        def __eq__(self, other):
+            append(session, "late")
+            return True
+
+        __hash__ = None
+
+    with session.change() as state:
+        state.messages, state.data["seen"] = ["first"], {1, 2}
+    assert session.state.messages == [Changes()]
+    for number in session.state.data["seen"]:
+        with session.change() as state:
+            state.data["seen"].add(number + 10)
+    assert session.state.data["seen"] == {1, 2, 11, 12}
+
+
+@pytest.mark.parametrize("copied", [deepcopy, lambda state: pickle.loads(pickle.dumps(state))])
+def test_the_whole_state_can_be_copied_and_pickled(session, copied):
+    with session.change() as state:
+        state.data[1] = ["kept"]
+        assert copied(state).data == {1: ["kept"]}
+    before = copied(session.state)
+    append(session, "later")
+    assert (before.data, before.messages) == ({1: ["kept"]}, [])
+
+
+def test_an_expected_version_may_be_text(session):
+    with session.change(expected_version=str(session.version)) as state:
+        state.step = 1
