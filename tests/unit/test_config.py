@@ -175,3 +175,15 @@ def test_the_documentation_lists_every_setting_with_its_default() -> None:
         f.name: None if f.default is MISSING else f.default for f in fields(Config) if f.repr
     }
     assert table == {name: _documented(name, default) for name, default in defaults.items()}
+
+
+def test_a_timeout_fits_the_32_bits_of_librdkafka() -> None:
+    """Longer ones would wrap around, to any length."""
+    config = Config.load({}, bootstrap_servers="a:1", send_timeout="50d", read_timeout="365d")
+    assert config.send_timeout == config.read_timeout == timedelta(days=24)
+
+
+@pytest.mark.parametrize("off", ["OFF", "no", "false", False])
+def test_metrics_are_switched_off_like_any_switch(off: Any) -> None:
+    """YAML makes ``false`` of an unquoted ``off``."""
+    assert Config.load({}, bootstrap_servers="a:1", metrics_listen=off).metrics_listen == "off"

@@ -543,8 +543,10 @@ class Transaction:
             if isinstance(error, Fenced):  # it took so long that a reader aborted it
                 return False
             if isinstance(error, Unavailable):
+                topics = ", ".join(sorted({output.topic for output in self._outputs}))
+                advice = f". Check that its output topics exist: {topics}" if topics else ""
                 raise Unavailable(
-                    f"a transaction was refused, and changed nothing: {error}"
+                    f"a transaction was refused, and changed nothing: {error}{advice}"
                 ) from error
             raise
         if not ready:

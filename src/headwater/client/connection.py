@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Unpack
 
 from headwater.client import Client
@@ -26,7 +26,7 @@ class Connection:
         migrations: Migrations | None = None,
         types: Iterable[Any] = (),
     ) -> None:
-        self._types = tuple(types)
+        self._types = tuple(types) if isinstance(types, Iterator) else types
         self._config = config
         self._migrations = migrations
         self._follow_index = follow_index

@@ -37,6 +37,7 @@ _SECRET_WORDS = (
 _ANY_CHANGE_BYTES = 1 << 40
 _USUAL_TO_ERASE, _LEAST_TO_ERASE = timedelta(hours=48), timedelta(seconds=16)
 _ERASE_STEPS = 8
+_LONGEST_TIMEOUT = timedelta(days=24)  # librdkafka counts milliseconds in 32 bits
 
 MOST_STATE_BYTES = 80 << 20
 """The largest ``max_state_bytes``; snapshots of larger states could not be read."""
@@ -201,8 +202,12 @@ class Config:
     def __post_init__(self) -> None:
         object.__setattr__(self, "bootstrap_servers", _as_servers(self.bootstrap_servers))
         object.__setattr__(self, "profile", as_choice(self.profile, "profile", PROFILES))
+        if str(self.metrics_listen).strip().lower() in ("off", "no", "false"):
+            object.__setattr__(self, "metrics_listen", "off")
         for name, setting in _FIELDS.items():
             object.__setattr__(self, name, converted(setting, getattr(self, name)))
+        for name in ("send_timeout", "read_timeout"):
+            object.__setattr__(self, name, min(getattr(self, name), _LONGEST_TIMEOUT))
         self._check()
         if self.metrics_listen != "off":
             as_address(self.metrics_listen, 'metrics_listen, unless it is "off"')

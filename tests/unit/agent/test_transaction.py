@@ -267,3 +267,14 @@ def test_a_session_that_joins_too_late_is_left_free(process):
 def test_both_classes_have_the_same_methods():
     sync, async_ = ({n for n in dir(c) if n[0] != "_"} for c in (Transaction, AsyncTransaction))
     assert sync == async_ - {"committed"}
+
+
+def test_a_timeout_names_the_output_topics(process, monkeypatch):
+    """A missing topic looks like brokers that do not answer."""
+
+    def time_out(writer):
+        raise Unavailable("timed out")
+
+    monkeypatch.setattr(MemoryWriter, "settle", time_out)
+    with pytest.raises(Unavailable, match="exist: invoices"), process.transaction() as tx:
+        tx.send("invoices", b"17")
