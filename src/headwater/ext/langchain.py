@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ConfigError, Session, current_agent
 from headwater.ext._common import needs_extra
@@ -22,7 +23,7 @@ with needs_extra("langchain"):
 __all__ = ["HeadwaterMiddleware"]
 
 _SERIALIZED = "langchain.serialized"
-_TASKS_COUNTED = 10_000
+_numbering = threading.Lock()
 
 
 class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
@@ -40,15 +41,13 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
             idempotent = ()
         tools = [idempotent] if isinstance(idempotent, str) else idempotent
         self._idempotent = {getattr(t, "name", None) or getattr(t, "__name__", t) for t in tools}
-        self._answers: WeakKeyDictionary[Session, Counter[str]] = WeakKeyDictionary()
-        """By task: other middleware may ask the model several times in one."""
 
     def wrap_model_call(self, request: ModelRequest[Any], handler: Callable[..., Any]) -> Any:
         """The model's response, or the recorded one."""
         if (task := _current_task(request)) is None:
             return handler(request)
-        found = self._model_call(task).make(lambda: _fields_of(handler(request)))
-        return self._response(task, found)
+        with _model_call(task) as call:
+            return ModelResponse(**call.make(lambda: _fields_of(handler(request))))
 
     async def awrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[..., Awaitable[Any]]
@@ -60,13 +59,15 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
         async def ask() -> Any:
             return _fields_of(await handler(request))
 
-        return self._response(task, await self._model_call(task).make_async(ask))
+        with _model_call(task) as call:
+            return ModelResponse(**await call.make_async(ask))
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[..., Any]) -> Any:
         """The tool's result, or the recorded one."""
         if (task := _current_task(request)) is None:
             return handler(request)
-        return self._tool_call(task, request).make(lambda: handler(request))
+        with self._tool_call(task, request) as call:
+            return call.make(lambda: handler(request))
 
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[..., Awaitable[Any]]
@@ -74,32 +75,58 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
         """See :meth:`wrap_tool_call`."""
         if (task := _current_task(request)) is None:
             return await handler(request)
-        return await self._tool_call(task, request).make_async(lambda: handler(request))
+        with self._tool_call(task, request) as call:
+            return await call.make_async(lambda: handler(request))
 
-    def _model_call(self, task: _GraphTask) -> _LedgerCall:
-        number = self._answers.setdefault(task.agent, Counter())[task.id]
-        return _LedgerCall(task, "model", f"model-{number}@{task.id}", idempotent=True)
-
-    def _response(self, task: _GraphTask, fields: dict[str, Any]) -> ModelResponse[Any]:
-        answers = self._answers[task.agent]
-        answers[task.id] += 1
-        for finished in (
-            list(answers)[: _TASKS_COUNTED // 2] if len(answers) > _TASKS_COUNTED else ()
-        ):
-            answers.pop(finished, None)
-        return ModelResponse(**fields)
-
-    def _tool_call(self, task: _GraphTask, request: ToolCallRequest) -> _LedgerCall:
+    @contextmanager
+    def _tool_call(self, task: _GraphTask, request: ToolCallRequest) -> Iterator[_LedgerCall]:
         name, id_ = request.tool_call["name"], request.tool_call["id"]
         idempotent = self._all_idempotent or name in self._idempotent
-        return _LedgerCall(task, name, f"{id_}@{task.id}", idempotent, id_)
+        with _numbered(task, repr((name, request.tool_call["args"])), idempotent) as number:
+            key = f"{id_}@{task.id}/{number}" if number else f"{id_}@{task.id}"
+            yield _LedgerCall(task, name, key, idempotent, id_)
 
 
 @dataclass(frozen=True, slots=True)
 class _GraphTask:
     agent: Session
     id: str
+    execution: tuple[object, ...]
+    """Differs each time the task runs from its start, as after an ``interrupt()``."""
     serde: SerializerProtocol
+
+
+@contextmanager
+def _model_call(task: _GraphTask) -> Iterator[_LedgerCall]:
+    with _numbered(task, "model", idempotent=True) as number:
+        yield _LedgerCall(task, "model", f"model-{number}@{task.id}", idempotent=True)
+
+
+@contextmanager
+def _numbered(task: _GraphTask, call: str, idempotent: bool) -> Iterator[int]:
+    """Numbers the calls that other middleware makes in one execution of a task.
+
+    An equal call gets the same number if the earlier one raised, or must not be repeated.
+    """
+    digest = hash(call)
+    with _numbering:
+        calls = _calls_in(task.execution)
+        if digest not in calls:
+            calls.append(digest)
+        number = calls.index(digest)
+        if idempotent:
+            calls[number] = None
+    try:
+        yield number
+    except BaseException:
+        calls[number] = digest
+        raise
+
+
+@lru_cache(maxsize=10_000)
+def _calls_in(_execution: tuple[object, ...]) -> list[int | None]:
+    """By number: the digest of the call that may use it again."""
+    return []
 
 
 def _current_task(request: Any) -> _GraphTask | None:
@@ -112,7 +139,9 @@ def _current_task(request: Any) -> _GraphTask | None:
             "HeadwaterMiddleware finds a call again by its checkpoint, which must be stored first: "
             "give the graph a checkpointer, and invoke it with durability='sync'"
         )
-    return _GraphTask(agent, request.runtime.execution_info.task_id, saver.serde)
+    info = request.runtime.execution_info
+    execution = info.task_id, info.node_first_attempt_time, info.node_attempt
+    return _GraphTask(agent, info.task_id, execution, saver.serde)
 
 
 def _fields_of(response: ModelResponse[Any]) -> dict[str, Any]:

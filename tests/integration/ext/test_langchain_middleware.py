@@ -5,6 +5,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentMiddleware
 from langchain.tools import ToolRuntime
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import ToolMessage
 from langgraph.types import Command, interrupt
 
@@ -120,3 +121,53 @@ def test_it_needs_stored_checkpoints_but_only_within_an_agent(run):
     with pytest.raises(headwater.ConfigError, match="durability='sync'"):
         run(graph, TASK, "async")
     assert calls() == ["model"]
+
+
+class Reviews(AgentMiddleware):
+    """Asks a person about each answer of the model."""
+
+    def wrap_model_call(self, request, handler):
+        response = handler(request)
+        interrupt(response.result[0].content)
+        return response
+
+
+def test_the_answer_that_was_reviewed_is_the_one_that_is_used(hw):
+    model = FakeListChatModel(responses=["reviewed", "unseen"])
+    middleware = [Reviews(), HeadwaterMiddleware()]
+    graph = create_agent(model, middleware=middleware, checkpointer=HeadwaterSaver(hw))
+    with hw.agent("review"):
+        for given in (TASK, Command(resume="yes")):
+            output = graph.invoke(given, on("review"), durability="sync")
+    assert output["messages"][-1].content == "reviewed"
+
+
+@pytest.mark.parametrize(("idempotent", "made"), [(False, [1, 2]), (True, [1, 2, 2])])
+def test_other_middleware_may_call_a_tool_several_times(run, idempotent, made):
+    paid = []
+
+    def pay(invoice: int) -> str:
+        """Pay."""
+        paid.append(invoice)
+        return "paid"
+
+    def requests(first):
+        other = first.override(tool_call=first.tool_call | {"args": {"invoice": 2}})
+        return first, other, other
+
+    class Several(AgentMiddleware):
+        def wrap_tool_call(self, request, handler):
+            results = [handler(each) for each in requests(request)]
+            interrupt("continue?")
+            return results[-1]
+
+        async def awrap_tool_call(self, request, handler):
+            results = [await handler(each) for each in requests(request)]
+            interrupt("continue?")
+            return results[-1]
+
+    middleware = [Several(), HeadwaterMiddleware(idempotent=idempotent)]
+    graph = create_agent(NotingModel(), [pay], middleware=middleware)
+    run(graph, TASK)
+    assert run(graph, Command(resume="yes")) == "1 invoices are paid."
+    assert paid == made
