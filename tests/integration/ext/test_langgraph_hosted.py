@@ -1,8 +1,10 @@
 import asyncio
 import contextvars
+import operator
 import runpy
 import threading
 from functools import reduce
+from typing import Annotated
 
 import pytest
 from langgraph.channels.delta import DeltaChannel
@@ -11,6 +13,7 @@ from langgraph.errors import InvalidUpdateError
 from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph, add_messages
 from langgraph.types import interrupt
+from pydantic import BaseModel
 
 import headwater
 from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
@@ -128,6 +131,29 @@ def test_a_bad_follow_up_is_refused_and_the_next_one_runs(hw, channel, monkeypat
     step(hw, name, Patient)
     assert "refused" not in hw.recover(name).state.data
     assert said(chat(HeadwaterSaver(hw), channel), on(name)) == ["hi", "ih", "on", "no"]
+
+
+class Order(BaseModel):
+    count: int
+    notes: Annotated[list[str], operator.add] = []
+
+
+@pytest.mark.parametrize("bad", [{"notes": "no list"}, {"count": "many"}], ids=["reducer", "field"])
+def test_an_input_that_does_not_fit_the_state_leaves_the_thread_usable(hw, bad):
+    builder = StateGraph(Order).add_node("node", lambda order: {"count": order.count + 1})
+
+    class Counting(HostedGraph):
+        graph, follow_up = builder.add_edge(START, "node").compile(), True
+
+    name, refused = f"unfit-{min(bad)}", []
+    with hw.agent(name) as agent, agent.change() as state:
+        state.status = "idle"
+    for given in ({"count": 1}, bad, {"notes": ["on"]}):
+        hw.send(name, given, topic="input")
+        step(hw, name, Counting)
+        refused.append("refused" in hw.recover(name).state.data)
+    assert refused == [False, True, False]
+    assert hw.recover(name).state.data["output"] == {"count": 3, "notes": ["on"]}
 
 
 def test_a_bad_task_fails_the_agent_but_a_bad_update_of_a_node_is_retried(hw, node):

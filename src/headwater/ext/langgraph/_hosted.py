@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 import uuid
 from datetime import timedelta
 from typing import Any, ClassVar
@@ -9,6 +10,7 @@ from typing import Any, ClassVar
 from langchain_core.exceptions import ErrorCode
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
+from langgraph.channels import BaseChannel, LastValue
 from langgraph.errors import (
     EmptyInputError,
     GraphRecursionError,
@@ -18,6 +20,7 @@ from langgraph.errors import (
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import Command
+from pydantic import BaseModel, ValidationError
 from pydantic_core import to_jsonable_python
 
 from headwater import (
@@ -129,6 +132,8 @@ class HostedGraph(HostedAgent):
 
         if "input" in data:
             began = is_repeated and [c async for c in saver.alist(config, filter=run, limit=1)]
+            if not began and isinstance(graph, CompiledStateGraph):
+                await _validate(graph, saver, config, data["input"])
             try:
                 return await invoke(None if began else data["input"])
             except Exception as error:
@@ -175,10 +180,36 @@ def _wait(state: Any) -> Wait:
     return Wait(topics=["", *(each["id"] for each in state.data["interrupts"])])
 
 
+async def _validate(
+    graph: CompiledStateGraph[Any, Any, Any, Any],
+    saver: HeadwaterSaver,
+    config: RunnableConfig,
+    given: object,
+) -> None:
+    """LangGraph stores an input before Pydantic sees it, and every later run would then fail."""
+    schema = graph.builder.input_schema
+    if not (isinstance(given, dict) and isinstance(schema, type) and issubclass(schema, BaseModel)):
+        return
+    last = await saver.aget(config)
+    values = last["channel_values"] if last else {}
+    replaced = {name for name, each in graph.channels.items() if isinstance(each, LastValue)}
+    values |= {name: value for name, value in given.items() if name in replaced}
+    try:
+        schema.model_validate({k: v for k, v in values.items() if k in schema.model_fields})
+    except ValidationError as error:
+        # What a reducer makes of its part of the input is not known here.
+        if any(each["loc"] and each["loc"][0] in replaced for each in error.errors()):
+            raise _InputRefused(f"the graph cannot take its input: {error}") from error
+
+
 def _is_bad_update(error: Exception) -> bool:
-    """LangChain reports a malformed message with builtin errors, and a code in their text."""
-    code = ErrorCode.MESSAGE_COERCION_FAILURE.value
-    return isinstance(error, InvalidUpdateError) or code in str(error)
+    """A reducer may raise any error. LangChain marks a malformed message with a code."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return (
+        isinstance(error, InvalidUpdateError)
+        or ErrorCode.MESSAGE_COERCION_FAILURE.value in str(error)
+        or any(isinstance(frame.f_locals.get("self"), BaseChannel) for frame in frames)
+    )
 
 
 def _as_data(value: Any) -> Any:
