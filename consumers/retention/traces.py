@@ -44,6 +44,7 @@ _FAILURES = (
 )
 _SETTINGS = ("segment.ms", "max.compaction.lag.ms", "retention.ms")
 _OF_THE_DELETION = ("agent.deleted", "agent.erased")
+_OF_COMMANDS = ("command.done", "command.failed")
 # Ages in units of segment.ms. A record is redacted once its copy is certain to be in a later
 # segment. A rewrite begins later than that, so that it includes all copies of the one before.
 _REDACT_AT, _REWRITE_AT = 1.5, 2.0
@@ -52,10 +53,22 @@ _REDACT_AT, _REWRITE_AT = 1.5, 2.0
 def redact_audit(erased: Erased, value: bytes) -> bytes:
     """An audit record; of one about an erased agent only who did what, and when."""
     record = AuditRecord.decode(value)
+    if record.action in _OF_COMMANDS:
+        return _redact_command(erased, record) or value
     is_erased = record.at <= erased.get(agent_named(record.component) or "", -1)
     if not is_erased or record.action in _OF_THE_DELETION:
         return value
     return replace(record, message="(erased)", detail={}, reason="").encode()
+
+
+def _redact_command(erased: Erased, record: AuditRecord) -> bytes | None:
+    """A node's record of a command without its texts, if it names an erased agent."""
+    failed = record.detail.get("failed", {})
+    named = (*record.detail.get("agent_ids", ()), *failed)
+    if not any(record.at <= erased.get(agent_id, -1) for agent_id in named):
+        return None
+    detail = {**record.detail, "failed": dict.fromkeys(failed, "(erased)")}
+    return replace(record, detail=detail, reason="").encode()
 
 
 def redact_letter(erased: Erased, value: bytes) -> bytes:

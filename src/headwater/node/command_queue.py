@@ -27,6 +27,7 @@ _MAX_AGE_S = 60.0
 
 _REMEMBER_S = 3600.0
 _PARALLEL = 64
+_AUDITED_AGENTS = 20
 _NODE_COMMANDS = (CommandKind.DRAIN, CommandKind.READ_ONLY, CommandKind.READ_WRITE)
 
 
@@ -227,7 +228,8 @@ class CommandQueue:
             reason=command.reason,
             command_id=command.command_id,
             agents=len(reply.results),
-            failed=dict(list(failed.items())[:20]),
+            agent_ids=sorted(queued.agents)[:_AUDITED_AGENTS],  # an erasure finds it by these
+            failed=dict(list(failed.items())[:_AUDITED_AGENTS]),
         )
 
     def _remove(self, queued: QueuedCommand) -> None:

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
+from consumers.retention.traces import redact_audit
 from headwater.clock import wall_ms
 from headwater.errors import ConfigError
+from headwater.fleet.audit import audit_record
 from headwater.fleet.records import AgentResult, Command, CommandAgent, CommandKind, CommandReply
 from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandQueue, ReplyStream
@@ -184,6 +186,19 @@ def test_errors_are_in_the_reply_and_the_audit(stage: Stage, reason: str, text: 
     assert not reply.ok
     assert text in reply.error
     assert [action for action, _ in stage.outbox.audits] == ["command.failed", "command.done"]
+
+
+def test_an_erasure_removes_the_reason_of_a_command_about_the_agent(stage: Stage) -> None:
+    """The audit record is about the node."""
+    stage.add("c", "a", "b", reason="canary")
+    eventually(lambda: stage.outbox.audits, 10, "it is in the audit")
+    [(action, detail)] = stage.outbox.audits
+    texts = {name: detail.pop(name) for name in ("message", "reason")}
+    record = audit_record("node:n1", action, "node:n1", detail=detail, **texts)
+    assert redact_audit({"a": record.at - 1, "c": record.at}, record.encode()) == record.encode()
+    redacted = redact_audit({"b": record.at}, record.encode())
+    assert b"canary" not in redacted and b"STOP" in redacted
+    assert redact_audit({"b": record.at}, redacted) == redacted
 
 
 def test_regular_checks_are_not_in_the_audit(stage: Stage) -> None:
