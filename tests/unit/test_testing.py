@@ -160,3 +160,25 @@ def test_mistakes_are_named():
         harness.call("busy", lambda agent: agent.restore(1))
     with pytest.raises(ConfigError, match="pass it to Harness"):
         harness.start("sum", kind=Sum)
+
+
+def test_the_result_of_an_agent_whose_steps_fail_names_the_error():
+    with Harness(Square, retry=True) as harness:
+        harness.start("square", kind=Square, task="x")
+        with pytest.raises(AssertionError, match=r"has not finished.*TypeError"):
+            harness.result("square")
+        harness.advance("1m")
+        harness.crash()
+        with pytest.raises(AgentFailed, match="paused: 2 steps in a row failed: TypeError"):
+            harness.result("square")
+
+
+def test_a_step_may_delete_its_agent():
+    class Forgetful(HostedAgent):
+        async def step(self, agent):
+            await agent.delete(erase=True)
+            return Done("forgotten")
+
+    with Harness(Forgetful) as harness:
+        harness.start("chat", kind=Forgetful)
+        assert harness.agents() == []

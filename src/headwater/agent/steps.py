@@ -14,7 +14,7 @@ from typing import Any, Final
 from headwater.agent.session import Session
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
-from headwater.errors import ConfigError, HeadwaterError
+from headwater.errors import ConfigError, HeadwaterError, SessionClosed
 from headwater.state.inbox import as_topics
 from headwater.state.life import (
     OUTBOX,
@@ -35,6 +35,15 @@ _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST = timedelta(days=365_000)
 _UNSTORED = timedelta(seconds=1)
 """A pause up to this is not worth a change: a takeover takes about as long."""
+_TIMESTAMP_S = 1e9
+"""A number from this on, 31 years, was meant as a time since 1970."""
+
+
+class DeletedBySession(SessionClosed):
+    """A session was used after it had deleted its agent."""
+
+    def __init__(self, agent_id: str) -> None:
+        super().__init__(f"agent {agent_id!r}: this session has ended, since it deleted the agent")
 
 
 class DoneType:
@@ -76,6 +85,11 @@ class Wait:
         names = as_topics(topics if several else [topics])
         if not names and until is None:
             raise ConfigError("this wait would never end: pass topics, until, or neither")
+        if isinstance(until, int | float) and until >= _TIMESTAMP_S:
+            raise ConfigError(
+                f"until={until!r} looks like a timestamp, but a number is a duration in seconds; "
+                "pass a datetime, such as agent.now() + timedelta(hours=1)"
+            )
         if not (until is None or isinstance(until, datetime)):
             until = as_duration(until, "until")
         object.__setattr__(self, "topics", None if "*" in names else tuple(sorted(names)))
@@ -112,6 +126,11 @@ class StepCycle:
         self._wait = None if failure else wait_of(session._document)
         self._idle = not self._has_duties()
         """Whether :meth:`end` has nothing to catch up on."""
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether a step has deleted the agent. That step is the last, whatever it returns."""
+        return isinstance(self._session._blocked, DeletedBySession)
 
     def due_in_s(self) -> float:
         """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
@@ -167,7 +186,7 @@ class StepCycle:
     def _interpret(self, result: Any) -> tuple[NextStep | None, timedelta | DoneType]:
         """What to store, and what the caller is left to do."""
         document, no_pause = self._session._document, timedelta(0)
-        if outcome_of(document) is not None:
+        if outcome_of(document) is not None or self.is_deleted:
             return None, DONE
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause

@@ -15,6 +15,7 @@ from headwater.agent.claim import ask_for_release, same_session
 from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
+from headwater.agent.steps import DeletedBySession
 from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.client.lives import AgentLives
 from headwater.client.repair import Repairer
@@ -53,6 +54,7 @@ class AgentDeleter:
         with _FamilyDeletion(self._context(), erase, CLAIM_TIMEOUT) as deletion:
             children = iter(children_of(session._document))
             deletion.finish(_Stopped(session.agent_id, children, lambda: deletion.remove(session)))
+        session._block(DeletedBySession(session.agent_id))
 
 
 class _FamilyDeletion(ExitStack):

@@ -75,7 +75,7 @@ class AgentRun:
             result = self._call_step() if self.cycle.begin() else None
         # In this order: a step whose result is lost is repeated, and must find its effects.
         result = self.cycle.end(result)
-        if keys := self.session.effect._returned_in_step():
+        if keys := self._spent_effects():
             self.session.effect._end_step(keys)
         return result
 
@@ -83,9 +83,12 @@ class AgentRun:
         with as_current(self.session):
             result = await self._call_step() if self.cycle.begin() else None
         result = await self.cycle.end_async(result)
-        if keys := self.session.effect._returned_in_step():
+        if keys := self._spent_effects():
             await self.session.effect._end_step_async(keys)
         return result
+
+    def _spent_effects(self) -> list[str]:
+        return [] if self.cycle.is_deleted else self.session.effect._returned_in_step()
 
     def _call_step(self) -> Any:
         if self._agent is None:

@@ -459,6 +459,9 @@ class AgentHost:
         if took_s is None:
             return False
         slot.kind.statistics.completed(took_s)
+        if run.cycle.is_deleted:
+            self.remove(slot)
+            return False
         if slot.waiting and run.session._inbox.is_used:
             self._receiving.add(slot.kind.name)
         (self.changed if slot.waiting else self.stepped).add(slot)

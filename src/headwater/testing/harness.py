@@ -230,11 +230,15 @@ class Harness:
         agent_id = check_agent_id(agent_id)
         document = self._cluster.existing(agent_id).document
         if (outcome := outcome_of(document)) is None:
+            slot = held.slot if (held := self._slots.get(agent_id)) else None
+            if slot and slot.pause_reason:
+                raise AgentFailed(agent_id, f"it is paused: {slot.pause_reason}")
             unread = sorted({each.topic for each in self.inbox(agent_id)})
             raise AssertionError(
                 f"agent {agent_id!r} has not finished"
                 + (f": {describe_wait(wait)}" if (wait := wait_of(document)) else "")
                 + (f"; topics of its unread messages: {unread}" if unread else "")
+                + (f"; its last step raised {slot.last_error}" if slot and slot.last_error else "")
             )
         if outcome.error is not None:
             raise AgentFailed(agent_id, outcome.error)
@@ -287,7 +291,7 @@ class Harness:
             pause = run.step()
             if slot.kind.is_async:
                 pause = self._complete(asyncio.wait_for(pause, slot.kind.deadline_s))
-            slot.failed_steps = slot.terminal_steps = 0
+            slot.failed_steps, slot.terminal_steps, slot.last_error = 0, 0, ""
             self._pause(held, pause.total_seconds() if isinstance(pause, timedelta) else math.inf)
 
         try:
@@ -303,11 +307,16 @@ class Harness:
         self.errors.append(error)
         slot, cause = held.slot, _terminal_cause(error)
         attempts = slot.count_failure(terminal=cause is not None)
-        if attempts and parent_of(self._cluster.agents[slot.agent_id].document):
+        slot.last_error = error_text(cause or error)
+        if isinstance(cause, EffectUnknown):
+            slot.paused = True
+        elif attempts:
             steps = "a step" if attempts == 1 else f"{attempts} steps in a row"
-            slot.failure = f"{steps} failed: {error_text(cause or error)}"
-        else:
-            slot.paused = bool(attempts) or isinstance(cause, EffectUnknown)
+            reason = f"{steps} failed: {slot.last_error}"
+            if parent_of(self._cluster.agents[slot.agent_id].document):
+                slot.failure = reason
+            else:
+                slot.set_mode(paused=True, reason=reason)
         self._pause(held, math.inf if slot.paused else back_off_s(slot.failed_steps))
 
     def _pause(self, held: _HarnessSlot, pause_s: float) -> None:

@@ -15,6 +15,7 @@ from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.operations import OperationRecorder
 from headwater.agent.pending import Pending
 from headwater.agent.session import Session
+from headwater.agent.steps import DeletedBySession
 from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
@@ -154,6 +155,7 @@ class MemoryProcess:
                 self.open(child).delete(erase=erase)
         self.lives.report(session.agent_id, session._document, "it was deleted")
         session._write_deletion(erase)
+        session._block(DeletedBySession(session.agent_id))
 
     def start(self) -> int:
         """The generation of the lease."""

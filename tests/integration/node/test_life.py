@@ -4,6 +4,7 @@ import asyncio
 import json
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -13,6 +14,8 @@ import headwater
 from headwater import AgentExists, AgentFailed, AgentNotFound, AsyncClient, ConfigError
 from headwater.cli import cli
 from headwater.fleet.processes import read_nodes
+from headwater.node.hosted import kind_of
+from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
 from headwater.state.life import wait_of
 from tests.support.clusters import fresh_config
@@ -246,3 +249,26 @@ def test_a_step_that_holds_the_gil_is_named(spawned):
     program = node("n")
     eventually(lambda: "held the GIL" in program.tail(), PATIENCE, "the cause is logged")
     assert "In a step: 'native'" in program.tail()
+
+
+class Forgetful(headwater.HostedAgent):
+    def step(self, agent):
+        steps[agent.agent_id] += 1
+        with agent.effect("farewell", idempotent=True) as effect:
+            effect.run(str, "bye")
+        agent.delete(erase=True)
+        return {"none": None, "done": headwater.DONE, "value": headwater.Done(1)}[agent.agent_id]
+
+
+@pytest.mark.long
+def test_a_step_that_deletes_its_agent_is_the_last_and_leaves_no_route(headwater_kafka):
+    config, names = new_config(headwater_kafka), ["none", "done", "value"]
+    node = Node(config, {"Forgetful": (kind := kind_of(Forgetful))}, NodeSettings(replicas=0))
+    node.start()
+    with closing(node), headwater.connect(config) as hw:
+        for name in names:
+            hw.start(name, kind=Forgetful)
+        eventually(lambda: all(map(steps.get, names)) and not node.host.slots, PATIENCE, "deleted")
+        node.host.outbox.flush()
+        assert list(hw.routes()) == []
+    assert ([steps[name] for name in names], kind.statistics.errors) == ([1, 1, 1], 0)

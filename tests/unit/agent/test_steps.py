@@ -114,6 +114,7 @@ def test_mistakes_are_named(stage):
         ({"topics": []}, "never end"),
         ({"topics": 5}, "topic"),
         ({"until": []}, "until"),
+        ({"until": 1_800_000_000.5}, "timestamp"),
     ]:
         with pytest.raises(ConfigError, match=text):
             Wait(**wrong)
