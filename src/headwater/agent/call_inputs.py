@@ -8,8 +8,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
+from inspect import unwrap as undecorated
 from pathlib import PurePath
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 from headwater.errors import ChangeRejected, HeadwaterError
@@ -27,9 +28,9 @@ _NOT_DATA = (HeadwaterError, AttributeError, LookupError, RuntimeError, TypeErro
 class CallInputs:
     """The data that a call gets: its arguments, and the variables that its function captures.
 
-    Objects that no state can hold, such as clients, are left out, except paths, deques and numpy
-    arrays. A call that is given its agent is taken to read the state, and so is an ``idempotent``
-    one without any input.
+    Objects that no state can hold, such as clients, are left out, except the plain data that
+    :func:`_parts` finds. A call that is given its agent is taken to read the state, and so is an
+    ``idempotent`` one without any input.
     """
 
     def __init__(
@@ -39,7 +40,8 @@ class CallInputs:
         self._before = self._digests()
 
     def _digests(self) -> dict[str, bytes]:
-        return {name: found for name, value in _inputs(self._call) if (found := _digest(value))}
+        inputs = _all_inputs(self._call, _DEEPEST)
+        return {name: found for name, value in inputs if (found := _digest(value))}
 
     def changed(self) -> tuple[str, ...]:
         """After the call: the values that it has changed. They are its outputs, such as a log."""
@@ -56,16 +58,34 @@ class CallInputs:
         return sha256(canonical(inputs)).digest()[:16]
 
 
+def _all_inputs(call: partial[Any], depth: int) -> Iterator[tuple[str, Any]]:
+    """The inputs of a call, and those of its own module's local functions among them. Functions
+    of a framework capture ids and times, which differ when the same call is repeated.
+    """
+    module = getattr(call.func, "__module__", None)
+    for name, value in _inputs(call):
+        if depth and (isinstance(value, partial) or _is_local(value, module)):
+            nested = _all_inputs(partial(value), depth - 1)
+            yield from ((f"{name}.{inner}", each) for inner, each in nested)
+        else:
+            yield name, value
+
+
+def _is_local(value: Any, module: str | None) -> bool:
+    """Whether this is a function that ``module`` makes anew as it runs."""
+    return type(value) is FunctionType and value.__module__ == module and "<" in value.__qualname__
+
+
 def _inputs(call: partial[Any]) -> Iterator[tuple[str, Any]]:
     yield from ((str(index), value) for index, value in enumerate(call.args))
     yield from call.keywords.items()
-    if isinstance(call.func, FunctionType):
-        yield from ((f"captured {name}", value) for name, value in _captured(call.func))
+    function = call.func
+    # A decorator's variables are not the program's.
+    if type(function) is FunctionType and type(function := undecorated(function)) is FunctionType:
+        yield from ((f"captured {name}", value) for name, value in _captured(function))
 
 
 def _captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    if hasattr(function, "__wrapped__"):  # a decorator's variables are not the program's
-        return
     code = function.__code__
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not assigned yet
@@ -73,7 +93,9 @@ def _captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
     if code.co_name == "<lambda>":
         known = function.__globals__
         yield from ((name, known[name]) for name in code.co_names if name in known)
+    if "<" in code.co_qualname:  # a lambda or a local function
         yield from ((str(index), value) for index, value in enumerate(function.__defaults__ or ()))
+        yield from (function.__kwdefaults__ or {}).items()
 
 
 def _is_agent(value: Any) -> bool:
@@ -105,6 +127,8 @@ def _parts(value: Any) -> Sequence[Any]:
     """The data in a value that cannot be stored as a whole."""
     with suppress(ChangeRejected):  # a view of a draft that has ended
         value = unwrap(value)
+    if isinstance(value, SimpleNamespace):
+        value = vars(value)
     if isinstance(value, dict):
         return [part for item in value.copy().items() for part in item]
     if isinstance(value, PurePath):

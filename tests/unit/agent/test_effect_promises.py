@@ -7,7 +7,9 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial, wraps
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import UUID
 
 import numpy
@@ -419,6 +421,43 @@ def test_after_a_restart_inputs_count_that_no_state_holds(process, given):
         session = process.open()
         assert make(session, repr, given(text), idempotent=True) == repr(given(text))
         session.release()
+
+
+def calls_of(text):
+    def captures():
+        return text
+
+    def has_default(given=text):
+        return given
+
+    def has_keyword(*, given=text):
+        return given
+
+    def recursive(depth=1):
+        return recursive(depth - 1) if depth else text
+
+    return {
+        "default": (has_default,),
+        "keyword": (has_keyword,),
+        "recursive": (recursive,),
+        "decorated": (wraps(captures)(lambda: f"{captures()}"),),
+        "nested": (lambda: f"{captures()}",),
+        "given a function": (lambda call: call(), captures),
+        "given a partial": (lambda call: call(), partial(str, text)),
+        "namespace": (lambda request: request.text, SimpleNamespace(text=text)),
+    }
+
+
+@pytest.mark.parametrize("how", calls_of(""))
+def test_after_a_restart_inputs_count_however_they_are_passed(process, how):
+    tokens = []
+    for text in "aab":
+        session = process.open()
+        with session.effect("model", idempotent=True) as effect:
+            assert effect.run(*calls_of(text)[how]) == text
+            tokens.append(effect.token)
+        session.release()
+    assert tokens[0] == tokens[1] != tokens[2]
 
 
 def test_a_call_in_a_thread_is_checked_and_told_apart_like_any_other(process):
