@@ -17,6 +17,8 @@ from typing import Any, Literal, NamedTuple, get_args, get_origin, get_type_hint
 
 import msgspec
 
+from headwater.state.special import Refused
+
 Fields = dict[str, Any]
 
 
@@ -162,6 +164,8 @@ def _missing(name: str) -> ValueError:
 
 
 def _dataclass_fields(value: Any) -> Fields:
+    if isinstance(value, dict | list | set) and value:
+        raise Refused("a dataclass that is also a container would lose its items; use a field")
     names = [field.name for field in dataclasses.fields(value)]
     declared = {name: getattr(value, name) for name in names if hasattr(value, name)}
     return declared | _attributes(value, "__")

@@ -418,3 +418,14 @@ def test_an_oversized_value_is_refused_before_it_is_copied(make):
 def test_many_large_values_end_a_draft_before_they_fill_the_memory():
     with pytest.raises(TooLarge):
         Recorder(new_document()).view.data.update(dict.fromkeys(range(200), "x" * MB))
+
+
+def test_a_dataclass_that_is_a_dict_is_refused_instead_of_losing_its_items():
+    @dataclasses.dataclass
+    class Output(dict):
+        text: str
+
+    draft, value = Draft(Types([Output])), Output("a")
+    value["score"] = 1
+    with pytest.raises(UnsupportedValue, match="would lose its items"):
+        draft.state.task = value
