@@ -5,7 +5,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import pytest
 from langchain_core.messages import HumanMessage
@@ -304,6 +304,38 @@ def test_writes_may_precede_their_checkpoint_or_follow_that_of_another_saver(hw,
     first.put(on(name), checkpoint, {}, {})
     second.put_writes(config, [("c", "elsewhere")], "b", "1")
     assert first.get_tuple(config).pending_writes == [("b", "c", "elsewhere"), ("a", "c", "early")]
+
+
+@pytest.mark.parametrize("then", ["input", "update", "sync", "exit"])
+def test_the_input_of_a_failed_run_counts_only_if_that_run_is_continued(hw, name, then):
+    failing = []
+
+    def add(old, new):
+        if failing:
+            raise failing.pop()
+        return old + new
+
+    class State(TypedDict):
+        messages: Annotated[list, CHANNELS["delta"]]
+        plain: Annotated[list, add]
+
+    def given(word):
+        return {"messages": [HumanMessage(word)], "plain": [word]}
+
+    builder = StateGraph(State).add_node("node", lambda _: {}).add_edge(START, "node")
+    graph = builder.compile(HeadwaterSaver(hw))
+    graph.invoke(given("first"), on(name))
+    failing.append(ConnectionError)
+    with pytest.raises(ConnectionError):
+        graph.invoke(given("failed"), on(name))
+    if then == "update":
+        graph.update_state(on(name), given("next"), as_node="node")
+    elif then == "input":
+        graph.invoke(given("next"), on(name))
+    else:
+        output = graph.invoke(None, on(name), durability=then)
+        assert graph.get_state(on(name)).values == output
+    assert said(graph, on(name)) == graph.get_state(on(name)).values["plain"]
 
 
 @pytest.mark.parametrize("channel", CHANNELS)

@@ -331,7 +331,12 @@ class StoredThread:
         return done
 
     def defer(self, key: CheckpointKey, writes: list[TaskWrite]) -> bool:
-        """Leave writes to the change that stores their checkpoint's child, if that is to come."""
+        """Leave writes to the change that stores their checkpoint's child, if that is to come.
+        They replace those that a failed run has left for the same task.
+        """
+        paths, kept = {write[0] for write in writes}, self._store.early(self.thread_id, key)
+        if stale := [write for write in kept if write[0] in paths]:
+            self._store.drop_early(self.thread_id, key, stale)
         if self.last_put != key:
             return False
         self._store.keep_early(self.thread_id, key, writes)
@@ -415,10 +420,20 @@ class StoredThread:
         if token is not None and token != self._stamp.fence:
             raise Fenced(f"thread {self.thread_id!r} was deleted, or a newer run continues it")
 
-    def add(self, whole: WholeCheckpoint, labels: dict[str, str], history: ThreadHistory) -> None:
-        """Add a checkpoint, with the writes that came before it."""
+    def add(
+        self,
+        whole: WholeCheckpoint,
+        labels: dict[str, str],
+        history: ThreadHistory,
+        *,
+        follows_tasks: bool = False,
+    ) -> None:
+        """Add a checkpoint, with the writes that came before it. Those of its parent count only if
+        it ``follows_tasks``: a delta channel replays all writes, also those of an abandoned run.
+        """
         history.add(whole)
-        for key in ((whole.info.ns, whole.info.parent or ""), whole.info.key):
+        parent = whole.info.ns, whole.info.parent or ""
+        for key in (parent, whole.info.key) if follows_tasks else (whole.info.key,):
             if writes := self._store.early(self.thread_id, key):
                 history.add_writes(key, writes)
                 self._added.append((key, writes))

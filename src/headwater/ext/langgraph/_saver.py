@@ -236,13 +236,14 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         new = NewCheckpoint(self._serde, config, checkpoint, metadata, new_versions)
         thread.last_put = new.info.key
         labels = self._labels_in(config["configurable"], config.get("metadata") or {}, metadata)
+        follows_tasks = metadata.get("source") not in ("input", "update", "fork")
 
         def write(history: ThreadHistory) -> None:
             thread.check_fence(config["configurable"].get(FENCE))
             new.check_not_late(history, thread.had_checkpoints)
             if self._refuses:
                 new.check_no_rival(history)
-            thread.add(new.whole(history), labels, history)
+            thread.add(new.whole(history), labels, history, follows_tasks=follows_tasks)
 
         return thread, write
 
