@@ -10,13 +10,14 @@ from datetime import timedelta
 
 from headwater.backup.archive import SEGMENT_BYTES
 from headwater.config import Config
+from headwater.errors import RetryableError
 from headwater.fleet.records import ProcessRole
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 from headwater.tiers import open_tier
 
 from .copier import HOLD
-from .job import INTERVAL, Backup, check_hold, to_json, yield_to_others
+from .job import INTERVAL, Backup, check_hold, failing, to_json, yield_to_others
 
 
 def run(
@@ -39,7 +40,26 @@ def run(
     check_hold(hold)
     monitor = Monitor(config, ProcessRole.BACKUP)
 
+    failed_starts = 0
+
+    def watch(backup: Backup) -> None:
+        nonlocal failed_starts
+        failed_starts = 0
+        monitor.watch(backup)
+        monitor.conditions = backup.conditions
+
     def work(stop: threading.Event) -> None:
+        nonlocal failed_starts
+        try:
+            copy(stop)
+        except RetryableError as error:
+            failed_starts, why = failed_starts + 1, str(error)
+            monitor.problem = lambda: why
+            if failed_starts > 1:
+                monitor.conditions = lambda: failing(why)
+            raise
+
+    def copy(stop: threading.Event) -> None:
         with ExitStack() as stack:
             backup = Backup(
                 config,
@@ -51,9 +71,7 @@ def run(
                 else stack.enter_context(open_tier(replica, config)),
                 hold=hold,
             )
-            monitor.watch(backup)
-            monitor.conditions = backup.conditions
-            backup.run(stop)
+            backup.run(stop, lambda: watch(backup))
         if json_stats:
             sys.stdout.write(json.dumps(to_json(backup.stats())) + "\n")
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -38,7 +39,14 @@ from headwater.fleet.feed import partitions_of
 from headwater.fleet.routes import RouteTable
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
 from headwater.log.sealing import decode_snapshot, is_chunk_key
-from headwater.log.snapshots import FULL, POSITION_KEY, PROOF_ERRORS, Snapshot
+from headwater.log.snapshots import (
+    FULL,
+    POSITION_KEY,
+    PROOF_ERRORS,
+    Snapshot,
+    check_payload,
+    decode_entry,
+)
 from headwater.tiers import Tier
 from headwater.wire import codec
 
@@ -255,6 +263,7 @@ class Copier:
                 "that were deleted since; choose another location for the backup"
             )
         if is_behind(reach, had := before or self._pinned()):
+            self._check_replaceable(reach)
             log.warning(
                 "partition %d: the backup had reached offsets %s, but ends at %s now; copying "
                 "again from there", p, tuple(had), tuple(reach),
@@ -268,6 +277,32 @@ class Copier:
         self._eraser.take(self._source.read(CHECKPOINTS, p, 0, self._source.end(CHECKPOINTS, p)))
         self._reach = self._seen = reach
         self._pin()
+
+    def _check_replaceable(self, reach: Offsets) -> None:
+        """Raise :class:`Unavailable` if an agent needs a snapshot that only the missing segments
+        have. With a new pin, recoveries would take it for lost, and discard the agent's state.
+        """
+        source, p = self._source, self.partition
+        if (pin := source.pinned(p)) is None:
+            return
+        needed: dict[int, str] = {}
+        for key, kept in source.newest(INDEX, p, 0, source.end(INDEX, p)).items():
+            if kept.value is not None and not key.startswith(b"!"):
+                with suppress(*PROOF_ERRORS):
+                    entry = decode_entry(kept.value)
+                    needed |= {each.offset: entry.head.agent_id for each in entry.snapshots}
+        for kept in source.read(SNAPSHOTS, p, reach.snapshots, pin.snapshots):
+            if kept.offset in needed and kept.value is not None:
+                with suppress(*PROOF_ERRORS):
+                    check_payload(decode_snapshot(kept.value, partial(source.fetch, p)))
+                    del needed[kept.offset]
+        for offset, agent_id in needed.items():
+            if reach.snapshots <= offset < pin.snapshots:
+                raise Unavailable(
+                    f"agent {agent_id!r} needs a snapshot that was backed up, and that neither "
+                    "Kafka nor this location has now; bring the former backup back, or, if it is "
+                    "gone for good, run `headwater backup release`"
+                )
 
     def _pinned(self) -> Offsets:
         """The progress of an earlier process, without the index."""

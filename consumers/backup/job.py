@@ -38,6 +38,7 @@ _NICE = 10
 # Object stores charge for listings: without new records, only one of so many passes lists.
 _IDLE_PASSES = 30
 _HANGS_S = 3600.0
+_QUICK_PASSES = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,8 +97,9 @@ class Backup:
         self._failed = 0, ""
         """How many passes in a row have failed, and why the last one did."""
 
-    def run(self, stop: threading.Event) -> None:
-        """Work until ``stop`` is set; finish the current copy first.
+    def run(self, stop: threading.Event, begun: Callable[[], object] = lambda: None) -> None:
+        """Work until ``stop`` is set; finish the current copy first. Calls ``begun`` once the tier
+        has answered.
 
         Raises :class:`ConfigError` if the tier has a backup of other topics, and Headwater's errors
         that no retry can resolve.
@@ -109,6 +111,7 @@ class Backup:
             self._pins = Pins(self._config)
             stack.callback(self._pins.close)
             self._manifest = begin(self._archive, self._source)
+            begun()
             self._routes = RouteCopier(self._source, self._archive)
             ended = threading.Event()
             work = threading.Thread(target=self._work, args=(stop, ended), name="backup")
@@ -162,7 +165,7 @@ class Backup:
         """Its failure, from the second failed pass in a row on; None before its first copy."""
         passes, error = self._failed
         if passes > 1:
-            return [Condition("BackupFailing", "fleet", f"the backup fails: {error}")]
+            return failing(error)
         unknown = any(each.lag_seconds is None for each in self.stats().partitions.values())
         return None if unknown else []
 
@@ -220,13 +223,13 @@ class Backup:
             ended.set()
 
     def _wait_s(self, began: float) -> float:
-        # Begin with newly assigned partitions soon.
+        # Begin with newly assigned partitions soon, unless they keep failing.
         with self._lock:
             fresh = not self._copiers or any(not c.complete_at for c in self._copiers.values())
         whole = began + self._interval_s - time.monotonic()
         if self._errors:
             whole = min(whole, INTERVAL.total_seconds())
-        return max(0.0, min(whole, 0.25) if fresh else whole)
+        return max(0.0, min(whole, 0.25) if fresh and self._failed[0] < _QUICK_PASSES else whole)
 
     def _pass(self, stop: threading.Event) -> None:
         with self._lock:
@@ -281,6 +284,11 @@ class Backup:
             list(stats.partitions), stats.copies.records, stats.copies.segments,
             stats.copies.stored_bytes, max(lags, default=0.0),
         )  # fmt: skip
+
+
+def failing(error: str) -> list[Condition]:
+    """The conditions of a backup that keeps failing with this error."""
+    return [Condition("BackupFailing", "fleet", f"the backup fails: {error}")]
 
 
 @contextmanager

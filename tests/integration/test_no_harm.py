@@ -104,6 +104,19 @@ def test_a_wrong_address_is_not_an_empty_backup(config, backup, tmp_path):
         refuses(wrong, "there is no backup")
 
 
+def test_a_new_backup_does_not_hide_the_only_copy(config, hw, backup, tmp_path):
+    away = backup.rename(tmp_path / "unmounted")
+    try:
+        for place in (backup, tmp_path / "elsewhere"):
+            with pytest.raises(Unavailable, match="backup release"):
+                once(config, str(place))
+            refuses(config, "segments end at 0")
+    finally:
+        shutil.rmtree(backup)
+        away.rename(backup)
+    assert hw.recover("order").state.messages == ["paid"]
+
+
 def test_an_unpublished_address_is_not_an_empty_backup(config):
     (pin,) = read_pins(config, [0])
     with closing(Pins(config)) as pins:

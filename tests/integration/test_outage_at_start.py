@@ -1,10 +1,12 @@
 """Services that start while the brokers do not answer."""
 
 import socket
+import threading
 from contextlib import closing
 
 import pytest
 
+from consumers.backup import app as backup_app
 from consumers.retention import Retention
 from headwater.errors import Unavailable
 from headwater.kafka.topics import connect_fleet
@@ -26,6 +28,25 @@ def test_retention_needs_no_broker_before_its_first_pass(config, monkeypatch):
         retention = Retention(config, partitions)
     with closing(retention):
         assert len(retention.plan(10**12).partitions) == partitions
+
+
+def test_a_backup_reports_the_outage_of_its_tier(config, monkeypatch):
+    def down(*_):
+        raise Unavailable("the store is down")
+
+    def serve(config, role, work, monitor):
+        for _ in range(2):
+            with pytest.raises(Unavailable):
+                work(threading.Event())
+        reported.extend([monitor.why_not_ready(), *monitor.reported_conditions()])
+
+    reported = []
+    monkeypatch.setattr("headwater.tiers.Tier.load", down)
+    monkeypatch.setattr(backup_app, "serve", serve)
+    monkeypatch.setattr(backup_app, "yield_to_others", lambda: None)
+    backup_app.run(config, "memory:")
+    why, condition = reported
+    assert (why, condition.name) == ("the store is down", "BackupFailing")
 
 
 @pytest.mark.long
