@@ -24,6 +24,7 @@ from headwater.tiers.store import TIMEOUT_S, TierEntry, vanished
 PARTIAL = ".partial"
 
 _S3 = ("s3://", "s3a://")
+_OBJECT_STORES = ("s3", "s3a", "gs", "gcs", "az", "abfs")
 # By default s3fs answers "no such key" from an earlier listing, and downloads a large value in
 # ranges, which may come from different saves.
 _S3_OPTIONS = {"use_listings_cache": False, "max_concurrency": 1}
@@ -32,6 +33,10 @@ _S3_OPTIONS = {"use_listings_cache": False, "max_concurrency": 1}
 def open_files(url: str, timeout_s: float = TIMEOUT_S, must_exist: bool = False) -> FileStore:
     """The files below a path or URL. Raises :class:`ConfigError` for one that fsspec cannot use."""
     name, is_s3 = _masked(url), url.startswith(_S3)
+    scheme, colon, rest = url.partition(":")
+    # fsspec would take it for a local folder. pathlib makes s3:/bucket of s3://bucket.
+    if colon and scheme in _OBJECT_STORES and not rest.startswith("//"):
+        raise ConfigError(f"write {scheme}://BUCKET/PATH, with two slashes")
     with mapped(f"opening {name}"):
         try:
             fs, root = fsspec.core.url_to_fs(url, **(_S3_OPTIONS if is_s3 else {}))

@@ -19,6 +19,7 @@ from headwater.tiers.tier import Tier
 # One letter and a colon would be a drive of Windows.
 _SCHEME = re.compile(r"([a-z][a-z0-9]+)(\+[a-z0-9]+)?:", re.IGNORECASE)
 _TIMEOUT = re.compile(r"(?<=[?&])call_timeout=([^&]*)&?")
+_RELATIVE_FILE = re.compile(r"^file:(//)?(?!/)")
 _SQLITE_FILE = re.compile(r"(sqlite[^:]*:///)(?!file:)(.+)")
 _DATABASES = frozenset({"mariadb", "mssql", "mysql", "oracle", "postgres", "postgresql", "sqlite"})
 
@@ -74,8 +75,8 @@ def shareable(url: str) -> str:
     """An address that means the same in every directory; empty if it contains credentials."""
     if without_password(url) != url:
         return ""
-    if not _SCHEME.match(url):
-        return str(Path(url).expanduser().absolute())
+    if not _SCHEME.match(url) or _RELATIVE_FILE.match(url):
+        return str(Path(_RELATIVE_FILE.sub("", url)).expanduser().absolute())
     if found := _SQLITE_FILE.match(url):
         return found[1] + str(Path(found[2]).absolute())
     return url

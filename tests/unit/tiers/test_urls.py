@@ -55,6 +55,8 @@ def test_a_path_object_and_a_relative_path(tmp_path: Path, monkeypatch: pytest.M
         ("sqlite:nonsense", "no address of a database"),
         ("sqlite:////no/such/folder/a.db", "unable to open"),
         ("sqlite:///a.db?table=drop table", "cannot be the name of a table"),
+        ("s3:/bucket/agents", "two slashes"),
+        ("gs:bucket", "two slashes"),
         ("nonsense://bucket", "Protocol not known: nonsense"),
         ("mysql+nonsense://user:hidden@127.0.0.1/name", "nonsense"),
     ],
@@ -111,6 +113,9 @@ def test_a_missing_package(package: str, url: str, said: str, tmp_path: Path) ->
     [
         ("{here}/files", "{here}/files"),
         ("files", "{here}/files"),
+        ("file://./files", "{here}/files"),
+        ("file:files", "{here}/files"),
+        ("file://{here}/files", "file://{here}/files"),
         ("sqlite:///values.db?table=a", "sqlite:///{here}/values.db?table=a"),
         ("memory:shared", "memory:shared"),
         ("memory:", ""),
