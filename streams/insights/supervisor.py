@@ -61,6 +61,7 @@ def _supervise(
             worker = supervisor.add("the worker of insights", command, environment, _PATIENCE)
             # A worker that keeps crashing is a failure, too.
             heartbeats.may_beat = lambda: worker.is_working
+            worker.in_outage = lambda: not monitor.reaches_kafka
             monitor.problem = lambda: "" if worker.is_responding else "its worker does not run"
             supervisor.run(stop)
 

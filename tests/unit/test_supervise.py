@@ -203,3 +203,16 @@ def test_one_that_keeps_crashing_does_not_count_as_working() -> None:
         restarted = tended(supervisor, lambda: len(said) > 1 and worker.process is not None)
         eventually(restarted, 60, "it is started a third time")
         assert not worker.is_working
+
+
+def test_ends_during_an_outage_are_no_crashes() -> None:
+    said: list[str] = []
+    with Supervisor(said.append) as supervisor:
+        worker = supervisor.add("it", [sys.executable, "-S", "-c", "1/0"], os.environ, QUICK)
+        worker.in_outage = lambda: True
+        eventually(tended(supervisor, lambda: len(said) > 2), 60, "it has ended three times")
+        assert worker.is_working
+        worker.in_outage = lambda: False
+        restarted = tended(supervisor, lambda: len(said) > 4 and worker.process is not None)
+        eventually(restarted, 60, "it has crashed twice")
+        assert not worker.is_working

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import socket
 import sys
 import threading
@@ -32,6 +33,9 @@ _TEXT = "text/plain; charset=utf-8"
 _EXPOSITION = "text/plain; version=0.0.4; charset=utf-8"
 _LOOP_S = 15.0
 _STALLED_S = 120.0
+_OUTAGE_S = 10.0
+_CATCH_UP_S = 60.0
+"""For so long after an outage of Kafka, what a service observes may be a result of it."""
 
 
 class MetricFamily(NamedTuple):
@@ -96,6 +100,8 @@ class Monitor:
         self._config = config
         self._role = role.lower()
         self._unready_s: float | None = None
+        self._reached_s = math.inf
+        self._caught_up_s = -math.inf
 
     def watch(self, work: Monitored) -> None:
         """Report on this work from now on."""
@@ -113,8 +119,17 @@ class Monitor:
         return self.problem() or ("Kafka does not acknowledge its heartbeats" if cut_off else "")
 
     def reported_conditions(self) -> Sequence[Condition] | None:
-        """For a heartbeat: the conditions of its work, or else that it has long done none."""
+        """For a heartbeat: the conditions of its work, or else that it has long done none.
+
+        Just after an outage of Kafka, which has an alert of its own, conditions are unknown.
+        """
         found, problem, now_s = self.conditions(), self.problem(), suspended_clock()
+        if now_s - self._reached_s > self._config.timing.lease.total_seconds() + _OUTAGE_S:
+            self._caught_up_s = now_s + _CATCH_UP_S
+        if self.reaches_kafka:
+            self._reached_s = now_s
+        if found and now_s < self._caught_up_s:
+            return None
         if found or not problem or not self.reaches_kafka:
             self._unready_s = None
         elif self._unready_s is None:

@@ -162,6 +162,9 @@ class Worker:
         self.patience = patience
         self.process: Child | None = None
         self.was_alive = self.is_responding = False
+        self.in_outage: Callable[[], bool] = lambda: False
+        """Whether something that the process needs is down, so that its end is no crash."""
+        self._ended_by_outage = False
         self._command = command
         self._pass_fds = pass_fds
         self._environment = dict(environment)
@@ -174,9 +177,11 @@ class Worker:
 
     @property
     def is_working(self) -> bool:
-        """Whether the process runs. After two ends in a row, only once it has run steadily."""
+        """Whether the process runs, or an outage has ended it. After two crashes in a row, only
+        once it has run steadily.
+        """
         steady = time.monotonic() - self._started_s >= self.patience.steady_s
-        return self.process is not None and (steady or self._ends < 2)
+        return self._ended_by_outage or (self.process is not None and (steady or self._ends < 2))
 
     def tend(self) -> int | None:
         """Start the process if that is due, and kill it if it hangs. Its exit status, negative for
@@ -245,11 +250,13 @@ class Worker:
     def _ended(self, status: int, now_s: float) -> None:
         self.was_alive = self.was_alive or self._is_alive()
         self.is_responding = False
+        by_outage = self.is_working and self.in_outage()
         self.process = None
         os.close(self._pipe)
-        if now_s - self._started_s >= self.patience.steady_s:
+        if now_s - self._started_s >= self.patience.steady_s or by_outage != self._ended_by_outage:
             self._waits = self._ends = 0
-        self._ends += 1
+        self._ended_by_outage = by_outage
+        self._ends += not by_outage
         self._wait(now_s)
         self._environment[_KILLED_BY] = signal_name(status) if status < 0 else ""
 

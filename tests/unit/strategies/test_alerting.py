@@ -216,6 +216,21 @@ def test_a_service_that_is_not_ready_for_long_is_stalled(fleet, monkeypatch):
     assert fleet.after(30) == ["ServiceStalled RESOLVED"]
 
 
+@pytest.mark.parametrize(("outage_s", "hidden"), [(300, True), (2, False)])
+def test_what_an_outage_of_kafka_has_caused_is_not_reported(outage_s, hidden, monkeypatch):
+    def reported(at_s, *, reachable=True):
+        monkeypatch.setattr(endpoint, "suspended_clock", lambda: at_s)
+        monkeypatch.setattr(Monitor, "reaches_kafka", reachable)
+        return monitor.reported_conditions()
+
+    monitor, failing = Monitor(CONFIG, "backup"), [Condition("BackupFailing", "fleet", "no leader")]
+    monitor.problem, monitor.conditions = str, lambda: failing
+    assert reported(0, reachable=False) == reported(1) == failing
+    reported(outage_s, reachable=False)
+    seen = [reported(outage_s + second) for second in range(1, 90)]
+    assert (seen[0], seen[30], seen[-1]) == (*[None if hidden else failing] * 2, failing)
+
+
 def test_processes_with_one_setting_get_ports_of_their_own():
     first = Monitor(CONFIG.with_(metrics_listen="127.0.0.1:0"), "backup")
     with first.serving():
