@@ -221,6 +221,13 @@ def test_an_agent_shows_its_wait_children_inbox_effects_and_result(hw, config, u
     assert "shipped" in shows(f"{url}/agents/-order?tab=inbox", "<h2>Result")
 
 
+def test_a_hosted_agent_is_stopped_for_a_restore(hw, url):
+    say(hw, "hosted", "one", "two")
+    hw.start("hosted", kind="Restorable")
+    html = shows(f"{url}/agents/hosted?at=1", "headwater stop hosted")
+    assert re.findall(r"headwater (\w+) hosted", html) == ["stop", "restore", "start", "show"]
+
+
 def test_it_connects_on_demand_and_follows_a_cluster_that_was_empty(headwater_kafka, monkeypatch):
     def watching():
         return {each for each in threading.enumerate() if each.name == "headwater-console"}
@@ -235,6 +242,7 @@ def test_it_connects_on_demand_and_follows_a_cluster_that_was_empty(headwater_ka
             shows(address, '"agent-count">1<')
             hw.start("second", kind="Chat")  # creates the topics of nodes
             shows(address, "1 waiting for a node")
+            shows(f"{address}/agents/second", "No node runs the kind <bdi>Chat")
         with monkeypatch.context() as patch:
             patch.setattr("headwater.console.cluster._IDLE_S", 0)
             eventually(lambda: watching() <= before, PATIENCE_S, "it disconnects")
@@ -248,12 +256,14 @@ def test_an_incident_from_sigkill_to_resolved(headwater_kafka, tmp_path, page):
         fleet.detector()
         fleet.healer()
         first = fleet.running_node("first")
-        fleet.start("first", "busy", "resting")
+        resting = ["resting", *(f"asleep-{number}" for number in range(5))]
+        fleet.start("first", *resting, "busy")
         pause = fleet.control.command(
-            "first", CommandKind.PAUSE, [("resting", "")], {}, reason="over budget"
+            "first", CommandKind.PAUSE, [(each, "") for each in resting], {}, reason="over budget"
         )
         fleet.control.send(pause)
-        fleet.await_route("resting", "first", "PAUSED")
+        for each in resting:
+            fleet.await_route(each, "first", "PAUSED")
         fleet.await_steps("first", "busy", 2)
         page.goto(address)
         sees(page, "#nodes", "Running")

@@ -46,6 +46,7 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
         "facts": AgentFacts(cluster.tables),
         "open": [i for i in cluster.tables.incidents() if i.component in components and i.open],
         "alerts": cluster.tables.alerts(),
+        "unhosted": cluster.tables.unhosted(),
         "tabs": TABS,
         "version": moment if moment.isdecimal() else head.version,
         **dict.fromkeys(("document", "content", "error")),

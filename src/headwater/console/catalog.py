@@ -97,7 +97,8 @@ class AgentFacts:
         report = self.report(head)
         if report is None:
             return "running"
-        failing = report.state is AgentMode.BACKING_OFF
+        retrying = report.state is AgentMode.RUNNING and report.restarts
+        failing = retrying or report.state is AgentMode.BACKING_OFF
         return "failing" if failing else report.state.lower().replace("_", " ")
 
 

@@ -34,6 +34,7 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
         "alerts": tables.alerts(),
         "nodes": nodes,
         "routed": tables.routed,
+        "unhosted": tables.unhosted(),
         "stranded": sum(tables.routed[node.node_id] for node in nodes if not node.is_live),
         "services": [(role.lower(), verb, live[role]) for role, verb in SERVICES.items()],
         "missing": [role.lower() for role in SERVICES if not live[role]],

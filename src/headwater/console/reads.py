@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -19,19 +20,20 @@ from headwater.recovery.travel import at
 NEXT_STEP = "next.step"
 _LARGE_BYTES = 1 << 20
 _SKEW_MS = 600_000
-_SAMPLED_AGENTS = 5
+_SHOWN_STEPS = 5
 _SEARCHED_MS = 300_000
 
 
 @dataclass(slots=True)
 class _IncidentLog:
-    """What was found of an incident, and how far the audit and each agent's events were read."""
+    """What was found of an incident, and how far the audit and the events were read."""
 
     records: list[AuditRecord] = field(default_factory=list)
     audit_range: tuple[int, int] | None = None
-    event_offsets: dict[str, int] = field(default_factory=dict)
+    event_offsets: dict[tuple[int, frozenset[bytes]], int] = field(default_factory=dict)
+    """By partition and the agents that were looked for."""
     claims: set[bytes | None] = field(default_factory=set)
-    steps: dict[str, StateChange] = field(default_factory=dict)
+    steps: dict[bytes, StateChange] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -63,16 +65,20 @@ class PageReads:
             return found
 
     def timeline(self, incident: Incident) -> list[TimelineEntry]:
-        """The timeline of `headwater incident` by time, and some recovered agents' next steps."""
+        """The timeline of `headwater incident` by time, and the first steps of recovered agents."""
         known, outcome = self._log_of(incident.failure_id), incident.outcome
-        recovered = [item.agent_id for item in outcome.items if item.ok] if outcome else []
+        recovered: defaultdict[int, set[bytes]] = defaultdict(set)
+        for item in outcome.items if outcome else ():
+            if item.ok:
+                recovered[self.recovery.partition_of(item.agent_id)].add(item.agent_id.encode())
         with known.lock:
             self._read_audit(incident, known)
-            for agent_id in set(recovered[:_SAMPLED_AGENTS]) - known.steps.keys():
+            for partition, keys in recovered.items():
                 with suppress(HeadwaterError):  # the audit is worth showing without it
-                    self._find_step(incident, agent_id, known)
+                    self._find_steps(incident, partition, frozenset(keys), known)
             first, *others = timeline(incident, known.records)
-            others += [_step_entry(change, first.at) for change in known.steps.values()]
+            steps = sorted(known.steps.values(), key=lambda change: change.created_at)
+            others += [_step_entry(change, first.at) for change in steps[:_SHOWN_STEPS]]
         return [first, *sorted(others, key=lambda entry: entry.at)]
 
     def _read_audit(self, incident: Incident, known: _IncidentLog) -> None:
@@ -85,9 +91,17 @@ class PageReads:
             known.records = [each for each in records if each.failure_id == incident.failure_id]
             known.audit_range = offsets
 
-    def _find_step(self, incident: Incident, agent_id: str, known: _IncidentLog) -> None:
-        """Look for the agent's first change under a claim that followed the failure."""
-        recovery, partition = self.recovery, self.recovery.partition_of(agent_id)
+    def _find_steps(
+        self, incident: Incident, partition: int, keys: frozenset[bytes], known: _IncidentLog
+    ) -> None:
+        """Look for the first changes of these agents under claims that followed the failure.
+
+        Among all of them, because any one may wait or be paused for long after its recovery.
+        """
+        recovery = self.recovery
+        missing = min(len(keys), _SHOWN_STEPS) - len(keys & known.steps.keys())
+        if missing <= 0:
+            return
         silent = incident.type == FailureType.NODE_FAILURE
         since = incident.first_symptom_at if silent else incident.detected_at
         until = max(since, incident.outcome.finished_at if incident.outcome else 0) + _SEARCHED_MS
@@ -97,16 +111,19 @@ class PageReads:
             _, newest = reader.range(topic, partition)
             offsets = [reader.first_after(topic, partition, ms) for ms in (since, until)]
         start, end = (newest if offset is None else offset for offset in offsets)
-        start = known.event_offsets.get(agent_id, start)
-        for event in recovery.events(partition, {agent_id.encode()}, start, end):
+        start = known.event_offsets.get((partition, keys), start)
+        for event in recovery.events(partition, keys, start, end):
+            if (key := event.key() or b"") in known.steps:
+                continue
             with suppress(UndecodableRecord, UnsupportedFormat):
-                change = parse(event.key(), event.value())
+                change = parse(key, event.value())
                 if change.kind == "CLAIM" and change.incarnation.hex() != failed:
                     known.claims.add(change.nonce)
                 elif change.kind == "CHANGE" and change.nonce in known.claims:
-                    known.steps[agent_id] = change
-                    return
-        known.event_offsets[agent_id] = end
+                    known.steps[key] = change
+                    if not (missing := missing - 1):
+                        return
+        known.event_offsets[partition, keys] = end
 
 
 def _step_entry(change: StateChange, start: int) -> TimelineEntry:

@@ -47,6 +47,7 @@ class FleetTables:
         self.routed: Counter[str] = Counter()
         """How many agents should run on each node."""
         self._kinds: set[str] = set()
+        self._pending: Counter[str] = Counter()
         self._nodes = NodeTable()
         self._metrics = MetricTable()
         self._records: dict[str, dict[str, Any]] = {topic: {} for topic in _INCIDENT_RECORDS}
@@ -89,6 +90,7 @@ class FleetTables:
             if each is not None:
                 self._kinds.add(each.kind)
                 self.routed[each.node_id] += change * each.needs_node
+                self._pending[each.kind] += change * each.pending
 
     def _take_incident(self, topic: str, key: str, message: Message) -> None:
         record = decoded(_INCIDENT_RECORDS[topic], message)
@@ -126,6 +128,13 @@ class FleetTables:
         """The kinds of hosted agents."""
         with self._lock:
             return sorted(filter(None, self._kinds))
+
+    def unhosted(self) -> Counter[str]:
+        """The kinds that no live node runs, and how many started agents wait for each."""
+        nodes = [e.process for e in self.processes() if e.role is ProcessRole.NODE and e.is_live]
+        hosted = {kind for each in nodes if each for kind in each.kinds}
+        with self._lock:
+            return Counter({k: n for k, n in self._pending.items() if n and k not in hosted})
 
     def metrics(self, component: str) -> tuple[list[MetricSummary], list[MetricSummary]]:
         """The last minute of every component, and the recent windows of one."""

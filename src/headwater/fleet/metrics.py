@@ -27,7 +27,8 @@ class MetricSummary:
     """The hosted agents of ``fleet``, ``kind:NAME`` or ``node:ID`` in one window.
 
     ``transitions`` are new versions of their states, and the percentiles are those of their steps.
-    ``events`` are the fleet's compacted records of all agents, hosted or not.
+    ``events`` are the fleet's compacted records of all agents, hosted or not. ``errors_per_s``
+    includes ``timeouts``.
     """
 
     component: str
@@ -126,7 +127,7 @@ def _summary(
         events=total("events"),
         transitions_per_s=total("changes") / seconds,
         steps_per_s=total("steps") / seconds,
-        errors_per_s=total("errors") / seconds,
+        errors_per_s=(total("errors") + total("timeouts")) / seconds,
         events_per_s=total("events") / seconds,
         p50_ms=None if latency is None else latency.p50,
         p95_ms=None if latency is None else latency.p95,

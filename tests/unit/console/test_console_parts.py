@@ -12,10 +12,15 @@ from hypothesis import strategies as st
 from headwater import ConfigError
 from headwater.cli.console import add_console
 from headwater.console import access
+from headwater.console.catalog import AgentFacts
 from headwater.console.chat import chat_of
 from headwater.console.markup import command_line
 from headwater.console.plots import plots_of
+from headwater.console.tables import FleetTables
 from headwater.console.values import branches, descend, differing, preview
+from headwater.fleet.metrics import MetricTable
+from headwater.fleet.nodes import ReceivedHeartbeat
+from headwater.fleet.records import AgentReport, Heartbeat, Metric, ProcessRole, Route
 from headwater.state.types import Types
 from tests.support.runs import find_runs, read_runs
 
@@ -202,3 +207,37 @@ def test_up_continues_without_the_extra(monkeypatch, capsys):
     with click.Context(click.Command("up")):
         add_console(None, None, {})
     assert "pip install '.[console]'" in capsys.readouterr().err
+
+
+def tables_with(routes, **beat):
+    """Tables with these routes, and one live node."""
+    tables = FleetTables()
+    tables._nodes.take(
+        ReceivedHeartbeat(
+            record=Heartbeat(
+                node_id="n", incarnation=b"1", sequence=1, lease_ms=3000, sent_at=tables.as_of,
+                role=ProcessRole.NODE, agents_complete=True, **beat,
+            ),
+            partition=0, offset=0, read_s=0.0,
+        )
+    )  # fmt: skip
+    for route in routes:
+        tables.directory.take(route.agent_id, route)
+    return tables
+
+
+@pytest.mark.parametrize(("restarts", "status"), [(0, "running"), (2, "failing")])
+def test_an_agent_is_failing_also_while_its_step_is_retried(restarts, status):
+    report = AgentReport(agent_id="a", kind="Chat", restarts=restarts)
+    tables = tables_with([Route(agent_id="a", kind="Chat", node_id="n")], agents=[report])
+    head = SimpleNamespace(agent_id="a", owned=True, incarnation=b"1")
+    assert AgentFacts(tables).status(head) == status
+
+
+def test_steps_that_time_out_are_plotted_as_errors():
+    table = MetricTable()
+    for name in ("errors", "timeouts"):
+        fields = dict.fromkeys(("count", "sum", "min", "max"), 5)
+        table.take(Metric(name=name, component="fleet", window_start=0, window_ms=5000, **fields))
+    (errors,) = (p for p in plots_of(table.series(), 5000, fleet=True) if p.title == "Errors")
+    assert errors.lines[0][0].value == 2
