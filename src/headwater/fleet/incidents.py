@@ -104,11 +104,12 @@ class Incident:
     @property
     def advice(self) -> str:
         """Why it is escalated, and what a person does about it."""
-        if isinstance(known := self._known, Escalation):
+        if self.escalation is not None:
             from headwater.fleet.alerts import Alert
 
-            alert = Alert.of(known)
-            return f"{alert.advice} Run `{alert.command}`"
+            alert = Alert.of(self.escalation)
+            if alert.name != "Escalation" or self._known is self.escalation:
+                return f"{alert.advice} Run `{alert.command}`"
         see = "see `headwater incident ID`"
         if self.status in FINISHED:
             return f"reported for review: {see}, then close it with `headwater acknowledge ID`"

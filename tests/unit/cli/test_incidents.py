@@ -156,3 +156,19 @@ def test_only_a_failed_recovery_is_called_failed(status, failed):
     found = Incident(failure_id="abc1", outcome=outcome(RecoveryStatus(status)), escalation=opened)
     assert ("failed" in found.advice, "acknowledge" in found.advice) == (failed, not failed)
     assert ("next" in dict(_incident_fields(found))) is not failed
+
+
+@pytest.mark.parametrize(
+    ("kind", "component", "command"),
+    [
+        (FailureType.DATA_INCONSISTENCY, "effects:pay-1", "`headwater effects --agent=pay-1`"),
+        (FailureType.NODE_FAILURE, "compactor:a", "`headwater compact`"),
+    ],
+)
+def test_the_advice_for_a_failure_is_that_of_its_alert(kind, component, command):
+    opened = escalation(EscalationStatus.OPEN)
+    opened = msgspec.structs.replace(opened, type=kind, component=component)
+    found = Incident(
+        failure_id="abc1", outcome=outcome(RecoveryStatus.ESCALATED), escalation=opened
+    )
+    assert found.advice.endswith(command)
