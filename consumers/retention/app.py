@@ -9,7 +9,7 @@ from datetime import timedelta
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import ConfigError, Fenced, HeadwaterError
+from headwater.errors import ConfigError, Fenced, HeadwaterError, RetryableError
 from headwater.fleet.audit import audit
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import ProcessRole
@@ -26,6 +26,7 @@ from .plan import RetentionPolicy
 log = logging.getLogger("headwater.retention")
 
 INTERVAL = timedelta(minutes=5)
+_RETRY = timedelta(seconds=30)
 _LISTED = 100
 """Deleted checkpoints that an audit record lists."""
 
@@ -71,6 +72,7 @@ def follow(
     """Make passes until ``stop`` is set."""
     passes = passes or RetentionMetrics()
     while not stop.is_set():
+        pause = interval
         try:
             done = retention.run(wall_ms(), stop=stop)
             report(done)
@@ -83,9 +85,11 @@ def follow(
         except Fenced as error:
             log.info("retention pass ended, because another instance began one: %s", error)
         except HeadwaterError as error:
-            log.warning("retention pass failed, next one in %s: %s", interval, error)
+            if isinstance(error, RetryableError):  # it is not ready until a pass succeeds
+                pause = min(interval, _RETRY)
+            log.warning("retention pass failed, next one in %s: %s", pause, error)
             passes.failed(error)
-        stop.wait(interval.total_seconds())
+        stop.wait(pause.total_seconds())
 
 
 def record_pass(config: Config, done: PassResult, by: str, reason: str = "") -> None:

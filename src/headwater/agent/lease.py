@@ -32,7 +32,7 @@ from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
-from headwater.text import error_text
+from headwater.text import Throttle, error_text
 from headwater.threads import check_cancelled
 from headwater.wire import codec
 
@@ -46,6 +46,7 @@ _LONGEST_PAUSE_S = 0.25
 """The clock of a wait stands still while the machine sleeps; the lease's does not."""
 _SOON = 0.25
 """A share of the interval: heartbeats for many new agents in a row are not worth their cost."""
+_WARN_EVERY_S = 60.0
 _LAST_S = 1.0
 """How long the end of a process may wait for the acknowledgement of its last heartbeat."""
 
@@ -114,6 +115,7 @@ class Heartbeats:
         self._share = 1.0
         """The share of an interval between the last heartbeat and the next one."""
         self._acknowledged_s = -math.inf
+        self._warnings = Throttle(_WARN_EVERY_S)
         self._stop = threading.Event()
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal's handler
         self._start_lock = threading.Lock()
@@ -229,7 +231,9 @@ class Heartbeats:
         def delivered(error: KafkaError | None, _: Message) -> None:
             self._waiting.remove(sent_s)
             if error is not None:
-                log.warning("heartbeat not acknowledged: %s", error.str())
+                if (skipped := self._warnings.allow()) is not None:
+                    more = f" ({skipped} more since the last warning)" if skipped else ""
+                    log.warning("heartbeat not acknowledged: %s%s", error.str(), more)
                 return
             self.clock.acknowledged(sent_s)
             self._acknowledged_s = max(self._acknowledged_s, sent_s)

@@ -188,3 +188,10 @@ def test_no_exception_ends_the_heartbeats(lease: Lease, error: type[BaseExceptio
     count = len(sent.beats)
     eventually(lambda: len(sent.beats) > count + 2, 10, "more heartbeats")
     lease.stop()
+
+
+def test_an_outage_is_not_logged_for_each_heartbeat(lease, caplog):
+    for _ in range(50):
+        lease._beat()
+        lease._producer._delivered.pop()(KafkaError(KafkaError._MSG_TIMED_OUT), None)
+    assert caplog.text.count("heartbeat not acknowledged") == 1
