@@ -26,6 +26,7 @@ from .agent_steps import (
     stop,
 )
 from .context import RecoveryContext
+from .moving import AgentMover, Origin
 from .strategy import StrategyResult
 
 # A restarted agent must complete a step within its deadline and some more time.
@@ -70,12 +71,15 @@ class TimeoutStrategy:
             place = route.node_id if result["ok"] else ""
             in_vain = not result["ok"]
         if in_vain:
+            others = AgentMover(context, {agent: Origin.of(route)}, excluded={route.node_id})
+            if not context.begun("stop") and (refused := others.plan([agent])["refused"]):
+                # It stays on its node, which restarts it after a back-off.
+                return self._back(context, agent, next(iter(refused)))
             context.note("owner.passed_over", f"{agent} is moved away from {route.node_id}")
             item = start(
                 context, agent, stop(context, agent), excluded=_avoid(context, route.node_id)
             )
-            if not item.ok:
-                # It stays on its node, which restarts it after a back-off.
+            if not item.ok:  # its node will claim it again, as an orphan
                 return self._back(context, agent, item.error)
             place = item.node_id
         return self._result(context, agent, place, before)

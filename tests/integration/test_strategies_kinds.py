@@ -456,6 +456,21 @@ def test_an_agent_that_hangs_again_moves_to_another_node(
         assert result.items[0].node_id == "v-b"
 
 
+def test_an_agent_that_no_other_node_can_run_is_not_stopped(config, detector):
+    with (
+        scripted(config, "only", kinds=("Lonely",)) as (node,),
+        healing(config, TimeoutStrategy(), patience=QUICK),
+    ):
+        node.has_many(["lonely"], kind="Lonely")
+        late = failure(
+            FailureType.TIMEOUT, "agent:lonely", subject="restarts", epoch=1, step=1, version=1
+        )
+        detector.report(late)
+        result = detector.ended(late)
+        assert result.status is RecoveryStatus.ESCALATED, result
+        assert "no other node accepts lonely" in result.message and not node.obeyed
+
+
 @pytest.mark.fault
 @pytest.mark.parametrize(
     "crash",
