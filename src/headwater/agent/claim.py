@@ -182,6 +182,7 @@ def ask_for_release(config: Config, agent_id: str, node_id: str) -> None:
             issued_by=f"node:{config.node_id}",
             issued_at=wall_ms(),
         )
+        sender.warm("commands")  # else the client looks the topic up only a second later
         sender.put("commands", node_id, command)
     finally:
         sender.close()
