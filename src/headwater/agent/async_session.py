@@ -100,7 +100,7 @@ class AsyncSession:
         *,
         level: LevelLike | None = None,
         wait: bool | None = None,
-        expected_version: int | None = None,
+        expected_version: int | str | None = None,
     ) -> Change:
         """``async with agent.change() as state``: one event, all or nothing."""
         return self._session.change(level=level, wait=wait, expected_version=expected_version)

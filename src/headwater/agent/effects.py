@@ -77,7 +77,7 @@ class EffectBlock:
         ledger: EffectLedger,
         name: str,
         key: IdLike | None,
-        idempotent: bool,
+        idempotent: bool | str,
         result_type: Any = None,
     ) -> None:
         self._ledger, self._writer = ledger, ledger._writer
@@ -427,7 +427,7 @@ class AsyncEffect(EffectBlock):
         """:meth:`Effect.run` for an async function."""
         bound = _bind(call, args, kwargs)
         if in_thread := bound.func is asyncio.to_thread:
-            bound = partial(*bound.args, **bound.keywords)
+            bound = partial(bound.args[0], *bound.args[1:], **bound.keywords)
             if inspect.iscoroutinefunction(bound):
                 raise UnsupportedValue(f"effect {self._name!r}: an async function needs no thread")
         if not self._must_call(bound):

@@ -58,7 +58,7 @@ class WritingSession(SessionBase, ABC):
         *,
         level: LevelLike | None = None,
         wait: bool | None = None,
-        expected_version: int | None = None,
+        expected_version: int | str | None = None,
     ) -> Change:
         """A block whose draft becomes one event. Blocks of several threads or tasks take turns.
 

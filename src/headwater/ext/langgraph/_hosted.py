@@ -187,7 +187,7 @@ async def _validate(
     given: object,
 ) -> None:
     """LangGraph stores an input before Pydantic sees it, and every later run would then fail."""
-    schema = graph.builder.input_schema
+    schema: object = graph.builder.input_schema
     if not (isinstance(given, dict) and isinstance(schema, type) and issubclass(schema, BaseModel)):
         return
     last = await saver.aget(config)
