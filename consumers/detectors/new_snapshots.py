@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterable
 from functools import partial
 
-from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
+from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.kafka import clients
-from headwater.kafka.errors import is_retryable, mapped, to_headwater
-from headwater.kafka.reader import read_batch
+from headwater.kafka.assigned import AssignedConsumer
+from headwater.kafka.errors import is_retryable, to_headwater
 from headwater.log.sealing import is_chunk_key
 from headwater.recovery import Recovery
 
@@ -35,7 +35,7 @@ class NewSnapshotChecker:
     def __init__(self, recovery: Recovery) -> None:
         self._recovery = recovery
         self._topic = recovery.config.topic("snapshots")
-        self._consumer: Consumer = clients.consumer(recovery.config, clients.FOLLOWING)
+        self._consumer = AssignedConsumer(recovery.config, clients.FOLLOWING, "following snapshots")
         self._partitions: frozenset[int] = frozenset()
         self._budget_s = _SAVED_S
         self._paid_s = time.monotonic()
@@ -52,8 +52,7 @@ class NewSnapshotChecker:
                 TopicPartition(self._topic, p, reader.range(self._topic, p)[1])
                 for p in sorted(wanted)
             ]
-        with mapped("following snapshots"):
-            self._consumer.assign(places)
+        self._consumer.assign(places)
         self._partitions = wanted
 
     def read(self, timeout_s: float) -> list[tuple[str, str, str]]:
@@ -61,7 +60,7 @@ class NewSnapshotChecker:
         if not self._partitions:
             time.sleep(timeout_s)
             return []
-        messages = read_batch(self._consumer, timeout_s, "following snapshots", _BATCH)
+        messages = self._consumer.read(timeout_s, _BATCH)
         started = time.monotonic()
         self._budget_s = min(_SAVED_S, self._budget_s + _SHARE * (started - self._paid_s))
         broken = [found for m in messages if (found := self._check(m)) is not None]

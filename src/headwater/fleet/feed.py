@@ -9,16 +9,16 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any, Literal, Protocol
 
-from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
+from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import Unavailable, UndecodableRecord, UnsupportedFormat
 from headwater.kafka import clients
+from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
-from headwater.kafka.reader import Reader, read_batch
+from headwater.kafka.reader import Reader
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.log.chain import partition_of
@@ -84,17 +84,16 @@ class Feed:
         finally:
             reader.close()
         self._ends = {p: end for p, (_, end) in ranges.items()}
-        self._consumer: Consumer | None = None
+        self._consumer: AssignedConsumer | None = None
         self._fetch: Callable[[float], list[Message]]
         if via is not None:
             self._fetch = via.follow(self._topic, self.positions).read
             return
-        self._consumer = clients.consumer(config, _TUNING)
-        self._fetch = partial(read_batch, self._consumer, doing=self._where)
-        with mapped(self._where):
-            self._consumer.assign(
-                [TopicPartition(self._topic, p, at) for p, at in self.positions.items()]
-            )
+        self._consumer = AssignedConsumer(config, _TUNING, self._where)
+        self._fetch = self._consumer.read
+        self._consumer.assign(
+            [TopicPartition(self._topic, p, at) for p, at in self.positions.items()]
+        )
 
     def _begin(self, reader: Reader, partition: int, start: str | int, first: int, end: int) -> int:
         if start == "beginning":

@@ -23,6 +23,7 @@ from headwater.kafka.errors import is_refused_login, mapped
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
+from headwater.kafka.stranded import StrandedCheck
 
 T = TypeVar("T")
 
@@ -168,13 +169,14 @@ class _ClosedProducer:
 
 class LastingProducer:
     """A producer that outlasts fatal errors. After one, as when brokers have lost records,
-    librdkafka refuses all further records, so a new client takes its place. Safe for use by several
-    threads.
+    librdkafka refuses all further records, so a new client takes its place, as it does for one that
+    is stranded. Safe for use by several threads.
     """
 
     def __init__(self, config: Config, **properties: Any) -> None:
         self._make = partial(producer, config, **properties)
         self._lock = threading.Lock()
+        self._stranded = stranded_check(config)
         self.client = self._make()
 
     def produce(self, *args: Any) -> None:
@@ -194,15 +196,19 @@ class LastingProducer:
         cause = error.args[0]
         if cause.code() != KafkaError._FATAL and not cause.fatal():
             return False
+        if self.client is client:
+            log.error("a producer failed, and is replaced: %s", cause.str())
+        self._renew(client)
+        return True
+
+    def _renew(self, client: Producer) -> None:
         with self._lock:
             if self.client is not client:
-                return True
-            log.error("a producer failed, and is replaced: %s", cause.str())
+                return
             self.client = self._make()
         client.purge()
         with suppress(Exception):  # it may raise its fatal error again, from within a callback
             client.flush(_LAST_REPORTS_S)
-        return True
 
     def poll(self, timeout_s: float) -> int:
         """Handle delivery reports."""
@@ -215,7 +221,11 @@ class LastingProducer:
     def _serve(self, call: Callable[[Producer], int]) -> int:
         client = self.client
         try:
-            return call(client)
+            count = call(client)
+            if len(client) and self._stranded.finds(client):
+                self._renew(client)
+                return len(self)
+            return count
         except (KafkaException, SystemError) as error:
             # Raised from within a callback, the error may be the cause of a SystemError.
             cause = error if isinstance(error, KafkaException) else error.__cause__
@@ -233,6 +243,7 @@ class LastingProducer:
         """
         with self._lock:
             client, self.client = self.client, cast("Producer", _ClosedProducer())
+        self._stranded.reset()
         with suppress(KafkaException, SystemError):  # after a fatal error
             if len(client):
                 client.purge()
@@ -291,6 +302,12 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
         base["fetch.max.bytes"] = _FETCH_BYTES
     with mapped("making a consumer"):
         return _create(Consumer, _properties(config, "consumer", base, tuning, _dotted(properties)))
+
+
+def stranded_check(config: Config) -> StrandedCheck:
+    """A check for one client that is used for long."""
+    slow = {"reconnect_backoff_ms": 2000, "reconnect_backoff_max_ms": 2000}
+    return StrandedCheck(partial(admin, config, **slow), config.topic("layout"))
 
 
 class _ReportingAdmin(AdminClient):

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from math import inf
+from typing import Any
 from weakref import ref
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
@@ -317,14 +318,20 @@ class Follower:
             tuning = self._tuning
             try:
                 with closing(clients.consumer(self._config, tuning)) as consumer:
-                    self._begin(consumer)
-                    while tuning is self._tuning and self._is_needed():
-                        self._step(consumer)
+                    self._follow(consumer, tuning)
             except HeadwaterError as error:
                 if str(error) != str(self.failure):
                     log.warning("not following events for now: %s", error)
                 self._fail(None if isinstance(error, RetryableError) else error)
                 self._closed.wait(_AGAIN_S)
+
+    def _follow(self, consumer: Consumer, tuning: dict[str, Any]) -> None:
+        """Read until another consumer is needed, or none."""
+        stranded = clients.stranded_check(self._config)
+        self._begin(consumer)
+        while tuning is self._tuning and self._is_needed():
+            if not self._step(consumer) and stranded.finds(consumer):
+                return
 
     def _is_needed(self) -> bool:
         with self.lock:
@@ -355,7 +362,8 @@ class Follower:
         with suppress(KafkaException):
             consumer.list_topics(self._topic, timeout=_ASK_S)
 
-    def _step(self, consumer: Consumer) -> None:
+    def _step(self, consumer: Consumer) -> bool:
+        """Read once; whether anything came."""
         if self._doubts_leaders:
             self._doubts_leaders = False
             clients.LeaderSearch(consumer).ask(self._topic)
@@ -369,6 +377,7 @@ class Follower:
                     self._reposition(consumer, number)
                 elif not is_retryable(error):
                     raise to_headwater(error, _DOING)
+        return bool(messages)
 
     def _assign(self, consumer: Consumer) -> None:
         with self.lock:

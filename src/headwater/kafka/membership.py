@@ -78,6 +78,7 @@ class GroupMember:
         self._tuning = tuning
         self._assigned, self._revoked, self._lost = on_assign, on_revoke, on_lost
         self.joined = False
+        self._stranded = clients.stranded_check(config)
         self._join(config.kafka.get("group.protocol") or _offered_protocol(config))
 
     def read(self, timeout_s: float, most: int) -> list[Message]:
@@ -91,6 +92,8 @@ class GroupMember:
             if error is not None and (error.code() in _HOPELESS or error.fatal()):
                 self._fail(_describe(error), try_classic=_needs_classic(error))
                 return []
+        if not messages and self._stranded.finds(self.consumer):
+            self._fail("its client does not reconnect; restart this process", try_classic=False)
         if not self.joined and time.monotonic() >= self._check_at_s:
             self._check_joined()
         return messages

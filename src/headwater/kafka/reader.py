@@ -10,6 +10,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import groupby
 from typing import Any, NoReturn, TypeVar, cast
 from weakref import WeakSet
@@ -26,7 +27,7 @@ from confluent_kafka import (
 from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import RetryableError, TopicMismatch, Unavailable, Unprovable
-from headwater.kafka.clients import LeaderSearch, consumer
+from headwater.kafka.clients import LeaderSearch, consumer, stranded_check
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.threads import check_cancelled
 
@@ -34,7 +35,7 @@ log = logging.getLogger("headwater.reader")
 
 T = TypeVar("T")
 
-_BATCH = 2000
+BATCH = 2000
 _LOOK_S = 0.05
 _ASK_S = 0.5
 # A leader that answers does so within milliseconds; one that is gone is asked for so long first.
@@ -70,7 +71,9 @@ class Reader:
     """One consumer, assigned by hand to what is read. Not for use by two threads."""
 
     def __init__(self, config: Config, tuning: dict[str, Any]) -> None:
-        self._consumer: Consumer = consumer(config, tuning)
+        self._connect = partial(consumer, config, tuning)
+        self._consumer: Consumer = self._connect()
+        self._stranded = stranded_check(config)
         self._timeout_s = config.read_timeout.total_seconds()
         self._retries = math.inf if config.retries is None else config.retries
         self._starts: Mapping[int, int] = {}
@@ -108,7 +111,7 @@ class Reader:
                 return
         assert stop is not None
         # A fetch returns whole batches of the producer, so there may be more than is wanted.
-        most = _BATCH if until is None else min(_BATCH, stop - start)
+        most = BATCH if until is None else min(BATCH, stop - start)
         with self._assigned(topic, {partition: start}, where):
             yield []
             for _, batch, _ in self._read(topic, {partition: stop}, until is None, where, most):
@@ -152,7 +155,7 @@ class Reader:
         stops: Mapping[int, int | None],
         whole: bool,
         where: str,
-        most: int = _BATCH,
+        most: int = BATCH,
     ) -> Iterator[tuple[int, list[Message], bool]]:
         """Batches of up to ``most`` records up to where each partition stops, None for its end;
         ``whole``: and what came along with the last.
@@ -165,6 +168,7 @@ class Reader:
             now = time.monotonic()
             if not batches and not ends:
                 search.waited(topic, now - heard)
+                self._check_stranded(where)
                 if now > heard + self._timeout_s:
                     raise Unavailable(f"{where}: no answer in {self._timeout_s:g} s; try again")
             if None in left.values() and now > began + _BUSY_S:
@@ -186,6 +190,13 @@ class Reader:
                 yield partition, [], True
             if batches:  # not before: what others did with them is no silence
                 heard = time.monotonic()
+
+    def _check_stranded(self, where: str) -> None:
+        if self._stranded.finds(self._consumer):
+            old, self._consumer = self._consumer, self._connect()
+            self._asked.clear()
+            old.close()
+            raise Unavailable(f"{where}: the connection was lost, and is made anew; try again")
 
     def _leave(self, topic: str, partition: int, left: dict[int, int | None], where: str) -> None:
         del left[partition]
@@ -309,6 +320,7 @@ class Reader:
             else:
                 if found is not None:
                     return found
+            self._check_stranded(where)
             left = deadline - time.monotonic()
             missing = self._look_for_leaders(asked.topic, asked.partition)
             fault = to_headwater(cause, where)
@@ -338,6 +350,7 @@ class Reader:
 
     def close(self) -> None:
         """Give the connections back."""
+        self._stranded.reset()
         self._consumer.close()
 
     def _next(self, where: str, most: int) -> tuple[dict[int, list[Message]], dict[int, int]]:
@@ -369,7 +382,7 @@ class Reader:
 
 
 def read_batch(
-    consumer: Consumer, timeout_s: float, doing: str, most: int = _BATCH
+    consumer: Consumer, timeout_s: float, doing: str, most: int = BATCH
 ) -> list[Message]:
     """Up to ``most`` messages that a consumer has, waiting up to ``timeout_s`` for the first. Ends
     of partitions and errors are among them.

@@ -13,13 +13,12 @@ from collections.abc import Mapping
 from contextlib import closing
 from typing import Any
 
-from confluent_kafka import Consumer, Message, TopicPartition
+from confluent_kafka import Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TerminalError
-from headwater.kafka import clients
+from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import mapped
-from headwater.kafka.reader import read_batch
 
 log = logging.getLogger("headwater.kafka")
 
@@ -108,7 +107,7 @@ class SharedConsumer:
 
     def _run(self) -> None:
         try:
-            with closing(clients.consumer(self._config, self._tuning)) as consumer:
+            with closing(AssignedConsumer(self._config, self._tuning, _DOING)) as consumer:
                 while not self._stop.is_set():
                     self._poll(consumer)
         except HeadwaterError as error:
@@ -122,16 +121,18 @@ class SharedConsumer:
         for queue in self._queues.copy().values():
             queue.fail(error)
 
-    def _poll(self, consumer: Consumer) -> None:
-        queues = self._queues.copy()
+    def _poll(self, consumer: AssignedConsumer) -> None:
+        queues, client = self._queues.copy(), consumer.client
         try:
             with mapped(_DOING):
                 self._adjust(consumer, queues)
-            messages = read_batch(consumer, _POLL_S, _DOING)
+            messages = consumer.read(_POLL_S)
         except RetryableError as error:
             log.warning("%s; retrying", error)
             self._stop.wait(_POLL_S)
             return
+        if consumer.client is not client:
+            self._paused.clear()
         batches: defaultdict[str | None, list[Message]] = defaultdict(list)
         for message in messages:
             batches[message.topic()].append(message)
@@ -140,14 +141,14 @@ class SharedConsumer:
             for queue in [queues[topic]] if topic else queues.values():
                 queue.put(batch)
 
-    def _adjust(self, consumer: Consumer, queues: Mapping[str, TopicQueue]) -> None:
+    def _adjust(self, consumer: AssignedConsumer, queues: Mapping[str, TopicQueue]) -> None:
         if new := [topic for topic in queues if topic not in self._assigned]:
-            consumer.incremental_assign([place for topic in new for place in queues[topic].places])
+            consumer.add([place for topic in new for place in queues[topic].places])
             self._assigned.update(new)
         for topic, queue in queues.items():
             if topic not in self._paused and queue.size_bytes > self._queued_bytes:
-                consumer.pause(queue.places)
+                consumer.client.pause(queue.places)
                 self._paused.add(topic)
             elif topic in self._paused and queue.size_bytes <= self._queued_bytes // 2:
-                consumer.resume(queue.places)
+                consumer.client.resume(queue.places)
                 self._paused.remove(topic)

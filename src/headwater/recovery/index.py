@@ -7,13 +7,14 @@ import threading
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
+from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
-from headwater.kafka.reader import Reader, ReaderPool, read_batch
+from headwater.kafka.reader import Reader, ReaderPool
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 from headwater.wire import codec
@@ -141,7 +142,7 @@ class IndexFollower:
 
     def __init__(self, config: Config, partitions: int, skips: set[bytes]) -> None:
         self._config = config
-        self._consumer: Consumer = clients.consumer(config, _TUNING)
+        self._consumer = AssignedConsumer(config, _TUNING, "following the index")
         self._partitions = [IndexPartition(skips=skips) for _ in range(partitions)]
         self._behind = set(range(partitions))
         self._ends: dict[int, int] = {}
@@ -149,13 +150,9 @@ class IndexFollower:
         self._ready = threading.Event()
         self._stop = threading.Event()
         self._failure: HeadwaterError | None = None
-        with mapped("following the index"):
-            self._consumer.assign(
-                [
-                    TopicPartition(config.topic("index"), p, OFFSET_BEGINNING)
-                    for p in range(partitions)
-                ]
-            )
+        self._consumer.assign(
+            [TopicPartition(config.topic("index"), p, OFFSET_BEGINNING) for p in range(partitions)]
+        )
         self._thread = threading.Thread(target=self._run, name="headwater-index", daemon=True)
         self._thread.start()
 
@@ -191,7 +188,7 @@ class IndexFollower:
     def _run(self) -> None:
         try:
             while not self._stop.is_set():
-                self._take(read_batch(self._consumer, _POLL_S, "following the index"))
+                self._take(self._consumer.read(_POLL_S))
         except HeadwaterError as error:
             log.error("stopped following the index, recoveries will fail: %s", error)
             self._failure = error
@@ -217,6 +214,7 @@ class IndexFollower:
         if self._ends.get(partition, -1) < 0:
             place = TopicPartition(self._config.topic("index"), partition)
             with mapped("following the index"):
-                self._ends[partition] = self._consumer.get_watermark_offsets(place, cached=True)[1]
+                _, end = self._consumer.client.get_watermark_offsets(place, cached=True)
+            self._ends[partition] = end
         if 0 <= self._ends[partition] <= offset:
             self._behind.discard(partition)

@@ -1,0 +1,58 @@
+"""A consumer that follows partitions for long, without a group."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from confluent_kafka import Consumer, Message, TopicPartition
+
+from headwater.config import Config
+from headwater.kafka import clients
+from headwater.kafka.errors import mapped
+from headwater.kafka.reader import BATCH, read_batch
+
+
+class AssignedConsumer:
+    """Reads the partitions that it is assigned. A ``client`` that is stranded is replaced by one
+    that continues at its positions. ``doing`` begins its errors. For one thread.
+    """
+
+    def __init__(self, config: Config, tuning: dict[str, Any], doing: str) -> None:
+        self._config, self._tuning, self._doing = config, tuning, doing
+        self._starts: list[TopicPartition] = []
+        self._stranded = clients.stranded_check(config)
+        self.client: Consumer = clients.consumer(config, tuning)
+
+    def assign(self, starts: Sequence[TopicPartition]) -> None:
+        """Read from these offsets, and no other partitions."""
+        with mapped(self._doing):
+            self.client.assign(list(starts))
+        self._starts = list(starts)
+
+    def add(self, starts: Sequence[TopicPartition]) -> None:
+        """Read further partitions."""
+        with mapped(self._doing):
+            self.client.incremental_assign(list(starts))
+        self._starts += starts
+
+    def read(self, timeout_s: float, most: int = BATCH) -> list[Message]:
+        """As :func:`read_batch`."""
+        messages = read_batch(self.client, timeout_s, self._doing, most)
+        if not messages and self._stranded.finds(self.client):
+            self._replace()
+        return messages
+
+    def _replace(self) -> None:
+        old = self.client
+        with mapped(self._doing):
+            reached = zip(self._starts, old.position(self._starts), strict=True)
+            starts = [start if place.offset < 0 else place for start, place in reached]
+            self.client = clients.consumer(self._config, self._tuning)
+            self.assign(starts)
+            old.close()
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._stranded.reset()
+        self.client.close()

@@ -1,0 +1,86 @@
+"""Clients that never reconnect by themselves, although brokers answer."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+
+import headwater
+from headwater.errors import ConfigError, InDoubt, RetryableError
+from headwater.fleet.feed import Feed, Sender, shared_consumer
+from headwater.kafka import stranded
+from headwater.kafka.membership import Membership
+from headwater.kafka.topics import connect_fleet
+from headwater.local import LocalKafka
+from headwater.local.ports import _free_ports
+from tests.support.clusters import fresh_config
+from tests.support.processes import PATIENCE_S, eventually
+
+pytestmark = [pytest.mark.kafka, pytest.mark.long]
+
+
+def again(call):
+    until_s = time.monotonic() + PATIENCE_S
+    while time.monotonic() < until_s:
+        with suppress(RetryableError, InDoubt):
+            return call()
+    return call()
+
+
+def keys_until(feed, last):
+    keys = []
+
+    def arrived():
+        keys.extend(message.key() for message in feed.read(0.05))
+        return last in keys
+
+    eventually(arrived, PATIENCE_S, f"{last} is read")
+    return keys
+
+
+def test_each_kind_of_client_continues_or_reports_it(tmp_path, monkeypatch):
+    """Only a race strands a client. Here none may bootstrap again, and the broker moves."""
+    monkeypatch.setattr(stranded, "_EVERY_S", 0.3)
+    monkeypatch.setattr(stranded, "_SUSPECT_EVERY_S", 0.3)
+    port = next(_free_ports("127.0.0.1"))
+    with ExitStack() as stack:
+        before = stack.enter_context(LocalKafka(data_dir=tmp_path))
+        after = LocalKafka(data_dir=tmp_path, port=port)
+        stack.callback(after.stop)
+        config = fresh_config(before, partitions=1).with_(
+            bootstrap_servers=f"{before.bootstrap_servers},127.0.0.1:{port}",
+            kafka={"metadata.recovery.strategy": "none"},
+        )
+        connect_fleet(config)
+        sender, shared = Sender(config), stack.enter_context(closing(shared_consumer(config)))
+        stack.callback(sender.disconnect)
+        feeds = [stack.enter_context(closing(Feed(config, "audit", via=v))) for v in (None, shared)]
+        shared.start()
+        group = stack.enter_context(closing(Membership(config, "group", "audit")))
+        eventually(lambda: group.poll(0.05) or group.owned, PATIENCE_S, "it has joined")
+        sender.put("audit", "before", None)
+        assert [keys_until(feed, b"before") for feed in feeds] == [[b"before"]] * 2
+        hw = stack.enter_context(headwater.connect(config, follow_index=True))
+        agent = stack.enter_context(hw.agent("a"))
+        with agent.change() as state:
+            state.step = 1
+        watch = hw.watch("a", timeout=PATIENCE_S)
+        assert next(watch).state.step == 1
+
+        before.stop()
+        after.start()
+
+        def change():
+            agent.flush()
+            with agent.change() as state:
+                state.step = 2
+
+        with ThreadPoolExecutor(1) as pool:
+            seen = pool.submit(lambda: next(watch).state.step)
+            again(change)
+            assert seen.result() == again(lambda: hw.recover("a")).state.step == 2
+        again(lambda: sender.put("audit", "after", None))
+        assert [keys_until(feed, b"after") for feed in feeds] == [[b"after"]] * 2
+        with pytest.raises(ConfigError, match="does not reconnect"):
+            eventually(lambda: group.poll(0.05), PATIENCE_S, "the member reports it")
