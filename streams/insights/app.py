@@ -67,13 +67,26 @@ class PausedSeekConsumer(Consumer):
     """Pauses streams until their start offsets are set.
 
     Faust resumes them earlier. It then marks a record that arrives in between as read, and drops
-    the records before it: every restart of a worker lost samples.
+    the records before it: every restart of a worker lost samples. It also drops what it fetches
+    during the pause, and seeks back only in partitions that have a committed offset.
     """
 
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._fetching = asyncio.Lock()
+
     async def perform_seek(self) -> None:
-        """Pause all streams and seek to the committed offsets; the caller resumes them."""
+        """Pause all streams and seek to their start offsets; the caller resumes them."""
         self.stop_flow()
-        await super().perform_seek()
+        async with self._fetching:
+            await super().perform_seek()
+            streams = (tp for tp in self.assignment() if not self._is_changelog_tp(tp))
+            if new := [tp for tp in streams if self._committed_offset[tp] is None]:
+                await self.seek_wait(await self.earliest_offsets(*new))
+
+    async def _getmany(self, *args: Any, **options: Any) -> Any:
+        async with self._fetching:
+            return await super()._getmany(*args, **options)
 
     async def _commit_offsets(self, *args: Any, **options: Any) -> Any:
         # The offsets are chosen by now, and Faust flushes its producer next.

@@ -30,10 +30,30 @@ from headwater.kafka.topics import connect_fleet
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 from tests.support.clusters import Kafka, fresh_config
-from tests.support.processes import Program, Programs, eventually, programs
+from tests.support.processes import Program, Programs, environment, eventually, programs
+
+pytestmark = pytest.mark.kafka
 
 ARGUMENTS = ["--window-ms", "1000", "--sliding-ms", "4000"]
 SECONDS = 20
+# A worker's fetch returns while it still seeks to the committed offsets.
+SLOW_SEEK = """
+import asyncio
+from aiokafka import AIOKafkaConsumer
+from aiokafka.consumer.fetcher import Fetcher
+
+def delay(owner, name, seconds):
+    method = getattr(owner, name)
+
+    async def delayed(*args, **options):
+        await asyncio.sleep(seconds)
+        return await method(*args, **options)
+
+    setattr(owner, name, delayed)
+
+delay(Fetcher, "fetched_records", 0.2)
+delay(AIOKafkaConsumer, "seek_to_committed", 0.5)
+"""
 
 
 @dataclass(frozen=True)
@@ -165,7 +185,9 @@ def running(configs: tuple[Config, Config], tmp_path: Path) -> Iterator[list[Pro
 
 def start(under: Programs, name: str) -> Program:
     """Insights, supervised."""
-    return under.start(name, "streams.insights", ARGUMENTS)
+    (under.directory / "sitecustomize.py").write_text(SLOW_SEEK)
+    paths = f"{under.directory}:{environment(under.config)['PYTHONPATH']}"
+    return under.start(name, "streams.insights", ARGUMENTS, PYTHONPATH=paths)
 
 
 def worker(program: Program) -> psutil.Process | None:
