@@ -14,6 +14,8 @@ from headwater.states import StateStore, TierStates, open_states
 from headwater.tiers import open_tier
 from tests.support.clusters import Kafka, fresh_config
 
+pytestmark = pytest.mark.kafka
+
 Address = tuple[str, Config | None]
 
 

@@ -19,6 +19,8 @@ from tests.support.living import node_in_process
 from tests.support.stored import assert_whole, command, installed, saved
 from tools.write_fixture import hashes, read_fixture, rendered
 
+pytestmark = pytest.mark.kafka
+
 FORMATS = range(1, FORMAT + 1)
 UNCHANGED = range(OLDEST_FORMAT, FORMAT + 1)
 

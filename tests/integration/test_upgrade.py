@@ -35,6 +35,8 @@ from tools.write_fixture import (
     say,
 )
 
+pytestmark = pytest.mark.kafka
+
 DATA = "events snapshots index checkpoints"
 
 

@@ -42,6 +42,7 @@ class FakeSession:
     version, size_bytes = 1, 10
     recovered = None
     _document = new_document()
+    _blocked = None
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
     def __init__(self, agent_id: str, epoch: int) -> None:

@@ -37,7 +37,11 @@ class Log:
 
 
 NO_WAITS = SimpleNamespace(
-    due_in_s=float, begin=lambda: True, end=lambda r: r, end_async=lambda r: asyncio.sleep(0, r)
+    due_in_s=float,
+    begin=lambda: True,
+    end=lambda r: r,
+    end_async=lambda r: asyncio.sleep(0, r),
+    is_deleted=False,
 )
 
 
