@@ -67,9 +67,8 @@ def transact_soon(hw: Client, agent: Session, value: object) -> None:
     eventually(lambda: attempt(hw, agent, value), PATIENCE_S, f"transaction {value} is committed")
 
 
-@pytest.mark.parametrize(
-    "delays_s", [(0.004,), pytest.param((0.0, 0.002, 0.008, 0.016), marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("delays_s", [(0.004,), (0.0, 0.002, 0.008, 0.016)])
 def test_the_coordinator_is_killed_during_a_commit(
     hw: Client, cluster: LocalKafka, monkeypatch: pytest.MonkeyPatch, delays_s: tuple[float, ...]
 ) -> None:
