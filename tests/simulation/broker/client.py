@@ -259,6 +259,8 @@ class Client:
             partitions = self.cluster.topics.get(name, ())
             leaders = {p: p.leader_known_to(node) for p in partitions}
             known = {p: leader for p, leader in leaders.items() if leader is not None}
+            if len(known) < len(leaders):  # a broker learns of a new topic as a whole
+                known = {}
             if known or topic is not None:
                 found[name] = known
         return found, self.cluster.registered()
