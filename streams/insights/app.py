@@ -67,8 +67,8 @@ class PausedSeekConsumer(Consumer):
     """Pauses streams until their start offsets are set.
 
     Faust resumes them earlier. It then marks a record that arrives in between as read, and drops
-    the records before it: every restart of a worker lost samples. It also drops what it fetches
-    during the pause, and seeks back only in partitions that have a committed offset.
+    the records before it, so a restart would lose samples. It also drops what it fetches during the
+    pause, and seeks back only in partitions that have a committed offset.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
