@@ -441,14 +441,16 @@ class World:
                     raise BrokenPromise(f"{agent_id} does not run: {hw.locate(agent_id)}")
                 self.sim.sleep(0.5)
             self._check_state(hw, self.ledgers[agent_id])
-        self._check_failures()
+        self._check_failures(hw)
 
-    def _check_failures(self) -> None:
+    def _check_failures(self, hw: headwater.Client) -> None:
         """No client or service is reported as failed any more: others have its agents, or do its
-        work. Nodes may have other names now.
+        work. Nodes may have other names now. An agent without a kind waits for a program to open
+        it, so the judge does.
         """
         table, feed = FailureTable(), Feed(self.config("judge"), "recovery")
         deadline = self.sim.now + HOSTED_S
+        opened: set[str] = set()
         while True:
             for message in feed.read(0.5):
                 if (event := decoded(FailureEvent, message)) is not None:
@@ -457,6 +459,11 @@ class World:
             left = [event for event in reported if not nodes_of(event.component)]
             if feed.caught_up and not left:
                 return
+            owned = [each for event in left for each in event.context.get("owned", {}).items()]
+            for agent_id in sorted({agent_id for agent_id, kind in owned if not kind} - opened):
+                opened.add(agent_id)
+                with hw.agent(agent_id, timeout=timedelta(seconds=20)):
+                    pass
             if self.sim.now > deadline:
                 raise BrokenPromise(f"a failure does not end: {left[0].description}")
 

@@ -116,7 +116,8 @@ class Flight:
 
     ``interrupted`` is set while a record is handed to the producer and the session advances. It
     stays set where an exception, which can come from a signal at any instruction, ends that early:
-    then it is not known whether the record was sent.
+    then it is not known whether the record was sent. ``sending`` is that record, also once it is
+    settled, since the session's state does not have it yet.
     """
 
     __slots__ = (
@@ -128,6 +129,7 @@ class Flight:
         "interrupted",
         "next_offset",
         "queue",
+        "sending",
     )  # fmt: skip
 
     def __init__(self, lease: Lease, generation: int, *, interrupted: bool = False) -> None:
@@ -137,6 +139,7 @@ class Flight:
         self.queue: deque[Pending] = deque()
         self.doubt: Pending | None = None
         self.interrupted = interrupted
+        self.sending: Pending | None = None
         self.frozen = False
         self.next_offset = 0
         """After the last record that was settled."""
@@ -152,12 +155,13 @@ class Flight:
         self.interrupted = True
         pending = Pending(self, chain_hash, version, checkpoint_id, caller)
         self.queue.append(pending)
+        self.sending = pending
         return pending
 
     def withdraw(self) -> None:
         """Forget the newest record, which was certainly not sent."""
         self.queue.pop()
-        self.interrupted = False
+        self.interrupted, self.sending = False, None
 
     @property
     def reported(self) -> bool:
@@ -201,10 +205,8 @@ class Flight:
 
     def failed_for(self, caller: Caller) -> Pending | None:
         """A record of ``caller`` that was not acknowledged, or whose sending was interrupted."""
-        left = tuple(self.queue)
-        failed = [p for p in left if p.delivery is Delivery.FAILED]
-        failed += left[-1:] if self.interrupted and not self.frozen else ()
-        return next((p for p in failed if p.caller is caller), None)
+        failed = [p for p in tuple(self.queue) if p.delivery is Delivery.FAILED]
+        return next((p for p in (*failed, self.sending) if p and p.caller is caller), None)
 
     def suspect(self, pending: Pending) -> None:
         """The wait for ``pending`` ended early: nothing may follow before it is settled."""

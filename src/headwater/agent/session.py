@@ -370,7 +370,7 @@ class Session(WritingSession):
             self._close_draft()
         else:
             self._install(document)
-        flight.interrupted = False
+        flight.interrupted, flight.sending = False, None
         return pending
 
     def _settle(self, pending: Pending, level: Level) -> None:
@@ -481,6 +481,8 @@ class Session(WritingSession):
             self._causality.recovered(self._partition, claim.recovered.next_offset)
             self._install(claim.recovered.agent.document)
             self._unreported.add(*(p for p in left if not (p.settled or p.dropped)))
+            if (unknown := self._flight.sending) is not None and unknown.settled:
+                self._unreported.add(unknown)
             settled(left, applied)
             self._tried, self._flight = [], Flight(self._context.lease, claim.generation)
         finally:

@@ -21,7 +21,7 @@ from headwater import EVENTUAL, STRONG, WEAK, Level
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.reads import ReadOptions, Reads
-from headwater.errors import ChangesDropped, Conflict, RetryableError
+from headwater.errors import ChangesDropped, Conflict, InDoubt, RetryableError, Unavailable
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 
@@ -174,6 +174,11 @@ def check(process: MemoryProcess, session: Session | UnclaimedSession, where: st
     assert not process.log.look(AGENT).head.owned, where
 
 
+def await_reports(process: MemoryProcess, session: Session) -> None:
+    """Take the delivery reports of all that was sent."""
+    process.context.publisher.wait(lambda: session._flight.reported, 0.01)
+
+
 def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool) -> None:
     """Interrupt a step at each of its statements in turn: it was made or it was not."""
     session = open_with_a_message(process, claim=claim)
@@ -190,11 +195,15 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
         # reading the state of a session in doubt does not take its change back.
         copied = session.copy()
         assert session._needs_settling or copied == process.log.look(AGENT).state, where
+        if claim and number % 2:  # the acknowledgement arrives before the program continues
+            await_reports(process, session)
         try:
             with session.change():
                 pass
         except RetryableError:
             settle(session)
+        else:
+            assert session.copy() == copied, where
         assert session.copy() in made, where
         assert session.copy() == process.log.look(AGENT).state, where
         check(process, session, where)
@@ -225,6 +234,31 @@ def test_an_interrupted_flush_is_done_by_the_next_one(process: MemoryProcess) ->
         assert session.state.messages == ["kept"], where
         check(process, session, where)
     assert number > 50
+
+
+@pytest.mark.parametrize("flush_fails", [False, True])
+def test_replace_does_not_overwrite_an_interrupted_change(process, monkeypatch, flush_fails):
+    """The change is acknowledged, but the session's state does not have it yet."""
+
+    def fail(error, *_):
+        raise error
+
+    session = open_with_a_message(process)
+    with monkeypatch.context() as patch, pytest.raises(SoftTimeLimit):
+        patch.setattr(
+            "headwater.crash.hook", lambda at: at == "session.after_send" and fail(SoftTimeLimit)
+        )
+        append(session, "interrupted")
+    await_reports(process, session)
+    if flush_fails:
+        with monkeypatch.context() as patch, pytest.raises(Unavailable):
+            patch.setattr("headwater.agent.session.claim_again", partial(fail, Unavailable("down")))
+            session.flush()
+    with pytest.raises(InDoubt):
+        replace(session)
+    assert session.flush().applied == (2,)
+    replace(session)
+    assert process.log.look(AGENT).state.messages == ["kept", "interrupted", "replaced"]
 
 
 def test_a_session_without_claim_interrupted_at_any_statement(process: MemoryProcess) -> None:
