@@ -41,6 +41,7 @@ _READ_S = 0.2
 # A repeated command gets a new reply, so older ones are not needed.
 _REPLIES_MS = 600_000
 _REPLIES_MAX = 20_000
+_STARTS_KEPT = 4
 _METRICS_MS = 300_000
 _DAY_MS = 86_400_000
 _LOST_LEASES = 5
@@ -50,8 +51,8 @@ _NODES = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
 
 @dataclass(frozen=True, slots=True)
 class StartedAgent:
-    """The last START command for an agent: the node, the kind, and when it was issued and read; 0
-    if that was before this instance started.
+    """A START command for an agent: the node, the kind, and when it was issued and read; 0 if that
+    was before this instance started.
     """
 
     node_id: str
@@ -77,7 +78,8 @@ class FleetView:
         self._by_partition: defaultdict[int, set[str]] = defaultdict(set)
         self._escalations: dict[str, Escalation] = {}
         self._replies: dict[str, list[CommandReply]] = {}
-        self._started: dict[str, StartedAgent] = {}
+        # The last few commands for each agent, the newest last.
+        self._started: dict[str, tuple[StartedAgent, ...]] = {}
         self._metrics: dict[tuple[str, str], Metric] = {}
         self._exhausting: set[str] = set()
         self._strikes: dict[str, tuple[int, int]] = {}
@@ -254,13 +256,22 @@ class FleetView:
         not changed since; with their kinds. A node that crashes at once publishes no routes.
         """
         with self._changed:
-            commanded = {a: s for a, s in self._started.items() if s.node_id == node_id}
+            commanded = {a: s[-1] for a, s in self._started.items() if s[-1].node_id == node_id}
             return {
                 agent: started.kind
                 for agent, started in commanded.items()
                 if started.read_s < until_s
                 and (route := self._routes.get(agent)) is not None
                 and route.updated_at < started.at_ms
+            }
+
+    def sent_to(self, node_id: str, since_s: float, until_s: float) -> set[str]:
+        """Agents that a START command sent to this node in that time, wherever they are now."""
+        with self._changed:
+            return {
+                agent
+                for agent, starts in self._started.items()
+                if any(s.node_id == node_id and since_s <= s.read_s < until_s for s in starts)
             }
 
     def failed_since(self, node_id: str, since_s: float) -> bool:
@@ -313,12 +324,14 @@ class FleetView:
         """The nodes that a network partition isolates."""
         return frozenset(node for each in self.outcomes() for node in isolated_nodes(each))
 
-    def strikes(self) -> dict[str, int]:
+    def strikes(self, since_ms: int = 0) -> dict[str, int]:
         """For each agent, the number of nodes in a row that failed before it completed a step
-        there.
+        there; only for agents whose last strike was counted at ``since_ms`` or later.
         """
         with self._changed:
-            return {agent: count for agent, (_, count) in self._strikes.items() if count}
+            return {
+                a: count for a, (at, count) in self._strikes.items() if count and at >= since_ms
+            }
 
     def _failures_of(self, node_id: str) -> list[int]:
         since = wall_ms() - _DAY_MS
@@ -414,13 +427,14 @@ class FleetView:
         # Old commands and old heartbeats are read in any order.
         now_s = suspended_clock() if "commands" in self._complete else 0.0
         for agent in command.agents:
-            self._started.pop(agent.agent_id, None)
-            self._started[agent.agent_id] = StartedAgent(
-                command.node_id, agent.kind, command.issued_at, now_s
+            earlier = self._started.pop(agent.agent_id, ())
+            self._started[agent.agent_id] = (
+                *earlier[-_STARTS_KEPT:],
+                StartedAgent(command.node_id, agent.kind, command.issued_at, now_s),
             )
         since = command.issued_at - _REPLIES_MS
         for agent_id in list(self._started):
-            if self._started[agent_id].at_ms >= since:
+            if self._started[agent_id][-1].at_ms >= since:
                 break
             del self._started[agent_id]
 

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -160,9 +161,11 @@ class NodeFailureStrategy:
             simple = [agent for agent in simple if not mover.has_moved(agent)]
         self._move(context, mover, simple, rounds=1)
         if quarantined:
-            signal = self._killed_by(context, node_id, incarnation)
             suspects = quarantined
-            quarantined = confirmed_crashers(suspects, found["strikes"], self._limit, signal)
+            signal, other = self._other_causes(context, node_id, suspects)
+            quarantined = confirmed_crashers(
+                suspects, found["strikes"], self._limit, signal, other_suspect=other
+            )
             trial |= suspects - quarantined
         if quarantined:
             self._quarantine(context, node_id, mover, sorted(quarantined))
@@ -192,6 +195,7 @@ class NodeFailureStrategy:
             # Agents whose steps are unknown are not blamed, nor are paused ones.
             complete = process is not None and process.all_listed
             judged = [a for a in late if (complete or a in steps) and not _is_paused(context, a)]
+            judged += _passed_through(context, process, late)
             if process is not None and process.mode in LEAVING:  # it was shut down
                 judged = [a for a in judged if steps.get(a)]
             verdict = count_strikes(judged, steps, context.fleet.strikes(), self._limit)
@@ -200,8 +204,8 @@ class NodeFailureStrategy:
             detail = {
                 "agents": msgspec.to_builtins(dict(fitting(unrouted.items(), _FOUND_BYTES))),
                 "strikes": noted_strikes(verdict.strikes),
-                "quarantined": fitting(verdict.quarantined, _FOUND_BYTES),
-                "trial": fitting(verdict.trial, _FOUND_BYTES),
+                "quarantined": fitting((a for a in verdict.quarantined if a in late), _FOUND_BYTES),
+                "trial": fitting((a for a in verdict.trial if a in late), _FOUND_BYTES),
             }
             journal.note(FOUND, detail)
             context.note(
@@ -213,21 +217,26 @@ class NodeFailureStrategy:
             return late, detail
         return {**origins, **late}, known.detail
 
-    def _killed_by(self, context: RecoveryContext, node_id: str, incarnation: bytes) -> str:
+    def _other_causes(
+        self, context: RecoveryContext, node_id: str, suspects: Collection[str]
+    ) -> tuple[str, bool]:
         """A step: the signal that killed the failed process, as reported by the next process of its
-        node; empty if that does not start soon, or does not know.
+        node (empty if that does not start soon, or does not know); and whether an agent other than
+        the ``suspects`` has reached the limit since the process fell silent.
         """
-
-        def successor() -> NodeProcess | None:
-            process = context.fleet.process(node_id)
-            return process if process is not None and process.incarnation != incarnation else None
+        successor = partial(_successor, context, node_id, incarnation_of(context.failure))
 
         def ask(_: dict[str, Any]) -> dict[str, Any]:
             context.wait_for(lambda: successor() is not None, _RESTART_S)
             process = successor()
-            return {"signal": "" if process is None else process.beat.predecessor_killed_by}
+            since = context.fleet.strikes(context.failure.first_symptom_at).items()
+            return {
+                "signal": "" if process is None else process.beat.predecessor_killed_by,
+                "other": any(count >= self._limit and a not in suspects for a, count in since),
+            }
 
-        return str(context.step("killed-by", ask)["signal"])
+        done = context.step("killed-by", ask)
+        return str(done["signal"]), bool(done.get("other"))
 
     def _move(
         self, context: RecoveryContext, mover: AgentMover, agents: Sequence[str], *, rounds: int
@@ -342,16 +351,44 @@ def _is_paused(context: RecoveryContext, agent: str) -> bool:
     return route is not None and route.status is RouteStatus.PAUSED
 
 
+def _successor(context: RecoveryContext, node_id: str, incarnation: bytes) -> NodeProcess | None:
+    """The process that has replaced a failed one under its node's name."""
+    latest = context.fleet.process(node_id)
+    return latest if latest is not None and incarnation not in (b"", latest.incarnation) else None
+
+
+def _passed_through(
+    context: RecoveryContext, process: NodeProcess | None, left: Collection[str]
+) -> list[str]:
+    """Agents other than ``left`` that a failed process was given, and that have not completed a
+    step there or where they are now. Another recovery can move an agent on before the failure that
+    it caused is reported.
+    """
+    if process is None:
+        return []
+    fleet, successor = context.fleet, _successor(context, process.node_id, process.incarnation)
+    until_s = math.inf if successor is None else successor.first_s
+    given = fleet.sent_to(process.node_id, process.first_s, until_s).union(process.agents)
+
+    def is_unproved(agent: str) -> bool:
+        route = fleet.route(agent)
+        if route is None or route.status is not RouteStatus.RUNNING:
+            return False
+        places = filter(None, (process, fleet.process(route.node_id)))
+        return not any(agent in place.agents and place.agents[agent].step for place in places)
+
+    return [agent for agent in given.difference(left) if is_unproved(agent)]
+
+
 def affected(context: RecoveryContext, node_id: str, incarnation: bytes) -> Origins:
     """The agents of a failed process: by the routes to its node, by heartbeats for agents without a
     route, and by recent START commands.
     """
     fleet = context.fleet
-    latest = fleet.process(node_id)
-    back = latest is not None and bool(incarnation) and latest.incarnation != incarnation
-    until_s = latest.first_s if latest is not None and back else float("inf")
+    successor = _successor(context, node_id, incarnation)
+    until_s = math.inf if successor is None else successor.first_s
     # Earlier processes of the node may have failed, too, and left agents.
-    new = latest.incarnation if latest is not None and back else None
+    new = None if successor is None else successor.incarnation
     found = {
         route.agent_id: Origin.of(route)
         for route in fleet.routes(node_id)

@@ -7,6 +7,8 @@ them can be the cause. If several agents reach the limit together, none is quara
 twice as many strikes.
 
 The same holds if a signal like SIGSEGV killed the process: that may be a fault of the Kafka client.
+And it holds if another agent has reached the limit elsewhere since the process died: that one may
+have been there, too, and crashed it before any record said so.
 """
 
 from __future__ import annotations
@@ -54,8 +56,15 @@ def count_strikes(
 
 
 def confirmed_crashers(
-    agents: Iterable[str], strikes: Mapping[str, int], limit: int, signal: str
+    agents: Iterable[str],
+    strikes: Mapping[str, int],
+    limit: int,
+    signal: str,
+    *,
+    other_suspect: bool = False,
 ) -> set[str]:
-    """Which agents to quarantine, once it is known which signal, if any, killed the process."""
-    enough = 2 * limit if signal in IN_NATIVE_CODE else limit
+    """Which agents to quarantine, once it is known which signal, if any, killed the process, and
+    whether another agent has reached the limit since.
+    """
+    enough = 2 * limit if other_suspect or signal in IN_NATIVE_CODE else limit
     return {agent for agent in agents if strikes.get(agent, 0) >= enough}

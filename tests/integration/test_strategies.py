@@ -21,6 +21,7 @@ from headwater.fleet.audit import read_audit
 from headwater.fleet.feed import Feed, Sender
 from headwater.fleet.records import (
     Command,
+    CommandAgent,
     CommandKind,
     FailureEvent,
     FailureType,
@@ -344,6 +345,40 @@ def test_crashes_in_native_code_quarantine_after_six_nodes(
         for node in successors:
             node.die()
         assert len(successors) == 6
+
+
+@pytest.mark.parametrize("culprit", ["moved on", "quarantined"])
+def test_a_bystander_is_not_blamed_for_an_agent_that_has_left(config, detector, culprit):
+    """Another recovery took the culprit from the dead node before the failure was reported."""
+    kind = culprit.title().replace(" ", "")
+    killer, bystander = f"{kind}-killer", f"{kind}-bystander"
+    with (
+        scripted(config, f"{kind}-1", kinds=(kind,)) as (first,),
+        scripted(config, f"{kind}-2", f"{kind}-3", kinds=()) as (second, third),
+        healing(config, NodeFailureStrategy(limit=1)),
+        contextlib.closing(Routes(config)) as routes,
+    ):
+        first.has_many([bystander], kind=kind, step=0)
+        if culprit == "moved on":  # only the command shows that the node had it
+            with contextlib.closing(Sender(config)) as sender:
+                start = Command(
+                    command_id=killer, node_id=first.node_id, kind=CommandKind.START,
+                    agents=[CommandAgent(agent_id=killer, kind=kind)], issued_at=wall_ms(),
+                )  # fmt: skip
+                first.script = lambda *_: "it dies"
+                sender.put("commands", first.node_id, start)
+            eventually(lambda: first.obeyed, 30, "the node has the command")
+        first.die()
+        dead = death(first)
+        third.kinds = (kind,)
+        third.report_now()
+        second.has_many([killer], kind=kind, step=0)
+        if culprit == "quarantined":  # nothing shows it
+            second.die()
+            detector.report(death(second))
+            assert landing([third], killer, routes) is None
+        detector.report(dead)
+        assert landing([third], bystander, routes) is third
 
 
 def test_a_shutdown_gives_no_strike(config, detector):

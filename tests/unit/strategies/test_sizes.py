@@ -81,6 +81,9 @@ class FakeFleetView:
     def starting(self, node_id: str, until_s: float) -> dict[str, str]:
         return {}
 
+    def sent_to(self, node_id, since_s, until_s):
+        return set()
+
     def strikes(self) -> dict[str, int]:
         return {}
 
