@@ -186,6 +186,13 @@ class Flight:
             self.stop()
             return tuple(self.queue)
 
+    def unknown_to_callers(self) -> list[Pending]:
+        """Of a frozen flight: the records without an outcome, and one that was settled though its
+        sending was interrupted.
+        """
+        found = [p for p in self.queue if not (p.settled or p.dropped)]
+        return [*found, self.sending] if self.sending and self.sending.settled else found
+
     def reopen(self, pending: Pending) -> None:
         """Readers refuse the newest record, though it was acknowledged."""
         with self._lock:

@@ -480,9 +480,7 @@ class Session(WritingSession):
             self.recovered = claim.recovered
             self._causality.recovered(self._partition, claim.recovered.next_offset)
             self._install(claim.recovered.agent.document)
-            self._unreported.add(*(p for p in left if not (p.settled or p.dropped)))
-            if (unknown := self._flight.sending) is not None and unknown.settled:
-                self._unreported.add(unknown)
+            self._unreported.add(*self._flight.unknown_to_callers())
             settled(left, applied)
             self._tried, self._flight = [], Flight(self._context.lease, claim.generation)
         finally:
