@@ -117,6 +117,14 @@ def test_a_refused_login_does_not_wait_for_the_read_timeout(secured, login):
         asyncio.run(brokers_for_insights(config))
 
 
+def test_a_listener_for_another_protocol_is_unavailable_and_the_protocol_is_named(secured):
+    config = headwater.Config(
+        bootstrap_servers=secured.config(PLAIN).bootstrap_servers, read_timeout=timedelta(seconds=1)
+    )
+    with pytest.raises(Unavailable, match=r"security\.protocol=PLAINTEXT"):
+        headwater.connect(config).open()
+
+
 def test_a_provider_that_is_down_is_retryable(secured):
     with pytest.raises(Unavailable, match="503"):
         headwater.connect(secured.config(OIDC | {ENDPOINT: "https://PROVIDER/down"})).open()

@@ -355,7 +355,10 @@ def metadata(client: AdminClient, config: Config) -> ClusterMetadata:
 
 
 def _list_topics(client: AdminClient, config: Config, timeout_s: float) -> ClusterMetadata:
-    with mapped(f"asking {config.bootstrap_servers} for its topics"):
+    # A listener for another protocol closes the connection without a reason.
+    protocol = security_protocol(config.kafka)
+    doing = f"asking {config.bootstrap_servers} for its topics with security.protocol={protocol}"
+    with mapped(doing):
         return client.list_topics(timeout=timeout_s)
 
 
