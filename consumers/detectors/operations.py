@@ -83,7 +83,9 @@ class Contradiction:
 
 
 def find_contradiction(recorded: Sequence[RecordedOperation]) -> Contradiction | None:
-    """Check operations on one agent."""
+    """Check operations on one agent. A record that a producer has repeated counts once."""
+    first: dict[ClientOperation, RecordedOperation] = {}
+    recorded = [each for each in recorded if first.setdefault(each.operation, each) is each]
     found = _check(
         "no order of the versions explains these operations",
         [each for each in recorded if each.promises(STRONG) or each.operation.may_lack is not None],

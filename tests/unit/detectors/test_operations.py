@@ -70,6 +70,12 @@ def test_contradictions_of_recorded_operations(lines: list[str], wrong: list[int
     assert [each.offset for each in (found.operations if found else ())] == wrong
 
 
+def test_a_record_that_was_written_twice_is_one_operation():
+    """A producer can repeat a record after a timeout."""
+    (made,) = operations("ada changed 9, 0")
+    assert find_contradiction([made, replace(made, offset=1)]) is None
+
+
 def as_register(recorded: list[RecordedOperation]) -> list[Operation]:
     """The same for the general checker: each change is a compare-and-set from the version before.
     Clients that record nothing may have made the versions that no recorded change made.
