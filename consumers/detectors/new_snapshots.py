@@ -12,6 +12,7 @@ from confluent_kafka import KafkaError, Message, TopicPartition
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, to_headwater
+from headwater.kafka.reader import OUT_OF_RANGE
 from headwater.log.sealing import is_chunk_key
 from headwater.recovery import Recovery
 
@@ -22,7 +23,6 @@ log = logging.getLogger("headwater.detectors")
 _BATCH = 200
 _SHARE = 0.1
 _SAVED_S = 2.0
-_ENDS = frozenset({KafkaError._PARTITION_EOF, KafkaError._AUTO_OFFSET_RESET})
 
 
 class NewSnapshotChecker:
@@ -71,7 +71,9 @@ class NewSnapshotChecker:
     def _check(self, message: Message) -> tuple[str, str, str] | None:
         error, key, value = message.error(), message.key(), message.value()
         if error is not None:
-            if not is_retryable(error) and error.code() not in _ENDS:
+            if error.code() in OUT_OF_RANGE:  # the client has stopped fetching this partition
+                self._partitions = frozenset()
+            elif not is_retryable(error) and error.code() != KafkaError._PARTITION_EOF:
                 raise to_headwater(error, "following snapshots")
             return None
         if key is None or value is None or key.startswith(b"!") or is_chunk_key(key):

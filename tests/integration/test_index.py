@@ -6,15 +6,18 @@ import random
 from contextlib import closing
 
 import pytest
+from confluent_kafka import TopicPartition
 
 import headwater
+from consumers.detectors.new_snapshots import NewSnapshotChecker
 from headwater import Config
 from headwater.kafka import clients
+from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_topics
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots import POSITION_KEY
-from headwater.recovery import Failed, Recovered, index
+from headwater.recovery import Failed, Recovered, Recovery, index
 from headwater.recovery.index import IndexFollower
 from headwater.recovery.verify import Verified, verify
 from streams.snapshots.store import encode_position
@@ -106,3 +109,55 @@ def test_a_follower_becomes_ready_while_the_index_keeps_growing(headwater_kafka)
     grow()
     with closing(IndexFollower(config, 1, set())) as follower:
         eventually(lambda: grow() and follower._ready.is_set(), 30, "it has caught up")
+
+
+def beyond_the_end(monkeypatch, topic):
+    """The next read of a topic asks for an offset that the leader lacks, as a former one does."""
+    read, waiting = AssignedConsumer.read, [topic]
+
+    def read_far(consumer, *arguments):
+        if waiting:
+            consumer.assign([TopicPartition(waiting.pop(), 0, 1_000_000)])
+        return read(consumer, *arguments)
+
+    monkeypatch.setattr(AssignedConsumer, "read", read_far)
+    return lambda: not waiting
+
+
+def test_a_follower_continues_after_its_offset_was_out_of_range(headwater_kafka, monkeypatch):
+    config = fresh_config(headwater_kafka, partitions=1)
+    connect_topics(config)
+    producer = clients.producer(config)
+
+    def put(key):
+        producer.produce(config.topic("index"), b"entry", key, 0)
+        assert producer.flush(30) == 0
+
+    put(b"a")
+    with closing(IndexFollower(config, 1, set())) as follower:
+        assert b"a" in follower.partition(0).entries
+        eventually(beyond_the_end(monkeypatch, config.topic("index")), 30, "it has asked")
+        put(b"b")
+
+        def has_both():
+            entries = follower.partition(0).entries
+            assert b"a" in entries
+            return b"b" in entries
+
+        eventually(has_both, 30, "it follows again")
+
+
+def test_new_snapshots_are_checked_after_an_offset_was_out_of_range(headwater_kafka, monkeypatch):
+    config = fresh_config(headwater_kafka, partitions=1)
+    connect_topics(config)
+    producer = clients.producer(config)
+    with closing(Recovery(config, 1)) as recovery, closing(NewSnapshotChecker(recovery)) as checker:
+
+        def finds_damage():
+            checker.follow([0])
+            producer.produce(config.topic("snapshots"), b"damaged", b"a\x001-1", 0)
+            assert producer.flush(30) == 0
+            return checker.read(0.1)
+
+        beyond_the_end(monkeypatch, config.topic("snapshots"))
+        eventually(finds_damage, 30, "it checks again")

@@ -28,7 +28,7 @@ from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.outcomes import HEADER as TRANSACTION_HEADER
 from headwater.kafka.outcomes import headers_of
-from headwater.kafka.reader import MISSING, offset_of, read_batch
+from headwater.kafka.reader import OUT_OF_RANGE, offset_of, read_batch
 from headwater.log.past import PAST_HEADER, CausalPast, decode_past
 from headwater.log.records import StateChange, parse
 
@@ -373,7 +373,7 @@ class Follower:
             self._sweep(consumer)
         if messages := read_batch(consumer, _POLL_S, _DOING):
             for number, error in self._receive(messages):
-                if error.code() in MISSING or error.code() == KafkaError._LOG_TRUNCATION:
+                if error.code() in OUT_OF_RANGE:
                     self._reposition(consumer, number)
                 elif not is_retryable(error):
                     raise to_headwater(error, _DOING)

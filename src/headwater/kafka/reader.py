@@ -53,6 +53,8 @@ _SPARE_IDLE_S, _LAST_IDLE_S = 2.0, 10.0
 
 MISSING = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
 """The errors of a leader that does not have the next record."""
+OUT_OF_RANGE = MISSING | {KafkaError._LOG_TRUNCATION}
+"""Errors after which a consumer fetches a partition only if it is assigned anew."""
 
 
 class LogEndsEarlier(Unavailable):

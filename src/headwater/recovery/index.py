@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, Message, TopicPartition
 
+from headwater.clock import back_off
 from headwater.config import Config
-from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord
+from headwater.errors import HeadwaterError, RetryableError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
-from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, Reader, ReaderPool
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 from headwater.wire import codec
@@ -25,6 +28,8 @@ log = logging.getLogger("headwater.index")
 # more often, for as long as they live.
 _TUNING = clients.SCANS | {"fetch.wait.max.ms": 500}
 _POLL_S = 0.1
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
+_DOING = "following the index"
 # How many offsets a search for single records covers at first, and by what each step is larger.
 _FIRST_LOOK = 2048
 _FURTHER = 4
@@ -138,21 +143,17 @@ def _has_no_skips(position: bytes | None) -> bool:
 
 
 class IndexFollower:
-    """Follows all index partitions and holds them in memory, about 600 bytes an agent."""
+    """Follows all index partitions and holds them in memory, about 600 bytes an agent. After
+    an error it reads them anew.
+    """
 
     def __init__(self, config: Config, partitions: int, skips: set[bytes]) -> None:
         self._config = config
-        self._consumer = AssignedConsumer(config, _TUNING, "following the index")
         self._partitions = [IndexPartition(skips=skips) for _ in range(partitions)]
-        self._behind = set(range(partitions))
-        self._ends: dict[int, int] = {}
         self._lock = threading.Lock()
         self._ready = threading.Event()
         self._stop = threading.Event()
         self._failure: HeadwaterError | None = None
-        self._consumer.assign(
-            [TopicPartition(config.topic("index"), p, OFFSET_BEGINNING) for p in range(partitions)]
-        )
         self._thread = threading.Thread(target=self._run, name="headwater-index", daemon=True)
         self._thread.start()
 
@@ -161,8 +162,8 @@ class IndexFollower:
         timeout_s = self._config.read_timeout.total_seconds()
         if not self._ready.wait(timeout_s):
             raise Unavailable(f"reading the index took longer than {timeout_s:g} s; try again")
-        if self._failure is not None:
-            raise self._failure
+        if (failure := self._failure) is not None:
+            raise failure.with_traceback(None)
 
     def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
         """An agent's entry, and the offset where the tail of its events begins."""
@@ -183,38 +184,57 @@ class IndexFollower:
         """Stop following."""
         self._stop.set()
         self._thread.join()
-        self._consumer.close()
 
     def _run(self) -> None:
-        try:
-            while not self._stop.is_set():
-                self._take(self._consumer.read(_POLL_S))
-        except HeadwaterError as error:
-            log.error("stopped following the index, recoveries will fail: %s", error)
-            self._failure = error
-            self._ready.set()
+        failures = 0
+        while not self._stop.is_set():
+            began_s = time.monotonic()
+            try:
+                with closing(AssignedConsumer(self._config, _TUNING, _DOING)) as consumer:
+                    self._follow(consumer)
+            except RetryableError as error:
+                log.warning("reading the index anew: %s", error)
+            except HeadwaterError as error:
+                log.error("recoveries fail until the index can be read: %s", error)
+                self._failure = error
+                self._ready.set()
+            failures = failures + 1 if time.monotonic() - began_s < _LONGEST_PAUSE_S else 1
+            self._stop.wait(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S))
 
-    def _take(self, messages: list[Message]) -> None:
-        with self._lock:
-            for message in messages:
-                error = message.error()
-                if error is None:
-                    self._partitions[message.partition() or 0].take((message,))
-                    if self._behind:
-                        self._note_read(message.partition() or 0, message.offset() or 0)
-                elif error.code() == KafkaError._PARTITION_EOF:
-                    self._behind.discard(message.partition() or 0)
-                elif not is_retryable(error):
-                    raise to_headwater(error, "following the index")
-        if not self._behind:
-            self._ready.set()
+    def _follow(self, consumer: AssignedConsumer) -> None:
+        """Read from the beginning. Until the ends are reached, lookups use what was read before."""
+        topic = self._config.topic("index")
+        partitions = [IndexPartition(skips=each.skips) for each in self._partitions]
+        behind = dict.fromkeys(range(len(partitions)), -1)
+        consumer.assign([TopicPartition(topic, p, OFFSET_BEGINNING) for p in behind])
+        while not self._stop.is_set():
+            messages = consumer.read(_POLL_S)
+            with self._lock:
+                for message in messages:
+                    number, error = message.partition() or 0, message.error()
+                    if error is None:
+                        partitions[number].take((message,))
+                        if number in behind:
+                            _note_read(consumer, behind, message)
+                    elif error.code() == KafkaError._PARTITION_EOF:
+                        behind.pop(number, None)
+                    elif error.code() in OUT_OF_RANGE:
+                        raise LogEndsEarlier(f"{_DOING}: the leader lacks the next record")
+                    elif not is_retryable(error):
+                        raise to_headwater(error, _DOING)
+            if not behind and self._partitions is not partitions:
+                self._partitions, self._failure = partitions, None
+                self._ready.set()
 
-    def _note_read(self, partition: int, offset: int) -> None:
-        """The client reports an end only after an empty fetch, which a busy partition never has."""
-        if self._ends.get(partition, -1) < 0:
-            place = TopicPartition(self._config.topic("index"), partition)
-            with mapped("following the index"):
-                _, end = self._consumer.client.get_watermark_offsets(place, cached=True)
-            self._ends[partition] = end
-        if 0 <= self._ends[partition] <= offset:
-            self._behind.discard(partition)
+
+def _note_read(consumer: AssignedConsumer, behind: dict[int, int], message: Message) -> None:
+    """Update ``behind``, which has the end of each partition that was not read to it (-1: unknown).
+    The client reports an end only after an empty fetch, which a busy partition never has.
+    """
+    number = message.partition() or 0
+    if behind[number] < 0:
+        place = TopicPartition(message.topic() or "", number)
+        with mapped(_DOING):
+            _, behind[number] = consumer.client.get_watermark_offsets(place, cached=True)
+    if 0 <= behind[number] <= (message.offset() or 0):
+        del behind[number]
