@@ -202,6 +202,9 @@ class Faults:
 
     def _end(self, node: int, end: Callable[[int], None]) -> None:
         if not self._stopped:
+            # Also those that started meanwhile: a dead predecessor's request may arrive only now.
+            for proc in self.sim.processes:
+                self.world.disturb(proc, 0.0)
             end(node)
 
     def _fail_over(self, _: kernel.Process) -> None:
