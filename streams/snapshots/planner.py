@@ -239,10 +239,10 @@ class Planner:
         # The versions between the old chain and this snapshot end the old chain, or form a chain
         # from the empty state if there is none. If they are large compared with the state they are
         # left out: their events have them, which retention keeps for a day, and longer for
-        # checkpoints.
+        # checkpoints. That takes a snapshot that those events extend.
         first = draft.segments[0].head.version > chain.version + 1 or len(draft.segments) > 1
         bound = max(_ENDING_BYTES, _ENDING_SHARE * len(snapshot.payload))
-        costly = sum(draft.sizes) > bound
+        costly = sum(draft.sizes) > bound and not dirty.needs_older_events
         ending = [] if costly or not (chain.pointers or first) else self._increments(draft, 0).new
         return SnapshotPlan(
             dirty=dirty,
@@ -255,11 +255,16 @@ class Planner:
         )
 
     def _ending(self, dirty: ChangedAgent) -> list[Snapshot]:
-        """The last increments of the chain before the agent's state was replaced."""
-        chain = dirty.chain
-        segments = _with_changes(dirty.reset.before if dirty.reset else (), chain.version)
+        """The last increments of the chain before the agent's state was replaced. Without any, a
+        snapshot of the first of several restores, if the events after it extend no other.
+        """
+        chain, reset = dirty.chain, dirty.reset
+        segments = _with_changes(reset.before if reset else (), chain.version)
         if not segments:
-            return []
+            if reset is None or reset.first is None or not dirty.needs_older_events:
+                return []
+            agent = restored_agent(reset.first.head, reset.first.restored)
+            return [full_snapshot(agent, events_offset=reset.first.events_offset, **self._stamp)]
         draft = Draft(
             dirty=dirty,
             chain=chain,

@@ -81,11 +81,13 @@ class StateReader:
 
         if reset is not None:
             try:
-                before = all_whole(reset.before)
+                before, first = all_whole(reset.before), reset.first
+                if first is not None:
+                    first = replace(first, restored=whole(first.restored, first.events_offset))
             except Unprovable:  # only the versions before the reset are lost
-                before = []
+                before, first = [], None
             restored = whole(reset.restored, reset.events_offset)
-            reset = replace(reset, before=before, restored=restored)
+            reset = replace(reset, before=before, first=first, restored=restored)
         return replace(dirty, reset=reset, segments=all_whole(dirty.segments), in_parts=False)
 
     def _read_parts(self, agent_id: str, offsets: Sequence[int]) -> Mapping[int, bytes]:

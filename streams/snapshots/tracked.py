@@ -47,7 +47,7 @@ class Tracked(MovingHead):
 
     __slots__ = (
         "chain", "dirty", "in_parts", "key", "marked_at", "marked_version", "marks", "patches",
-        "pending_bytes", "prev", "reset", "sealed",
+        "pending_bytes", "prev", "reset", "sealed", "start_hash",
     )  # fmt: skip
 
     def __init__(
@@ -67,6 +67,7 @@ class Tracked(MovingHead):
         self.marked_at = marked_at
         self.marks: list[Checkpoint] = []
         self.prev = prev
+        self.start_hash = head.hash
         self._empty()
 
     def _empty(self) -> None:
@@ -92,13 +93,14 @@ class Tracked(MovingHead):
         """The record at ``offset`` deleted the agent, or replaced its state by the patch
         ``restored``. Earlier pending patches end the old chain.
         """
-        # Only those before the first such record: states between two of them need no snapshot.
-        before = self.sealed if self.reset is None else self.reset.before
-        in_parts = self.in_parts
+        # Only those before the first such record: events have the states between two of them.
+        earlier, in_parts = self.reset, self.in_parts
+        before = self.sealed if earlier is None else earlier.before
+        first = earlier.first or earlier if earlier is not None and earlier.restored else None
         self._empty()
         self.in_parts = in_parts
         self.reset = Reset(
-            head=self.head, events_offset=offset + 1, restored=restored, before=before
+            head=self.head, events_offset=offset + 1, restored=restored, before=before, first=first
         )
 
     def mark(self, checkpoint: Checkpoint) -> None:
@@ -120,8 +122,10 @@ class Tracked(MovingHead):
             marked=(self.marked_version, self.marked_at),
             prev=self.prev,
             in_parts=self.in_parts,
+            start_hash=self.start_hash,
         )
         self._empty()
+        self.start_hash = dirty.head.hash
         self.marks = []
         self.dirty = False
         return dirty
@@ -142,13 +146,15 @@ class ChainSegment:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reset:
     """A deletion or replacement of an agent's state: the head and offset after it, the patch that
-    makes the new state from the empty one, and the patches that were pending ``before``.
+    makes the new state from the empty one, and the patches that were pending ``before``. ``first``
+    is the earliest restore of the batch, if this record follows it without a deletion in between.
     """
 
     head: Head
     events_offset: int
     restored: bytes = b""
     before: list[ChainSegment] = field(default_factory=list)
+    first: Reset | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,6 +164,7 @@ class ChangedAgent:
     ``reset`` if its state was deleted or replaced before them. ``marks`` are checkpoints to write,
     ``marked`` are version and time of the last one. ``prev`` is the chain hash before the last
     record, if that is a claim. ``in_parts`` if it has large patches that are not joined yet.
+    ``start_hash`` is the chain hash before the batch.
     """
 
     key: bytes
@@ -168,6 +175,15 @@ class ChangedAgent:
     marked: tuple[int, int] = (0, 0)
     prev: bytes | None = None
     in_parts: bool = False
+    start_hash: bytes = b""
+
+    @property
+    def needs_older_events(self) -> bool:
+        """Whether records that no snapshot includes, such as a claim, precede the batch. Retention
+        may delete them, and then the batch's events alone prove no state.
+        """
+        base = self.chain.base
+        return self.start_hash != self.chain.hash or (base is not None and base.sequence > 0)
 
     @property
     def head(self) -> Head:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from headwater.errors import InvalidState
@@ -18,7 +18,7 @@ from headwater.state.patch import SET, encode_patch, whole_patch
 from streams.snapshots.strategy import ChainLength, Outweigh, SnapshotStrategy
 from tests.property.strategies import examples
 from tests.support.compaction import Author
-from tests.support.pasts import MemoryLog, Truth, check_all, check_broken
+from tests.support.pasts import MemoryLog, Truth, check_all, check_broken, check_point
 from tests.support.rig import Rig
 from tests.support.runs import Run, expected, find_runs, name_of, read_runs
 
@@ -42,6 +42,8 @@ def _record(author: Author, deed: str, number: int) -> bytes:
         return author.raw("CHANGE", bytes([number % 256, 0x93]))
     if deed == "empty":
         return author.raw("CHANGE")
+    if deed == "long":
+        return author.say(f"{number:2}" * 1000)
     if deed == "say":
         return author.say(str(number) * 20)
     return author.raw(deed.upper())
@@ -79,6 +81,35 @@ def test_every_version_of_any_history_is_what_the_log_says(
     perform(rig, author, deeds)
     rig.commit()
     check_all(rig, author, first)
+
+
+SOUND_DEEDS = st.sampled_from(["say", "long", "claim", "checkpoint", "restore", "large"])
+
+
+@given(
+    st.lists(st.lists(st.tuples(SOUND_DEEDS, st.integers(0, 60)), max_size=5), max_size=6),
+    st.sampled_from(STRATEGIES),
+)
+@example([[("long", 1), ("long", 2), ("long", 3)]], STRATEGIES[0])
+@example([[("say", 1)], [("claim", 0)], [("long", 1), ("long", 2), ("long", 3)]], STRATEGIES[0])
+@example(
+    [[("say", 1)], [("claim", 0)], [("restore", 1), ("say", 2), ("restore", 3)]], STRATEGIES[0]
+)
+@example([[("say", 1)], [("claim", 0)], [("large", 1), ("say", 2), ("large", 3)]], STRATEGIES[0])
+@settings(max_examples=examples(60))
+def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
+    """Retention deletes those, also claims that no snapshot includes."""
+    rig, author = Rig(strategy), Author("a")
+    rig.add(author, author.claim())
+    firsts = []
+    for deeds in commits:
+        firsts.append(len(rig.store.events))
+        perform(rig, author, [*deeds, ("commit", 0)])
+    truth = Truth.of(rig, author.key)
+    for first in firsts:
+        past = MemoryLog(rig, author.key, first).past()
+        for version in range(truth.offsets[first - 1][0] + 1, truth.agent.head.version + 1):
+            check_point(truth, past.at_version(version), version)
 
 
 def _damaged(rig: Rig, places: list[int]) -> dict[int, bytes | None]:
