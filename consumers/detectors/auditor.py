@@ -97,8 +97,8 @@ class StateAuditor:
         self._recovery = Recovery(config, agents_partitions)
         self._stop = threading.Event()
         self._found: dict[Topic, Finding] = {}
-        # When a topic was last found to be correct, in milliseconds since 1970.
-        self._correct_since: dict[Topic, int] = {}
+        # The ids of failures that a check found to be over. Not times: clocks differ, and are set.
+        self._over: dict[Topic, set[str]] = {}
         self._suspects: dict[str, float] = {}
         self._doubted: dict[Topic, float] = {}
         self._short_since: dict[int, float] = {}
@@ -123,7 +123,7 @@ class StateAuditor:
 
     def is_correct(self, event: FailureEvent) -> bool:
         """Whether a later check has found that a failure is over."""
-        return self._correct_since.get(topic_of(event), 0) > event.detected_at
+        return event.failure_id in self._over.get(topic_of(event), ())
 
     def _run(self) -> None:
         fresh, control = NewSnapshotChecker(self._recovery), None
@@ -159,7 +159,7 @@ class StateAuditor:
         mine = self.scope.partitions
         if mine != self._mine:
             # Another instance may have found other partitions correct; open failures are rechecked.
-            self._mine, self._found = mine, {}
+            self._mine, self._found, self._over = mine, {}, {}
             self._doubted.clear()
         fresh.follow(mine)
 
@@ -197,7 +197,7 @@ class StateAuditor:
                     self._mark_correct(each.agent_id, "snapshots")
                 elif not _is_unknown(each):
                     wrong.append(each.agent_id)
-            self._end(FailureType.STATE_CORRUPTION, events_component(number), "", wall_ms())
+            self._end(FailureType.STATE_CORRUPTION, events_component(number), "")
             self._short_since.pop(number, None)
         except LogEndsEarlier:
             self._recovery.doubt_leaders()
@@ -237,9 +237,9 @@ class StateAuditor:
 
     def _check_owner(self, event: FailureEvent) -> None:
         """Check whether a failed client still owns agents."""
-        began_ms, failed = wall_ms(), bytes.fromhex(event.context["incarnation"])
+        failed = bytes.fromhex(event.context["incarnation"])
         if not owned_heads(self._recovery, event.context["owned"], failed):
-            self._correct_since[topic_of(event)] = began_ms
+            self._over[topic_of(event)] = {event.failure_id}
 
     def _judge(self, agent_id: str) -> None:
         began_ms = wall_ms()
@@ -257,7 +257,7 @@ class StateAuditor:
                 raise each.error
             self._report(corrupt_state(agent_id, self._mark(agent_id), str(each.error), began_ms))
         elif each.ok:
-            self._mark_correct(agent_id, "snapshots", began_ms)
+            self._mark_correct(agent_id, "snapshots")
         else:
             self._report(snapshots_differ(agent_id, each.version, each.problems, began_ms))
 
@@ -316,7 +316,7 @@ class StateAuditor:
         if wrong:
             self._report(undeclared_transition(agent_id, wrong[-1], at_ms, kind))
         elif not found.error:
-            self._mark_correct(agent_id, "transitions", at_ms)
+            self._mark_correct(agent_id, "transitions")
 
     def _kind(self, agent_id: str) -> str:
         route = self._route(agent_id)
@@ -329,7 +329,7 @@ class StateAuditor:
             topic = FailureType.DATA_INCONSISTENCY, agent_component(each.agent_id), each.subject
             if each.agrees or each.answer is None:
                 self._doubted.pop(topic, None)
-                self._mark_correct(each.agent_id, each.subject, at_ms)
+                self._mark_correct(each.agent_id, each.subject)
             elif topic in self._doubted or topic in self._found:
                 self._report(copy_differs(each.answer, each.hashes, at_ms))
             else:
@@ -340,17 +340,19 @@ class StateAuditor:
         if before is not None and before.failure_id == finding.failure_id:
             finding = replace(finding, first_symptom_at=before.first_symptom_at)
         self._found[finding.topic] = finding
-        self._correct_since.pop(finding.topic, None)
+        self._over.pop(finding.topic, None)
 
-    def _mark_correct(self, agent_id: str, subject: str, at_ms: int | None = None) -> None:
+    def _mark_correct(self, agent_id: str, subject: str) -> None:
         for of in (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY):
-            self._end(of, agent_component(agent_id), subject, at_ms or wall_ms())
+            self._end(of, agent_component(agent_id), subject)
 
-    def _end(self, of: FailureType, component: str, subject: str, at_ms: int) -> None:
+    def _end(self, of: FailureType, component: str, subject: str) -> None:
         topic = of, component, subject
-        known = self._found.pop(topic, None) is not None
-        if known or any(topic_of(event) == topic for event in self.scope.open):
-            self._correct_since[topic] = at_ms
+        ids = {event.failure_id for event in self.scope.open if topic_of(event) == topic}
+        if (found := self._found.pop(topic, None)) is not None:
+            ids.add(found.failure_id)
+        if ids:
+            self._over[topic] = ids
 
 
 @contextmanager

@@ -12,15 +12,17 @@ from consumers.detectors import auditor
 from consumers.detectors.auditor import StateAuditor
 from consumers.detectors.data_inconsistency import AuditScope, agrees, answers, copy_differs
 from consumers.detectors.failure_log import FailureTable
-from consumers.detectors.node_failure import unseen_nodes
+from consumers.detectors.node_failure import process_failure, unseen_nodes
 from consumers.detectors.service import GuardedTask
 from consumers.detectors.state_corruption import (
     StatusChange,
     TransitionHistory,
     agent_of,
+    corrupt_state,
     is_declared,
     validate_snapshot,
 )
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable, UndecodableRecord
 from headwater.fleet.records import (
@@ -226,3 +228,21 @@ def test_an_agent_that_cannot_be_checked_keeps_no_other_from_it(
     assert looked == {"away", "damaged", "sound"}
     (found,) = audits.findings(FailureType.STATE_CORRUPTION)
     assert found.component == "agent:damaged" and "bad entry" in found.description
+
+
+def test_failures_end_though_their_detectors_clock_was_ahead(monkeypatch):
+    tomorrow_ms = wall_ms() + 86_400_000
+    beat = Heartbeat(
+        node_id="c", incarnation=b"1", sequence=1, lease_ms=1, sent_at=0, role=ProcessRole.CLIENT
+    )
+    client = process_failure(beat, 5.0, owned={"a": ""}).event(tomorrow_ms, "d")
+    state, later = (corrupt_state("a", (n,), "broken", 0).event(tomorrow_ms, "d") for n in "12")
+    audits = StateAuditor(Config(bootstrap_servers="127.0.0.1:1"), 1, lambda _: None)
+    audits.scope = AuditScope(open=(state,), left=(client,))
+    monkeypatch.setattr(auditor, "owned_heads", lambda *_: {})
+    assert not audits.is_correct(client) and not audits.is_correct(state)
+    audits._check_owner(client)
+    audits._mark_correct("a", state.subject)
+    audits._recovery.close()
+    assert audits.is_correct(client) and audits.is_correct(state)
+    assert not audits.is_correct(later)
