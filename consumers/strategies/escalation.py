@@ -53,7 +53,8 @@ class Escalator:
         ``wait``, notify in the background. An acknowledgement stays, unless ``anew``.
         """
         result = journal.result
-        known = None if anew else self._fleet.escalation(result.failure_id)
+        before = self._fleet.escalation(result.failure_id)
+        known = None if anew else before
         ours = (
             known if known is not None and known.status is not EscalationStatus.RESOLVED else None
         )
@@ -73,6 +74,13 @@ class Escalator:
         )
         journal.audit("escalated", message, {"attempts": result.attempt})
         self._put(journal, escalation, wait=wait)
+
+        def is_read_back() -> bool:
+            found = self._fleet.escalation(result.failure_id)
+            return found is not None and (found == escalation or found != before)
+
+        # Otherwise a recovery that ends at once would find nothing to close.
+        self._fleet.wait_for(is_read_back, _ATTEMPT_S)
 
     def close(self, journal: RecoveryJournal, message: str) -> None:
         """Resolve an escalation that is open, because automation has recovered from the failure."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import groupby
@@ -20,6 +21,7 @@ from consumers.strategies.recovery_run import RetryPolicy
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
+from headwater.fleet.feed import Feed
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryStatus
 from tests.support.clusters import Kafka
 from tests.support.healing import Detector, failure, fleet_topics, healing
@@ -183,9 +185,20 @@ def test_a_failed_recovery_is_escalated_and_resumed(
 
 
 def test_critical_failures_are_escalated_at_once(
-    config: Config, detector: Detector, alertmanager: Alertmanager
+    config: Config, detector: Detector, alertmanager: Alertmanager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also one without a strategy. A second notification follows at the end."""
+    """Also one without a strategy. A second notification follows at the end, even if the recovery
+    takes less time than reading its escalation back.
+    """
+    read = Feed.read
+
+    def read_late(feed, timeout_s):
+        messages = read(feed, timeout_s)
+        if messages and messages[0].topic() == config.topic("escalations"):
+            time.sleep(0.5)
+        return messages
+
+    monkeypatch.setattr(Feed, "read", read_late)
 
     class Mender(Stubborn):
         name = "mender"
