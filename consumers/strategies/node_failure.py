@@ -142,8 +142,8 @@ class NodeFailureStrategy:
         node_id = failure.component.removeprefix("node:")
         incarnation = incarnation_of(failure)
         origins, found = self._found(context, node_id, incarnation)
-        process = context.fleet.process(node_id)
-        back = process is not None and bool(incarnation) and process.incarnation != incarnation
+        process = _successor(context, node_id, incarnation)
+        back = process is not None
         mover = AgentMover(context, origins, excluded=() if back else (node_id,))
         quarantined, trial = set(found["quarantined"]), set(found["trial"])
         simple = [agent for agent in origins if agent not in quarantined | trial]

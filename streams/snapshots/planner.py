@@ -239,7 +239,7 @@ class Planner:
         # The versions between the old chain and this snapshot end the old chain, or form a chain
         # from the empty state if there is none. If they are large compared with the state they are
         # left out: their events have them, which retention keeps for a day, and longer for
-        # checkpoints. That takes a snapshot that those events extend.
+        # checkpoints. They are written regardless if those events depend on older ones.
         first = draft.segments[0].head.version > chain.version + 1 or len(draft.segments) > 1
         bound = max(_ENDING_BYTES, _ENDING_SHARE * len(snapshot.payload))
         costly = sum(draft.sizes) > bound and not dirty.needs_older_events

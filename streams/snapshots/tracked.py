@@ -96,7 +96,7 @@ class Tracked(MovingHead):
         # Only those before the first such record: events have the states between two of them.
         earlier, in_parts = self.reset, self.in_parts
         before = self.sealed if earlier is None else earlier.before
-        first = earlier.first or earlier if earlier is not None and earlier.restored else None
+        first = (earlier.first or earlier) if earlier is not None and earlier.restored else None
         self._empty()
         self.in_parts = in_parts
         self.reset = Reset(

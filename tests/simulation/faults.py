@@ -202,7 +202,7 @@ class Faults:
 
     def _end(self, node: int, end: Callable[[int], None]) -> None:
         if not self._stopped:
-            # Also those that started meanwhile: a dead predecessor's request may arrive only now.
+            # A delayed request of a dead predecessor can fence a process that started meanwhile.
             for proc in self.sim.processes:
                 self.world.disturb(proc, 0.0)
             end(node)
