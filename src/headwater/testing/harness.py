@@ -8,15 +8,16 @@ import math
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, Self
 
 from headwater.agent.async_session import AsyncSession
 from headwater.agent.current import as_current
 from headwater.agent.steps import StepCycle
+from headwater.client import Client
 from headwater.client.results import describe_wait
 from headwater.clock import wall_ms
 from headwater.config import Config
@@ -42,9 +43,12 @@ from headwater.state.life import (
 from headwater.state.model import AgentState
 from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
+from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryCluster, MemoryProcess
 from headwater.text import error_text
-from headwater.threads import retire_threads
+from headwater.threads import ElasticThreads, retire_threads
+
+_THREADS_END_S = 5.0
 
 
 @dataclass(slots=True)
@@ -63,6 +67,7 @@ class Harness:
     AssertionError after ``max_steps``. They raise a step's exception, too; with ``retry``, it is
     handled as on a node and added to ``errors``. The clock begins at ``now``. The process dies at
     its point number ``crash_at``, counted from 0. ``types`` and ``settings``: see ``connect``.
+    ``hw`` is a connection of the test itself, as for ``HeadwaterSaver(harness.hw)``.
     """
 
     def __init__(
@@ -91,6 +96,8 @@ class Harness:
         self._slots: dict[str, _HarnessSlot] = {}
         self._process = MemoryProcess(self._cluster, self._dies_at)
         self._outside = MemoryProcess(self._cluster)
+        self.hw: Client = MemoryClient(self._outside, self)
+        self._node_hw = MemoryClient(self._process, self)
         self._in_step = False
         self._loop = asyncio.new_event_loop()
         self._close = weakref.finalize(self, self._loop.close)
@@ -105,6 +112,8 @@ class Harness:
         """Cancel the tasks that steps have left, and close their event loop."""
         if self._close.alive:
             self._complete(_cancel_tasks())
+            self._node_hw.close()
+            self.hw.close()
             self._close()
 
     def start(
@@ -192,7 +201,10 @@ class Harness:
         """Kill the process: agents continue from the log, with new objects of their classes."""
         self._process.is_dead = True
         self._complete(_cancel_tasks())
+        self._complete(_await_threads())
+        self._node_hw.close()
         self._process = MemoryProcess(self._cluster, self._dies_at)
+        self._node_hw = MemoryClient(self._process, self)
         self._slots = {name: each for name, each in self._slots.items() if each.slot.paused}
 
     def now(self) -> datetime:
@@ -209,6 +221,8 @@ class Harness:
 
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """The labels with which an agent was started or spawned."""
+        if (labels := self._cluster.labels.get(check_agent_id(agent_id))) is not None:
+            return dict(labels)
         agent = self._cluster.agents.get(check_agent_id(agent_id))
         start = None if agent is None else start_of(agent.document)
         return {} if start is None else dict(start.labels)
@@ -279,8 +293,7 @@ class Harness:
     def _make(self, cls: type[HostedAgent]) -> HostedAgent:
         agent = cls()
         if not hasattr(cls, "hw"):
-            calls = {name: getattr(self, name) for name in ("config", "start", "send", "inbox")}
-            vars(agent).setdefault("hw", SimpleNamespace(partitions=1, **calls))
+            vars(agent).setdefault("hw", self._node_hw)
         return agent
 
     def _step(self, held: _HarnessSlot) -> None:
@@ -349,6 +362,16 @@ async def _cancel_tasks() -> None:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
     retire_threads()
+
+
+async def _await_threads() -> None:
+    """A dead process's calls in ``to_thread`` and in graph nodes must not run beside the next."""
+    loop: Any = asyncio.get_running_loop()
+    threads, loop._default_executor = loop._default_executor, None
+    if threads is not None:
+        with suppress(TimeoutError):
+            ended = loop.run_in_executor(ElasticThreads(1, "headwater-crash"), threads.shutdown)
+            await asyncio.wait_for(ended, _THREADS_END_S)
 
 
 def crash_at_every_point(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
@@ -19,10 +19,10 @@ from headwater.agent.steps import DeletedBySession
 from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
-from headwater.log.fold import Agent, apply_all, fold, new_agent
+from headwater.log.fold import Agent, Head, apply_all, fold, new_agent
 from headwater.log.inboxes import InboxChange, messages_of
 from headwater.log.large import joined
-from headwater.log.records import parse
+from headwater.log.records import READERS, StateChange, parse
 from headwater.recovery import Recovered
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.life import START, StartRecord, children_of, parent_of, start_of
@@ -44,11 +44,14 @@ class MemoryCluster:
         self.config = config
         self.types = types
         self.now_ms = now_ms
-        self.formats = self
+        self.formats = self.follower = self.transactions = self
+        self.skips = ()
+        self.labels: dict[str, dict[str, str]] = {}
+        """Those of ``set_labels``, which replace the labels of the start."""
         self.agents: dict[str, Agent] = {}
         self.inboxes: dict[str, Agent] = {}
         self.lock = threading.RLock()
-        self._records: list[bytes] = []
+        self.records: list[_Record] = []
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -67,16 +70,34 @@ class MemoryCluster:
 
     def append(self, key: bytes, value: bytes) -> int:
         """Add a record, and return its offset."""
-        change = parse(key, value)
         with self.lock:
-            offset = len(self._records)
-            self._records.append(value)
-            agent = self.agents.setdefault(change.agent_id, new_agent(change.agent_id))
-            fold(agent, joined(agent.head, change, offset, self._read))
+            offset = len(self.records)
+            self.records.append(_Record(offset, key, value))
+            if key != READERS.encode():
+                change = parse(key, value)
+                agent = self.agents.setdefault(change.agent_id, new_agent(change.agent_id))
+                fold(agent, self.joined(agent.head, change, offset))
         return offset
 
+    def joined(self, head: Head, change: StateChange, offset: int) -> StateChange:
+        """An event with its whole patch."""
+        return joined(head, change, offset, self._read)
+
     def _read(self, agent_id: str, offsets: Sequence[int]) -> dict[int, bytes]:
-        return {offset: self._records[offset] for offset in offsets}
+        return {offset: self.records[offset].value() for offset in offsets}
+
+    def subscribe(
+        self, partition: int, key: bytes, start: int, *_: object, **__: object
+    ) -> _MemorySubscription:
+        """As ``Follower.subscribe``."""
+        return _MemorySubscription(self.records, key, start)
+
+    def check(self) -> None:
+        """The follower never fails."""
+
+    def counted(self, partition: int, records: list[_Record]) -> list[_Record]:
+        """No transaction is aborted."""
+        return records
 
     def look(self, agent_id: str, *, until: int | None = None) -> Recovered:
         """A copy of an agent, which may not exist."""
@@ -84,7 +105,7 @@ class MemoryCluster:
             agent = self.agents.get(agent_id) or new_agent(agent_id)
             return Recovered(
                 agent=replace(agent, document=copy_value(agent.document)), types=self.types,
-                partition=0, next_offset=len(self._records), records=0, size_bytes=0, snapshots=0,
+                partition=0, next_offset=len(self.records), records=0, size_bytes=0, snapshots=0,
                 tail_records=0, seconds=0.0,
             )  # fmt: skip
 
@@ -155,6 +176,7 @@ class MemoryProcess:
                 self.open(child).delete(erase=erase)
         self.lives.report(session.agent_id, session._document, "it was deleted")
         session._write_deletion(erase)
+        self.cluster.labels.pop(session.agent_id, None)
         session._block(DeletedBySession(session.agent_id))
 
     def start(self) -> int:
@@ -165,7 +187,7 @@ class MemoryProcess:
 
     def holds(self, generation: int) -> bool:
         """Whether the lease holds."""
-        return not self.is_dead
+        return generation == 1 and not self.is_dead
 
     def send_claim(self, partition: int, key: bytes, value: bytes) -> int:
         """Write a claim."""
@@ -175,12 +197,17 @@ class MemoryProcess:
         self, partition: int, key: bytes, value: bytes, delivered: Any, *_: object, **__: object
     ) -> None:
         """Write a record, and report its delivery at once."""
-        head = self.cluster.agents[key.decode()].head
-        what = f"agent {head.agent_id!r} writes what follows its version {head.version}"
-        self.reach(f"before {what}")
-        offset = self.cluster.append(key, value)
-        self.reach(f"after {what}")
-        delivered(None, _Report(offset))
+        cluster, agent_id = self.cluster, key.decode()
+        if agent_id == READERS:  # a barrier belongs to a read
+            self.start()
+            offset = cluster.append(key, value)
+        else:
+            version = (cluster.agents.get(agent_id) or new_agent(agent_id)).head.version
+            what = f"agent {agent_id!r} writes what follows its version {version}"
+            self.reach(f"before {what}")
+            offset = cluster.append(key, value)
+            self.reach(f"after {what}")
+        delivered(None, cluster.records[offset])
 
     def wait(self, done: Callable[[], bool], timeout_s: float) -> bool:
         """Nothing is ever in flight."""
@@ -199,11 +226,51 @@ class MemoryProcess:
 
 
 @dataclass(frozen=True, slots=True)
-class _Report:
+class _Record:
+    """Stands in for Kafka's ``Message``."""
+
     at: int
+    key_bytes: bytes
+    value_bytes: bytes
 
     def offset(self) -> int:
         return self.at
+
+    def key(self) -> bytes:
+        return self.key_bytes
+
+    def value(self) -> bytes:
+        return self.value_bytes
+
+    def headers(self) -> None:
+        return None
+
+
+@dataclass(slots=True)
+class _MemorySubscription:
+    """Stands in for ``Subscription``. Every record is buffered."""
+
+    records: list[_Record]
+    key: bytes
+    next_offset: int
+    buffered_since: int = 0
+
+    @property
+    def position(self) -> int:
+        return len(self.records)
+
+    def peek(self) -> _Record | None:
+        while self.next_offset < self.position:
+            if (record := self.records[self.next_offset]).key() == self.key:
+                return record
+            self.next_offset += 1
+        return None
+
+    def parse(self, record: _Record, skips: Collection[bytes]) -> StateChange:
+        return parse(record.key(), record.value(), skips)
+
+    def close(self) -> None:
+        """It holds nothing."""
 
 
 class _MemorySession(Session):
