@@ -1,4 +1,4 @@
-"""What all adapters share: their connection, and agent ids for a framework's names."""
+"""What all adapters share: imports from a framework, their connection, and agent ids."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import metadata
+from pkgutil import resolve_name
+from typing import Any, NoReturn
 
 import headwater
 from headwater import AsyncClient, Client, ConfigError
@@ -14,6 +17,14 @@ from headwater.text import install_hint
 
 _LONGEST_NAME_BYTES = 400
 _HASHED = "sha256:"
+
+_TESTED = {
+    "langgraph": {"langgraph": "1.3.6", "langgraph-checkpoint": "4.4.2"},
+    "langchain": {"langchain": "1.7.1", "langgraph": "1.3.6"},
+    "openai-agents": {"openai-agents": "0.28.0"},
+    "pydantic-ai": {"pydantic-ai-slim": "2.82.0"},
+}
+"""By extra: the versions that have every name that its adapter uses."""
 
 # By process id: a forked worker can use neither its parent's connection nor its lock.
 _defaults: dict[int, Client] = {}
@@ -26,7 +37,67 @@ def needs_extra(extra: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise ImportError(f"{error}; {install_hint(extra)}", name=error.name) from error
+        advice = f"{_versions(extra)}; {install_hint(extra)}"
+        raise ImportError(f"{error}; {advice}", name=error.name) from error
+
+
+def upstream(path: str, extra: str) -> Any:
+    """``"module:name"`` of a framework, for a name that is private or not in all its versions.
+
+    If it is missing, the result is a class without instances. Calling it, deriving from it or
+    reading an attribute raises :func:`incompatible`, so only programs that need the name fail.
+    """
+    try:
+        return resolve_name(path)
+    except (ImportError, AttributeError):
+        return stand_in(f"{path.replace(':', '.')} is missing", extra)
+
+
+class _StandIn(type):
+    problem: tuple[str, str]
+
+    def __init__(cls, name: str, bases: tuple[type, ...], body: dict[str, Any]) -> None:
+        if bases:
+            cls()
+
+    def __call__(cls, *_: object, **__: object) -> NoReturn:
+        raise incompatible(*cls.problem)
+
+    def __getattr__(cls, name: str) -> NoReturn:
+        raise AttributeError(name) if name.startswith("_") else incompatible(*cls.problem)
+
+
+def stand_in(problem: str, extra: str) -> Any:
+    """What :func:`upstream` returns for a missing name."""
+    return _StandIn("Missing", (), {"problem": (problem, extra)})
+
+
+def is_missing(found: object) -> bool:
+    """Whether :func:`upstream` did not find the name."""
+    return isinstance(found, _StandIn)
+
+
+def require(*found: object) -> None:
+    """Raise unless :func:`upstream` found all of these."""
+    for each in found:
+        if isinstance(each, _StandIn):
+            each()
+
+
+def incompatible(problem: str, extra: str) -> ConfigError:
+    """The error for something that the installed version of a framework lacks."""
+    return ConfigError(f"{problem}; {_versions(extra)}; install those versions")
+
+
+def _versions(extra: str) -> str:
+    def installed(package: str) -> str:
+        try:
+            return f"{package} {metadata.version(package)}"
+        except metadata.PackageNotFoundError:
+            return f"no {package}"
+
+    tested = ", ".join(map(" ".join, _TESTED[extra].items()))
+    return f"found {', '.join(map(installed, _TESTED[extra]))}; Headwater is tested with {tested}"
 
 
 def client_of(hw: Client | AsyncClient | None) -> Client:

@@ -1,10 +1,14 @@
 """LangGraph on Headwater: a checkpoint saver, and graphs that nodes run and recover."""
 
-from headwater.ext._common import needs_extra
+from headwater.ext._common import needs_extra, stand_in
 
 with needs_extra("langgraph"):
-    from headwater.ext.langgraph._hosted import HostedGraph
     from headwater.ext.langgraph._moving import acopy_threads, copy_threads
     from headwater.ext.langgraph._saver import HeadwaterSaver
+
+try:
+    from headwater.ext.langgraph._hosted import HostedGraph
+except ImportError as _error:  # the saver works with older versions of LangGraph
+    HostedGraph = stand_in(f"HostedGraph needs another LangGraph: {_error}", "langgraph")  # type: ignore[misc]
 
 __all__ = ["HeadwaterSaver", "HostedGraph", "acopy_threads", "copy_threads"]
