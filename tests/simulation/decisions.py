@@ -17,7 +17,7 @@ from tests.simulation.crowds import Declined
 from tests.simulation.ledger import BrokenPromise
 from tests.support.at_once import at_once
 
-COUNTER, SET = "counter", "set"
+COUNTER, SET, VISITS = "counter", "set", "visits"
 DESKS = ("desk-1", "desk-2")
 """Each gives out the next ticket number, which depends on the tickets of both."""
 FOREIGN_OFFSET = 10**9
@@ -35,12 +35,14 @@ class Decisions:
         self._unique = unique
         self._rng = kernel.sim.rng
         self._count = 0
+        self._visits: set[int] = set()
         self._elements: set[int] = set()
         self._tickets: set[int] = set()
 
     def make(self, hw: headwater.Client) -> None:
         """Two threads use the connection in the same way."""
         acts = [self._update, self._change, self._add, self._transact, self._read_foreign]
+        acts += [self._visit] * 2
         at_once([partial(self._rng.choice(acts), hw)] * 2)
 
     def _pause(self) -> None:
@@ -79,6 +81,18 @@ class Decisions:
         if seen < least:
             raise BrokenPromise(f"a call to {choice} saw the count {seen}, after it was {least}")
         self._count = max(self._count, seen + (choice == "raise"))
+
+    def _visit(self, hw: headwater.Client) -> None:
+        """Equal changes under one session id: each number is given to one caller."""
+        with hw.agent(VISITS, claim=None, session="web") as session:
+            for _ in range(3):
+                time.sleep(0.05 - time.time() % 0.05)  # rivals write in the same millisecond
+                with suppress(Conflict):
+                    with session.change() as state:
+                        number = state.data["count"] = state.data.get("count", 0) + 1
+                    if number in self._visits:
+                        raise BrokenPromise(f"visit {number} was acknowledged to two callers")
+                    self._visits.add(number)
 
     def _add(self, hw: headwater.Client) -> None:
         """A writer that never reads sets the field to all of its own elements."""

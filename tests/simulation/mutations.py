@@ -298,6 +298,14 @@ _ALL = (
         machine="shared",
     ),
     Mutation(
+        name="attempts-equal",
+        # Equal changes without a claim have equal bytes: each caller takes the first for its own.
+        module="headwater.agent.append",
+        replace={"secrets.token_bytes(": "bytes("},
+        seeds=5,
+        only=("decisions",),
+    ),
+    Mutation(
         name="key-runs-twice",
         # Callers of one key do not wait for each other.
         module="headwater.agent.effects",

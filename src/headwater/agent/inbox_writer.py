@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from confluent_kafka import KafkaError, Message
 
+from headwater.agent.append import AttemptEncoder
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
@@ -31,7 +32,6 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka.errors import to_headwater
-from headwater.log.chain import record_digest
 from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.fold import Head
 from headwater.log.inboxes import MAX_BATCH, InboxChange, InboxLimits, predates
@@ -91,7 +91,8 @@ class InboxWriter:
         self._barriers = barriers
         self._agent_id = agent_id
         self._copy = InboxCopy(context.recovery, agent_id)
-        self._who = Claimant(agent_id=self._copy.inbox_id, session_id="inbox", request_id=None)
+        who = Claimant(agent_id=self._copy.inbox_id, session_id="inbox", request_id=None)
+        self._encoder = AttemptEncoder(context.lease, who)
         self._cursor = InboxCursor.of(None)
         self._timeout_s = context.config.send_timeout.total_seconds()
         self._changed = threading.Condition()
@@ -232,9 +233,8 @@ class InboxWriter:
                 f"{copy.inbox_id!r}; if that process has ended, open and release this id"
             )
         patch = in_one_record(context, copy.inbox_id, patch, block=True)
-        encoder = context.claimer.encoder(self._who, head.epoch, None)
-        value = encoder.record(kind, head.hash, head.sequence + 1, patch, wall_ms())
-        sent = self._sent = _InboxRecord(head, record_digest(value), outcomes, time.monotonic())
+        pending, value = self._encoder.extend(head, kind, patch, wall_ms())
+        sent = self._sent = _InboxRecord(head, pending.hash, outcomes, time.monotonic())
         copy.await_successor()
         try:
             headers, report = context.causality.stamp(copy.partition, sent)

@@ -25,6 +25,7 @@ from weakref import WeakValueDictionary
 
 from confluent_kafka import Consumer, Message
 
+from headwater.agent.append import AttemptEncoder
 from headwater.agent.barriers import Barriers
 from headwater.agent.base import SessionBase
 from headwater.agent.claim import Claimant, owned_by, same_session
@@ -103,11 +104,8 @@ class FreeAgent(SessionBase):
 
     def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
         """The record for a patch, which extends the agent's head."""
-        head = self._head
-        encoder = self._context.claimer.encoder(self._who, head.epoch, None)
-        value = encoder.record("CHANGE", head.hash, head.sequence + 1, patch, wall_ms())
-        flight = Flight(self._context.lease, -1)
-        return flight.add(record_digest(value), head.version + 1), value
+        encoder = AttemptEncoder(self._context.lease, self._who)
+        return encoder.extend(self._head, "CHANGE", patch, wall_ms())
 
     def _comes_first(self, pending: Pending) -> bool:
         """Whether no other record extends the head before this one."""

@@ -10,13 +10,14 @@ from typing import NoReturn
 from confluent_kafka import Message
 
 from headwater._compat import former_members
+from headwater.agent.append import AttemptEncoder
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.large import in_one_record
 from headwater.agent.notes import Metadata, new_note
 from headwater.agent.ownlog import HeadFollower
-from headwater.agent.pending import Delivery, Flight, Pending
+from headwater.agent.pending import Delivery, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.agent.unreported import OutcomeReport
 from headwater.agent.writing import WritingSession
@@ -36,11 +37,10 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
-from headwater.log.chain import record_digest
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import VERSIONED, Admission, Agent, Head, admit, advance, fold
 from headwater.log.notes import encode_note
-from headwater.log.records import Encoder, StateChange
+from headwater.log.records import StateChange
 from headwater.recovery import Recovered
 from headwater.recovery.agent_log import AgentLog
 from headwater.recovery.travel import Moment
@@ -62,8 +62,7 @@ class UnclaimedSession(WritingSession):
     def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
         super().__init__(context, who, recovered)
         self._barriers = Barriers(context)
-        self._encoder: tuple[int, Encoder] | None = None
-        """With the epoch that it writes."""
+        self._encoder = AttemptEncoder(context.lease, who)
         self._sent: Pending | None = None
         """The event whose outcome is not known yet; its draft can still be taken back."""
         self._base: tuple[Head, int] = recovered.head, recovered.next_offset
@@ -237,7 +236,7 @@ class UnclaimedSession(WritingSession):
         patch = in_one_record(self._context, self.agent_id, patch, block=block)
         self._check_blocked()
         head = self._agent.head
-        pending, value = self._encode(head, kind, patch, now_ms or wall_ms())
+        pending, value = self._encoder.extend(head, kind, patch, now_ms or wall_ms())
         pending.caller, pending.awaited = current_caller(), True
         self._base = head, self._log.next_offset
         self._sent = pending
@@ -248,13 +247,6 @@ class UnclaimedSession(WritingSession):
             self._sent = None
             raise
         return pending
-
-    def _encode(self, head: Head, kind: str, patch: bytes, now_ms: int) -> tuple[Pending, bytes]:
-        """A record that extends ``head``, and what takes its delivery report."""
-        if self._encoder is None or self._encoder[0] != head.epoch:
-            self._encoder = head.epoch, self._context.claimer.encoder(self._who, head.epoch, None)
-        value = self._encoder[1].record(kind, head.hash, head.sequence + 1, patch, now_ms)
-        return Flight(self._context.lease, -1).add(record_digest(value), head.version + 1), value
 
     def _settle(self, pending: Pending, level: Level) -> None:
         """Wait for the event's acknowledgement, and read the log through it."""
@@ -281,7 +273,7 @@ class UnclaimedSession(WritingSession):
             self._abandon()  # which an exception may have left open
             return
         self._unreported.abandon(self._sent)
-        rival, value = self._encode(self._base[0], "CHECKPOINT", b"", wall_ms())
+        rival, value = self._encoder.extend(self._base[0], "CHECKPOINT", b"", wall_ms())
         self._context.publisher.send(self._partition, self._key, value, rival)
         try:
             self._await_acknowledged(rival)

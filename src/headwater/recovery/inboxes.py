@@ -100,7 +100,7 @@ class InboxCopy:
             self.next_offset = offset + 1
             self._note_head()
             if self._awaited and admission in (Admission.CONFLICT, Admission.STALE):
-                self._refused_at[change.incarnation] = change.created_at
+                self._refused_at[change.incarnation[:8]] = change.created_at
         if self.agent.head is not before:
             self.messages = messages_of(self.agent.document)
 
