@@ -27,7 +27,7 @@ from headwater.kafka.rewritten import copy_headers, in_first_order
 from headwater.kafka.topics import find_problems
 from headwater.kafka.writer import Writer
 from headwater.log.deadletters import MESSAGE_BYTES, decode_letter, encode_letter
-from headwater.log.records import READERS, Encoder
+from headwater.log.records import READERS, Kind, encode_outside
 
 from .kafka import Broker
 
@@ -163,17 +163,10 @@ class TraceRemover:
             writer.put(self._config.topic(topic), partition, *record)
 
     def _barrier(self) -> bytes:
-        encoder = Encoder(
-            agent_id=READERS,
-            epoch=0,
-            nonce=None,
-            session_id="",
-            request_id=None,
-            node_id=self._config.node_id,
-            incarnation=bytes(16),
-            lease_ms=0,
-        )
-        return encoder.record("BARRIER", bytes(32), 0, b"", wall_ms())
+        return encode_outside(
+            READERS, Kind.BARRIER, b"", prev=bytes(32),
+            node_id=self._config.node_id, incarnation=bytes(16), created_at=wall_ms(),
+        )  # fmt: skip
 
     def _check_settings(self) -> None:
         if wrong := [each for each in find_problems(self._config) if each.setting in _SETTINGS]:

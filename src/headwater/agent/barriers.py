@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import threading
 import time
-from dataclasses import dataclass
 from math import inf
 
-from confluent_kafka import KafkaError, Message
-
 from headwater.agent.context import Context
-from headwater.agent.notes import encode_outside
+from headwater.agent.notes import outside_record
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.kafka.errors import to_headwater
+from headwater.kafka.delivery import DeliveryReport
 from headwater.log.records import READERS, Kind
 from headwater.threads import check_cancelled
 
@@ -24,25 +21,16 @@ _REMEMBERED = 8
 _AGAIN_S = 0.005
 
 
-@dataclass(slots=True, eq=False)
-class Barrier:
-    """One barrier. The producer calls it with the delivery report."""
+class Barrier(DeliveryReport):
+    """The delivery report of a barrier, and when that was sent."""
 
-    sent_s: float
-    done: bool = False
-    lost: bool = False
-    """No report will come: the buffer was full, or an exception from a signal took its place."""
-    error: HeadwaterError | None = None
-    offset: int = -1
-    report: Message | None = None
+    __slots__ = ("lost", "sent_s")
 
-    def __call__(self, error: KafkaError | None, message: Message) -> None:
-        """Take the delivery report."""
-        if error is not None:
-            self.error = to_headwater(error, "appending a barrier")
-        else:
-            self.offset, self.report = message.offset() or 0, message
-        self.done = True
+    def __init__(self, sent_s: float) -> None:
+        super().__init__("appending a barrier")
+        self.sent_s = sent_s
+        self.lost = False
+        """No report will come: the buffer was full, or a signal's exception took its place."""
 
 
 class Barriers:
@@ -113,7 +101,7 @@ class Barriers:
         return [each for each in self._sent.get(partition, ()) if each.offset >= 0]
 
     def _send(self, partition: int) -> Barrier:
-        value = encode_outside(self._context.lease, READERS, Kind.BARRIER, b"")
+        value = outside_record(self._context.lease, READERS, Kind.BARRIER)
         barrier = Barrier(suspended_clock())
         # Noted before it is sent: a caller that has not seen it began before it was sent.
         self._sent[partition] = (barrier, *self._known(partition)[:_REMEMBERED])
@@ -122,5 +110,5 @@ class Barriers:
         except BufferError:
             barrier.lost = True
         except HeadwaterError as error:
-            barrier.error, barrier.done = error, True
+            barrier.fail(error)
         return barrier

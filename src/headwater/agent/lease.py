@@ -18,7 +18,6 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
@@ -29,6 +28,7 @@ from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.formats import FORMAT_HEADERS
 from headwater.fleet.records import NodeMode
 from headwater.kafka import clients
+from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
@@ -335,42 +335,37 @@ class Lease(Heartbeats):
         """Write claims, as (partition, key, value), in one flight; for each its offset once it is
         acknowledged, or its error.
         """
-        topic = self.config.topic("events")
-        return [
-            to_headwater(error, f"writing to {topic}") if error is not None else offset
-            for error, offset in self._send_all(topic, claims)
-        ]
+        reports = self._send_all(self.config.topic("events"), claims)
+        return [report.error or report.offset for report in reports]
 
     def send_probe(self, partition: int) -> int:
         """Write a probe to a heartbeats partition and return its offset."""
         return self._send(self._topic, partition, self.node_id.encode(), self._heartbeat("PROBE"))
 
     def _send(self, topic: str, partition: int, key: bytes, value: bytes) -> int:
-        ((error, offset),) = self._send_all(topic, [(partition, key, value)])
-        if error is not None:
-            raise to_headwater(error, f"writing to {topic}")
-        return offset
+        (report,) = self._send_all(topic, [(partition, key, value)])
+        if report.error is not None:
+            raise report.error
+        return report.offset
 
     def _send_all(
         self, topic: str, records: Iterable[tuple[int, bytes, bytes]]
-    ) -> list[tuple[KafkaError | None, int]]:
-        outcomes: dict[int, tuple[KafkaError | None, int]] = {}
-
-        def delivered(number: int, error: KafkaError | None, message: Message) -> None:
-            outcomes[number] = (error, message.offset() or 0)
-
-        count = 0
-        with mapped(f"writing to {topic}"):
-            for count, (partition, key, value) in enumerate(records, 1):
-                self._claims.produce(topic, value, key, partition, partial(delivered, count))
+    ) -> list[DeliveryReport]:
+        doing, reports = f"writing to {topic}", []
+        with mapped(doing):
+            for partition, key, value in records:
+                reports.append(report := DeliveryReport(doing))
+                self._claims.produce(topic, value, key, partition, report)
         began_s = self.clock.now()
-        while len(outcomes) < count:
+        while not all(report.done for report in reports):
             check_cancelled()
             if not self._claims.flush(0.01):
                 break  # all were reported; an exception from a signal can take a report's place
             self._search.waited(topic, self.clock.now() - began_s)
-        unknown = KafkaError(KafkaError._TIMED_OUT), -1
-        return [outcomes.get(number, unknown) for number in range(1, count + 1)]
+        for report in reports:
+            if not report.done:
+                report.fail(to_headwater(KafkaError(KafkaError._TIMED_OUT), doing))
+        return reports
 
 
 def heartbeat_partition(node_id: str) -> int:

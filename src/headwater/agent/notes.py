@@ -12,8 +12,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from confluent_kafka import KafkaError, Message
-
 from headwater.agent.context import Context
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
@@ -25,7 +23,7 @@ from headwater.errors import (
     Unavailable,
     UnsupportedValue,
 )
-from headwater.kafka.errors import to_headwater
+from headwater.kafka.delivery import DeliveryReport
 from headwater.log.notes import (
     MAX_NOTE_BYTES,
     MAX_REASON,
@@ -36,36 +34,22 @@ from headwater.log.notes import (
     encode_note,
     pack_metadata,
 )
-from headwater.log.records import FOLD_VERSION, Kind
-from headwater.wire import codec
+from headwater.log.records import Kind, encode_outside
 
 Metadata = Mapping[str, Any]
 
 _RETRY_S = 0.01
 
 
-@dataclass(slots=True, eq=False)
-class Sent:
-    """A sent note or part of a patch. The producer calls it with the delivery report."""
+class Sent(DeliveryReport):
+    """A note or a part of a patch, with its delivery report."""
 
-    agent_id: str
-    note: Note | Forget | PolicyNote | bytes
-    queued: bool = False
-    done: bool = False
-    offset: int = -1
-    error: HeadwaterError | None = None
+    __slots__ = ("agent_id", "note", "queued")
 
-    def __call__(self, error: KafkaError | None, message: Message) -> None:
-        """Take the delivery report."""
-        if error is not None:
-            self.error = to_headwater(error, str(self))
-        else:
-            self.offset = message.offset() or 0
-        self.done = True
-
-    def __str__(self) -> str:
-        what = "a part of a change" if isinstance(self.note, bytes) else "a note"
-        return f"{what} of agent {self.agent_id!r}"
+    def __init__(self, agent_id: str, note: Note | Forget | PolicyNote | bytes) -> None:
+        what = "a part of a change" if isinstance(note, bytes) else "a note"
+        super().__init__(f"{what} of agent {agent_id!r}")
+        self.agent_id, self.note, self.queued = agent_id, note, False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +108,7 @@ def send_notes(context: Context, notes: Iterable[Sent], timeout_s: float) -> Non
     for sent in flight:
         if not sent.done:
             sent.error = Unavailable(
-                f"{sent} was not acknowledged in {timeout_s:g} s"
+                f"{sent.doing} was not acknowledged in {timeout_s:g} s"
                 + ("; it may still arrive" if sent.queued else "; it was not sent")
             )
 
@@ -136,40 +120,28 @@ def _queue(context: Context, sent: Sent) -> bool:
     try:
         note = sent.note
         value = (
-            encode_outside(context.lease, sent.agent_id, Kind.PART, note)
+            outside_record(context.lease, sent.agent_id, Kind.PART, note)
             if isinstance(note, bytes)
-            else encode_outside(context.lease, sent.agent_id, Kind.BARRIER, encode_note(note))
+            else outside_record(context.lease, sent.agent_id, Kind.BARRIER, encode_note(note))
         )
         context.publisher.send(partition, sent.agent_id.encode(), value, sent, block=False)
     except BufferError:
         return False
     except HeadwaterError as error:
-        sent.error, sent.done = error, True
+        sent.fail(error)
         return True
     sent.queued = True
     return True
 
 
-def encode_outside(lease: Lease, agent_id: str, kind: Kind, patch: bytes) -> bytes:
-    """A record that is outside of every chain."""
-    return codec("StateChange").encode(
-        {
-            "agent_id": agent_id,
-            "fold": FOLD_VERSION,
-            "kind": kind.value,
-            "epoch": 0,
-            "nonce": None,
-            "session_id": "",
-            "request_id": None,
-            "node_id": lease.node_id,
-            "incarnation": lease.incarnation,
-            "lease_ms": 0,
-            "prev": None,
-            "sequence": 0,
-            "patch": patch,
-            "created_at": wall_ms(),
-        }
-    )
+def outside_record(
+    lease: Lease, agent_id: str, kind: Kind, patch: bytes = b"", prev: bytes | None = None
+) -> bytes:
+    """:func:`encode_outside` for this connection, now."""
+    return encode_outside(
+        agent_id, kind, patch,
+        node_id=lease.node_id, incarnation=lease.incarnation, created_at=wall_ms(), prev=prev,
+    )  # fmt: skip
 
 
 def new_note(

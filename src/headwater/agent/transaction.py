@@ -31,6 +31,7 @@ from headwater.agent.base import SessionBase
 from headwater.agent.claim import Claimant, owned_by, same_session
 from headwater.agent.context import Context
 from headwater.agent.inputs import InputGaps, TransactionInput
+from headwater.agent.notes import outside_record
 from headwater.agent.pending import Flight, Pending
 from headwater.agent.session import Session
 from headwater.agent.turns import Turn
@@ -56,7 +57,7 @@ from headwater.kafka.outcomes import HEADER
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.chain import genesis_hash, record_digest
 from headwater.log.fold import Admission, Head, admit
-from headwater.log.records import IdLike, as_id, check_agent_id, parse
+from headwater.log.records import IdLike, Kind, as_id, check_agent_id, parse
 from headwater.recovery import Recovered
 from headwater.state.draft import StateView
 from headwater.threads import check_cancelled
@@ -615,9 +616,7 @@ class Transaction:
 
     def _marker(self, name: str) -> tuple[Pending, bytes]:
         """An event for a transaction that changes no agent, so that its outcome can be read."""
-        who = Claimant(agent_id=name, session_id="", request_id=None)
-        encoder = self._context.claimer.encoder(who, 0, None)
-        value = encoder.record("BARRIER", genesis_hash(name), 0, b"", wall_ms())
+        value = outside_record(self._context.lease, name, Kind.BARRIER, prev=genesis_hash(name))
         return Flight(self._context.lease, -1).add(record_digest(value), 0), value
 
     def _conclude(self, committed: bool) -> None:

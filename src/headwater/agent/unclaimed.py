@@ -112,7 +112,7 @@ class UnclaimedSession(WritingSession):
         self._settle_all()
         deadline_s = time.monotonic() + self._context.config.read_timeout.total_seconds()
         barrier = self._barriers.append(self._partition, deadline_s)
-        self._read_through(barrier.offset, barrier.report)
+        self._read_through(barrier.offset, barrier.message)
         return self._agent.head.hash != before
 
     def _validate(self, cause: BaseException | None = None) -> None:

@@ -136,6 +136,37 @@ def _check(key: bytes, change: StateChange) -> None:
         raise UndecodableRecord(f"a {change.kind} must have a prev")
 
 
+def encode_outside(
+    agent_id: str,
+    kind: Kind,
+    patch: bytes,
+    *,
+    node_id: str,
+    incarnation: bytes,
+    created_at: int,
+    prev: bytes | None = None,
+) -> bytes:
+    """A barrier or a part: a record that is outside of every chain. Readers ignore ``prev``."""
+    return codec("StateChange").encode(
+        {
+            "agent_id": agent_id,
+            "fold": FOLD_VERSION,
+            "kind": kind.value,
+            "epoch": 0,
+            "nonce": None,
+            "session_id": "",
+            "request_id": None,
+            "node_id": node_id,
+            "incarnation": incarnation,
+            "lease_ms": 0,
+            "prev": prev,
+            "sequence": 0,
+            "patch": patch,
+            "created_at": created_at,
+        }
+    )
+
+
 def encode_long(value: int) -> bytes:
     """Avro's encoding of a 64-bit int: zig-zag, variable length."""
     value = value << 1 ^ value >> 63

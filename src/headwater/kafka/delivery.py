@@ -1,0 +1,34 @@
+"""The delivery report of one record."""
+
+from __future__ import annotations
+
+from confluent_kafka import KafkaError, Message
+
+from headwater.errors import HeadwaterError
+from headwater.kafka.errors import to_headwater
+
+
+class DeliveryReport:
+    """The producer's callback for one record. Once it is ``done``, it has an ``error``, which says
+    that it occurred in ``doing``, or else the ``message`` and its ``offset``.
+    """
+
+    __slots__ = ("doing", "done", "error", "message", "offset")
+
+    def __init__(self, doing: str) -> None:
+        self.doing = doing
+        self.done = False
+        self.error: HeadwaterError | None = None
+        self.message: Message | None = None
+        self.offset = -1
+
+    def __call__(self, error: KafkaError | None, message: Message) -> None:
+        """Take the report."""
+        if error is not None:
+            self.fail(to_headwater(error, self.doing))
+        else:
+            self.offset, self.message, self.done = message.offset() or 0, message, True
+
+    def fail(self, error: HeadwaterError) -> None:
+        """End with an error."""
+        self.error, self.done = error, True
