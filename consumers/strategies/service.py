@@ -275,7 +275,8 @@ class RecoveryService:
 
     def _read(self) -> None:
         """Take new failures. One that cannot be handled now stays the first of the next call."""
-        self._polled.extend(self._poll())
+        messages = self._poll()  # first: its callbacks may replace `_polled`
+        self._polled.extend(messages)
         while self._polled:
             self._take(self._polled[0])
             self._polled.popleft()
