@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar, Unpack
 
 from headwater._compat import FormerSession, level_for
+from headwater.agent.attempt import is_programs
 from headwater.agent.before import Rewind, StateReader, before_draft
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
@@ -357,13 +358,14 @@ class SessionBase(FormerSession):
         # Saves most changes a call: with operations, and without gaps or objects, none is empty.
         if (not recorder.undo or recorder.has_gaps or recorder._loans) and recorder.is_empty:
             return None
+        follows = self._ledger is not None and is_programs(recorder.ops, bool(recorder.taken))
         if not self._has_ids:
             view = recorder.view
             view.session_id, view.request_id = self._who.session_id, self._who.request_id
         if self._state_version is not None:
             self._stamp(recorder.view.metadata)
-        if document["tool_contexts"].get(LEDGER) is not self._ledger:
-            self._keep_ledger(recorder.view.tool_contexts)
+        if follows or document["tool_contexts"].get(LEDGER) is not self._ledger:
+            self._seal_ledger(recorder.view.tool_contexts, follows)
         if document["tool_contexts"].get(RUNTIME) is not recorder.runtime:
             reinstate_runtime(recorder)
         if recorder.runtime is not None:
@@ -402,11 +404,20 @@ class SessionBase(FormerSession):
         if version is not None and metadata.get(STATE_VERSION, 1) != version:
             metadata[STATE_VERSION] = version
 
+    def _seal_ledger(self, tool_contexts: MapView, follows: bool) -> None:
+        if self._document["tool_contexts"].get(LEDGER) is not self._ledger:
+            self._keep_ledger(tool_contexts)
+        if follows:
+            self._follow_calls(tool_contexts)
+
     def _keep_ledger(self, tool_contexts: MapView) -> None:
         """Undo it where a change replaced or removed the ledger as a whole."""
         if self._ledger is not None:
             tool_contexts[LEDGER] = Stored(self._ledger)
         self._ledger = self._document["tool_contexts"][LEDGER]
+
+    def _follow_calls(self, tool_contexts: MapView | dict[str, Any]) -> None:
+        """Note in a change of the program that it follows the calls whose results it has had."""
 
     def _peek_ledger(self) -> tuple[LedgerEntries, int]:
         """The ledger and the state's step, without a wait or a copy."""

@@ -22,12 +22,22 @@ def current_agent() -> Session | None:
 
 @contextmanager
 def as_current(session: object) -> Iterator[None]:
-    """Make a session the current agent within the block, if it has a claim."""
-    outer = _current.get()
-    if isinstance(session, Session):
-        _current.set(session)
-    try:
+    """Make a session the current agent within the block, which is one attempt at a step. Does
+    nothing for a session without a claim.
+    """
+    if not isinstance(session, Session):
         yield
+        return
+    outer, attempt = _current.get(), session._effects.attempt
+    _current.set(session)
+    try:
+        attempt.begin()
+        yield
+    except BaseException as error:
+        attempt.end(error)
+        raise
+    else:
+        attempt.end(None)
     finally:
         # Not reset(), which raises if a web framework ends the block in another context.
         if _current.get() is session:

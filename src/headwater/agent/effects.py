@@ -3,24 +3,28 @@
 ``with agent.effect("send_invoice", key="invoice-17") as effect: effect.run(send, 17)`` records an
 intent, which is acknowledged before the call, and then the outcome. A recorded outcome is returned
 instead of making the call again. An intent without outcome is *unknown*, unless this process runs
-the call: it may have been made, or not, and is never repeated before that is decided.
+the call: it may have been made, or not, and is never repeated before that is decided. The same
+holds for a new call of a repeated step that has diverged; see :mod:`headwater.agent.attempt`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from headwater._compat import FormerLedger
+from headwater.agent.call_errors import causes_of, dump_error, load_error
 from headwater.agent.call_inputs import CallInputs
 from headwater.agent.ledger_writer import CallOutcome, LedgerWriter
-from headwater.clock import wall_ms
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config.convert import as_switch
 from headwater.config.levels import EVENTUAL, WEAK
 from headwater.crash import crash_point
@@ -40,6 +44,7 @@ from headwater.state.ledger import (
     LEDGER,
     MAX_RESULT_BYTES,
     NOTE,
+    FailedCall,
     LedgerEntries,
     RecordedEffect,
     StepCall,
@@ -63,6 +68,9 @@ _DECIDE = (
     "agent.effect.confirm(key, result) sets its result, and agent.effect.withdraw(key) lets it be "
     "made again; so does `headwater effects`"
 )
+_FIRST_POLL_S, _LONGEST_POLL_S = 0.001, 0.05
+_enclosing: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("headwater_effects", default=())
+"""Agent and key of each effect whose call is running this code."""
 _cleanups: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly."""
 
@@ -79,11 +87,13 @@ class EffectBlock:
         key: IdLike | None,
         idempotent: bool | str,
         result_type: Any = None,
+        generated: bool = False,
     ) -> None:
         self._ledger, self._writer = ledger, ledger._writer
         self._session, self._mine = self._writer.session, self._writer.mine
         self._name = _as_text(name, "an effect's name")
         self._given_key = None if key is None else _as_text(key, "an effect's key")
+        self._explicit = key is not None and not generated
         if isinstance(idempotent, str):
             idempotent = as_switch(idempotent, "idempotent")
         self._idempotent = idempotent
@@ -97,7 +107,7 @@ class EffectBlock:
         self._inputs: CallInputs | None = None
         self._error: Exception | None = None
         """To be raised once the change that goes with it is sent."""
-        self._open = self._called = False
+        self._open = self._called = self._replaying = False
 
     @property
     def _effect(self) -> RecordedEffect:
@@ -136,10 +146,43 @@ class EffectBlock:
         self._held = self._turn()
 
     def _is_recorded(self) -> bool:
-        """Whether the ledger has the outcome, so that the block needs no change."""
+        """Whether the ledger has the outcome or a failure, so that the block needs no change."""
         self._turn.token = self._recorded = None
+        self._attempt = self._writer.attempt()
+        self._attempt.raised.pop(self._key, None)
+        self._failures_before = self._attempt.failure_count
         entries = self._ledger._entries()
+        self._replaying = self._has_failure(entries)
+        if self._replaying:
+            return True
         return self._changes_at_return() is None and self._take_outcome(entries)
+
+    def _has_failure(self, entries: LedgerEntries) -> bool:
+        if (failure := self._attempt.next_failure(self._key)) is None:
+            return False
+        if self._explicit and (found := entries.get(self._key)) and found.finished:
+            return False
+        self._recorded = self._unfinished(failure.epoch, failure.version)
+        return True
+
+    def _pauses_for_siblings(self) -> Iterator[float]:
+        """How long to sleep each time, while parallel callers may yet ask for unused results."""
+        left, deadline_s, pause_s = 0, 0.0, _FIRST_POLL_S
+        while unused := self._unused(self._ledger._entries()):
+            if len(unused) != left:
+                left, deadline_s = len(unused), suspended_clock() + self._writer.wait_s
+            if suspended_clock() >= deadline_s or not self._attempt.may_be_reached(unused):
+                return
+            yield pause_s
+            pause_s = min(2 * pause_s, _LONGEST_POLL_S)
+
+    def _unused(self, entries: LedgerEntries) -> list[RecordedEffect]:
+        """The calls of an interrupted attempt that forbid this one."""
+        if self._idempotent or self._explicit or self._changes_at_return() is not None:
+            return []
+        found = entries.get(self._key)
+        is_unknown = found and not (found.finished or self._ledger._is_local(found))
+        return [] if is_unknown else self._attempt.unused(entries)
 
     def _take_outcome(self, entries: LedgerEntries) -> bool:
         found = entries.get(self._key)
@@ -156,6 +199,7 @@ class EffectBlock:
         if self._note is not None and self._note.spent:
             raise self._made_already()
         self._recorded = found
+        self._attempt.use(self._key)
         return True
 
     def _changes_at_return(self) -> int | None:
@@ -199,7 +243,15 @@ class EffectBlock:
         if self._idempotent:
             return
         forgotten = self._position and entries.may_have_expired(self._key, self._position)
+        unused = self._unused(entries)
         entries.put(effect, self._note)
+        self._attempt.record_failures(self._failures_before)
+        if not self._explicit:
+            within = tuple(key for agent, key in _enclosing.get() if agent == agent_id)
+            names = tuple((each.key, each.name) for each in unused)
+            self._attempt.open(effect, within, names)
+            if names:
+                raise unknown_effects(agent_id, [replace(effect, unused=names)])
         if forgotten:
             unknown = unknown_effects(agent_id, [effect])
             raise EffectUnknown(
@@ -212,16 +264,19 @@ class EffectBlock:
         self._replaces = None if found is None else found.token
         self._note = None if position is None else StepCall(position[0], self._idempotent)
         self._turn.token = epoch, version
-        self._recorded = RecordedEffect(
+        self._recorded = self._unfinished(epoch, version)
+        self._writer.local.forget(self._writer.id_of(self._recorded))  # of an intent never sent
+        return self._recorded
+
+    def _unfinished(self, epoch: int, version: int) -> RecordedEffect:
+        return RecordedEffect(
             key=self._key,
             name=self._name,
             epoch=epoch,
             version=version,
             began_at=wall_ms(),
-            step=None if position is None else position[1],
+            step=None if self._position is None else self._position[1],
         )
-        self._writer.local.forget(self._writer.id_of(self._recorded))  # of an intent never sent
-        return self._recorded
 
     def _raise_error(self) -> None:
         try:
@@ -238,13 +293,30 @@ class EffectBlock:
 
     # The call.
 
-    def _must_call(self, call: partial[Any]) -> bool:
-        """Whether the call is to be made, because the ledger has no result of it."""
+    def _replay_failure(self, call: partial[Any]) -> bool:
+        """Begin `run`, and raise what the call raised at this point of the interrupted attempt.
+        Returns whether the block was entered for failures that turn out to be of other calls.
+        """
         if not self._open:
             raise ChangeRejected(f"effect {self._name!r}: use it inside its `with` block")
         if self._called:
             raise ChangeRejected(f"effect {self.key!r}: one effect makes one call; begin another")
         self._called = True
+        if not self._replaying:
+            return False
+        inputs = CallInputs(call, lambda: self._session.state, self._idempotent)
+        while (failure := self._attempt.take_failure(self._key)) is not None:
+            is_same = failure.inputs is None or failure.inputs == inputs.digest(failure.outputs)
+            if is_same and (error := load_error(failure.error)) is not None:
+                self._attempt.failed(self._key, failure, error, self._explicit, replayed=True)
+                self._attempt.use_nested(self._key)
+                if not self._idempotent:
+                    self._attempt.raised[self._key] = None
+                raise error
+        return True
+
+    def _must_call(self, call: partial[Any]) -> bool:
+        """Whether the call is to be made, because the ledger has no result of it."""
         if (note := self._note) is not None:
             session = self._session
             self._inputs = CallInputs(call, lambda: session.state, note.idempotent)
@@ -282,20 +354,47 @@ class EffectBlock:
     @contextmanager
     def _calling(self) -> Iterator[None]:
         """A call that raises is unknown at once, so that its own block can decide it."""
+        agent_id, outer = self._session.agent_id, _enclosing.get()
         try:
-            with span("effect", agent_id=self._session.agent_id, effect=self._name):
+            _enclosing.set((*outer, (agent_id, self._key)))
+            with span("effect", agent_id=agent_id, effect=self._name):
                 yield
-        except Exception:
+        except Exception as error:
             self._turn.token = None
+            self._note_failure(error)
             raise
+        finally:
+            _enclosing.set(outer)
+
+    def _note_failure(self, error: Exception) -> None:
+        """Headwater's own errors are about the attempt, and not about the call."""
+        is_own = any(isinstance(each, HeadwaterError) for each in causes_of(error))
+        if is_own or self._mine.warned or (text := dump_error(error)) is None:
+            return
+        failure = FailedCall(*self.token, *self._digest(), text)
+        if self._idempotent:
+            self._attempt.failed(self._key, failure, error, self._explicit, replayed=False)
+        else:
+            self._attempt.raised[self._key] = failure, error, self._explicit
+
+    def _digest(self) -> tuple[bytes | None, tuple[str, ...]]:
+        """After the call: the digest of its inputs, and the values that it has changed."""
+        if self._inputs is None:
+            return None, ()
+        outputs = self._inputs.changed()
+        return self._inputs.digest(outputs), outputs
 
     def _end_call(self, result: Any) -> None:
         """Note that the call was made, with its result if that can be stored."""
         crash_point("effect.called")
         made, size_bytes = self._with_result(replace(self._effect, ended_at=wall_ms()), result)
-        if self._note is not None and self._inputs is not None:
-            outputs = self._inputs.changed()
-            self._note = self._note._replace(inputs=self._inputs.digest(outputs), outputs=outputs)
+        if self._note is not None:
+            inputs, outputs = self._digest()
+            self._note = self._note._replace(inputs=inputs, outputs=outputs)
+        if self._explicit:
+            self._attempt.forget_failures_of(self._key)
+        self._attempt.record_failures(self._failures_before)
+        self._attempt.use(self._key)
         outcome = CallOutcome(
             effect=made,
             call=self._note,
@@ -357,15 +456,20 @@ class Effect(EffectBlock):
         self._locate()
         self._held.__enter__()
         try:
-            if not self._is_recorded():
-                if self._typed:
-                    self._ledger._require_format()
-                self._session.ensure_ownership()
-                self._writer.write(self._decide, self._level)
-            return self._enter()
+            return self._prepare()
         except BaseException:
             self._leave()
             raise
+
+    def _prepare(self) -> Self:
+        if not self._is_recorded():
+            if self._typed:
+                self._ledger._require_format()
+            for pause_s in self._pauses_for_siblings():
+                time.sleep(pause_s)
+            self._session.ensure_ownership()
+            self._writer.write(self._decide, self._level)
+        return self._enter()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if self._leave() and kind is ChangesDropped:  # which was raised in place of the record
@@ -380,6 +484,8 @@ class Effect(EffectBlock):
         bound = _bind(call, args, kwargs)
         if inspect.iscoroutinefunction(bound):
             raise UnsupportedValue(f"effect {self._name!r}: an async function needs `async with`")
+        if self._replay_failure(bound):
+            self._prepare()
         if not self._must_call(bound):
             return cast("T", self._recorded_result())
         self._writer.write()  # raises where the outcome could not be written, as inside a change
@@ -400,15 +506,20 @@ class AsyncEffect(EffectBlock):
         self._locate()
         await self._held.__aenter__()
         try:
-            if not self._is_recorded():
-                if self._typed:
-                    await in_session_thread(self._ledger._require_format)
-                await self._session._ensure_ownership_async()
-                await self._writer.write_async(self._decide, self._level)
-            return self._enter()
+            return await self._prepare()
         except BaseException as error:
             await self.__aexit__(type(error))
             raise
+
+    async def _prepare(self) -> Self:
+        if not self._is_recorded():
+            if self._typed:
+                await in_session_thread(self._ledger._require_format)
+            for pause_s in self._pauses_for_siblings():
+                await asyncio.sleep(pause_s)
+            await self._session._ensure_ownership_async()
+            await self._writer.write_async(self._decide, self._level)
+        return self._enter()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if self._leave() and kind in (asyncio.CancelledError, ChangesDropped):
@@ -430,6 +541,8 @@ class AsyncEffect(EffectBlock):
             bound = partial(bound.args[0], *bound.args[1:], **bound.keywords)
             if inspect.iscoroutinefunction(bound):
                 raise UnsupportedValue(f"effect {self._name!r}: an async function needs no thread")
+        if self._replay_failure(bound):
+            await self._prepare()
         if not self._must_call(bound):
             return cast("T", self._recorded_result())
         await self._writer.write_async()
@@ -473,16 +586,19 @@ class EffectLedger(FormerLedger):
         key: IdLike | None = None,
         idempotent: bool = False,
         result_type: Any = None,
+        generated: bool = False,
     ) -> Effect:
         """One effect, for a ``with`` block, whose ``run()`` makes the call.
 
         ``key`` identifies it among all of the agent's effects, for ``Config.effects_keep``. Without
         one, its name and the state's ``step`` do, until the step changes. Blocks of one key take
         turns. An ``idempotent`` call may be repeated: only its outcome is recorded. ``result_type``
-        names the classes in the result, as in ``list[Page]``. Raises :class:`EffectUnknown` for an
-        effect that must be decided first.
+        names the classes in the result, as in ``list[Page]``. A ``generated`` key is made from a
+        framework's ids, which may differ when the step is repeated: as without a key, the call is
+        then not made while any are :meth:`unused`. Raises :class:`EffectUnknown` for an effect that
+        must be decided first.
         """
-        return Effect(self, name, key, idempotent, result_type)
+        return Effect(self, name, key, idempotent, result_type, generated)
 
     @property
     def token(self) -> Token:
@@ -497,12 +613,32 @@ class EffectLedger(FormerLedger):
     def find(self, key: IdLike) -> RecordedEffect | None:
         """The effect of this key, as the state has it."""
         found = self._entries().get(_as_text(key, "an effect's key"))
-        return found and replace(found, result=self._types.load(found.result))
+        if found is None:
+            return None
+        if found.finished:
+            self._writer.attempt().see(found.key)
+        return self._loaded(found)
+
+    def _loaded(self, effect: RecordedEffect) -> RecordedEffect:
+        return replace(effect, result=self._types.load(effect.result))
+
+    def unused(self) -> list[RecordedEffect]:
+        """The calls that an interrupted attempt at this step has made, and that this attempt has
+        not asked for yet; but for idempotent ones and those with an explicit key.
+        """
+        return list(map(self._loaded, self._writer.attempt().unused(self._entries())))
+
+    def mark_used(self, key: IdLike) -> None:
+        """Say that the program has the result of an :meth:`unused` call from elsewhere, such as a
+        framework's checkpoint, and will not ask for it.
+        """
+        self._writer.attempt().use(_as_text(key, "an effect's key"))
 
     def pending(self) -> list[RecordedEffect]:
-        """The effects whose outcome is unknown, oldest first: another process began them, or their
-        call raised. :meth:`confirm` or :meth:`withdraw` each.
+        """The effects whose outcome is unknown, oldest first: another process began them, their
+        call raised, or their step has diverged. :meth:`confirm` or :meth:`withdraw` each.
         """
+        self._writer.attempt()
         return [
             effect
             for effect in self._entries().effects(with_result=False)
@@ -527,7 +663,13 @@ class EffectLedger(FormerLedger):
         self._writer.write(partial(self._withdraw, key), None)
 
     def _confirm(self, key: IdLike, result: Any, entries: LedgerEntries, _: StateView) -> None:
-        effect = self._undecided(key, entries)
+        effect, attempt = self._undecided(key, entries), self._writer.attempt()
+        # It stands for one of the unused calls; a further new call may stand for another.
+        unused = [e for e in attempt.unused(entries) if (e.key, e.name) in effect.unused]
+        unused.sort(key=lambda each: self._loaded(each).result != result)
+        attempt.close([effect.key] if effect.finished else [each.key for each in unused[:1]])
+        attempt.see(effect.key)
+        attempt.raised.pop(effect.key, None)
         self._record(replace(effect, ended_at=wall_ms(), result=result, lost=None), entries)
 
     def _record(self, effect: RecordedEffect, entries: LedgerEntries) -> None:
@@ -538,7 +680,14 @@ class EffectLedger(FormerLedger):
         self._writer.schedule_expiry(entries, made)
 
     def _withdraw(self, key: IdLike, entries: LedgerEntries, _: StateView) -> None:
-        entries.withdraw(self._undecided(key, entries))
+        attempt, text = self._writer.attempt(), _as_text(key, "an effect's key")
+        if text in attempt.raised:
+            if (raised := attempt.raised.pop(text)) is None:
+                return  # the interrupted attempt has withdrawn the call that failed
+            attempt.failed(text, *raised, replayed=False)
+        effect = self._undecided(key, entries)
+        entries.withdraw(effect)
+        attempt.close([text, *(each for each, _ in effect.unused)])
 
     def _decidable(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:
         effect = entries.get(_as_text(key, "an effect's key"))
@@ -557,6 +706,7 @@ class EffectLedger(FormerLedger):
 
     def _returned_in_step(self) -> list[str]:
         """The generated keys of the current step whose results the program has had."""
+        self._writer.mine.attempt.report_unused(self._entries())
         if not (returned := self._writer.mine.returned.copy()):
             return []
         entries, step = self.session._peek_ledger()
@@ -584,9 +734,10 @@ class AsyncEffectLedger:
         key: IdLike | None = None,
         idempotent: bool = False,
         result_type: Any = None,
+        generated: bool = False,
     ) -> AsyncEffect:
         """One effect, for an ``async with`` block; see :meth:`EffectLedger.__call__`."""
-        return AsyncEffect(self._ledger, name, key, idempotent, result_type)
+        return AsyncEffect(self._ledger, name, key, idempotent, result_type, generated)
 
     @property
     def token(self) -> Token:
@@ -600,6 +751,14 @@ class AsyncEffectLedger:
     def pending(self) -> list[RecordedEffect]:
         """The effects whose outcome is unknown; see :meth:`EffectLedger.pending`."""
         return self._ledger.pending()
+
+    def unused(self) -> list[RecordedEffect]:
+        """Calls of an interrupted attempt; see :meth:`EffectLedger.unused`."""
+        return self._ledger.unused()
+
+    def mark_used(self, key: IdLike) -> None:
+        """Say that the program has a result; see :meth:`EffectLedger.mark_used`."""
+        self._ledger.mark_used(key)
 
     async def confirm(self, key: IdLike, result: Any = None) -> None:
         """Decide that an unknown effect was made; see :meth:`EffectLedger.confirm`."""

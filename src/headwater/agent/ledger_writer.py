@@ -14,6 +14,7 @@ from heapq import heappop, heappush
 from typing import Protocol
 from weakref import WeakValueDictionary
 
+from headwater.agent.attempt import StepAttempt
 from headwater.agent.change import Change
 from headwater.agent.pending import Pending
 from headwater.agent.turns import Turn
@@ -162,7 +163,8 @@ class KeyTurn(Turn):
 class SessionEffects:
     """What one session keeps about its effects, outside of the state."""
 
-    def __init__(self) -> None:
+    def __init__(self, agent_id: str) -> None:
+        self.attempt = StepAttempt(agent_id)
         self._lock = threading.RLock()
         # Weak: an exception from a signal can come between a block's beginning and its end.
         self._turns: WeakValueDictionary[str, KeyTurn] = WeakValueDictionary()
@@ -209,6 +211,12 @@ class LedgerWriter:
     ) -> None:
         self.session, self.mine, self.local = session, mine, local
         self._config = config
+        self.wait_s = config.effects_wait.total_seconds()
+
+    def attempt(self) -> StepAttempt:
+        """The attempt at the state's current step."""
+        self.mine.attempt.locate(*self.session._peek_ledger())
+        return self.mine.attempt
 
     def id_of(self, effect: RecordedEffect) -> OutcomeId:
         """What identifies the outcome of an effect in this process."""
@@ -238,6 +246,7 @@ class LedgerWriter:
         if edit is not None:
             self._expire(entries, state.step)
             edit(entries, state)
+        self.mine.attempt.write(entries, self.session.epoch)
         return sent
 
     def note_sent(self, ids: list[OutcomeId], pending: Pending | None) -> None:

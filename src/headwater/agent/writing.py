@@ -100,6 +100,7 @@ class WritingSession(SessionBase, ABC):
         document["session_id"], document["request_id"] = self.session_id, self._who.request_id
         self._stamp(document["metadata"])
         replace_ledger(document, self._document)
+        self._follow_calls(document["tool_contexts"])
         keep_runtime(document, self._document)
         self._check_rules(document)
         ops = diff(self._document, document)

@@ -48,7 +48,7 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     from headwater.fleet.effects import UNKNOWN, effect_status
     from headwater.recovery import Failed
     from headwater.recovery.bulk import recover_many
-    from headwater.state.ledger import recorded_effects
+    from headwater.state.ledger import divergence_of, recorded_effects
 
     found, code = [], Exit.OK
     with reading() as recovery:
@@ -65,6 +65,9 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
         emit_json([_to_json(*each) for each in found])
     elif found:
         emit_columns("AGENT KEY EFFECT STATUS BEGAN TOKEN", (_cells(*each) for each in found))
+        for agent_id, effect, _ in found:
+            if effect.unused:
+                say(f"{agent_id}: {divergence_of(effect)}")
         if any(status == UNKNOWN for _, _, status in found):
             say("UNKNOWN: find out, then `headwater effects confirm` or `withdraw` ID KEY")
     else:
@@ -81,6 +84,7 @@ def _to_json(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, An
         "status": status,
         **record_json(effect, "epoch version began_at ended_at lost"),
         "result": to_tagged(effect.result),
+        "unused": [key for key, _ in effect.unused],
     }
 
 

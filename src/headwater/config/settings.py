@@ -81,6 +81,7 @@ _POSITIVE = (
     "max_staleness",
     "snapshots_keep",
     "effects_keep",
+    "effects_wait",
 )
 
 
@@ -119,6 +120,7 @@ class Settings(TypedDict, total=False):
     snapshots_keep: DurationLike | None
     snapshots_listed: int | str | None
     effects_keep: DurationLike | None
+    effects_wait: DurationLike | None
     finished_keep: DurationLike | None
     erase_within: DurationLike | None
     operations_sampled: float | str | None
@@ -152,7 +154,8 @@ class Config:
 
     The compactor, retention and listings use the same ``snapshots_keep``, how long every version of
     an agent can be recovered; ``snapshots_listed``, how many snapshots of each session are listed;
-    and ``checkpoints``. Finished effects stay in their agent's ledger for ``effects_keep``.
+    and ``checkpoints``. Finished effects stay in their agent's ledger for ``effects_keep``. In
+    a repeated step, a new call waits ``effects_wait`` for parallel ones to ask for their results.
     Retention erases agents ``finished_keep`` after they have finished; None means never. An erased
     agent's content leaves all storage in ``erase_within``; None means ``snapshots_keep`` and 48 h.
 
@@ -189,6 +192,7 @@ class Config:
     snapshots_keep: timedelta = timedelta(hours=24)
     snapshots_listed: int = 10
     effects_keep: timedelta = timedelta(days=7)
+    effects_wait: timedelta = timedelta(seconds=10)
     finished_keep: timedelta | None = None
     erase_within: timedelta | None = None
     operations_sampled: float = 0.0

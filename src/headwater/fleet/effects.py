@@ -11,7 +11,7 @@ from hashlib import sha256
 from headwater.fleet.components import effects_component
 from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType
 from headwater.log.fold import Head
-from headwater.state.ledger import RecordedEffect
+from headwater.state.ledger import RecordedEffect, divergence_of
 
 UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
 
@@ -20,7 +20,7 @@ def effect_status(effect: RecordedEffect, head: Head) -> str:
     """FINISHED; STARTED while the owner that began it may be making the call; else UNKNOWN."""
     if effect.finished:
         return FINISHED
-    return STARTED if head.owned and head.epoch == effect.epoch else UNKNOWN
+    return STARTED if head.owned and head.epoch == effect.epoch and not effect.unused else UNKNOWN
 
 
 def unknown_effects_failure(
@@ -31,14 +31,17 @@ def unknown_effects_failure(
     marks = (component, *(f"{each.key}\0{each.epoch}\0{each.version}" for each in effects))
     listed = ", ".join(f"{each.name} ({each.key!r})" for each in effects[:5])
     more = f" and {len(effects) - 5} more" if len(effects) > 5 else ""
+    reason = f"it is not known whether these effects took place: {listed}{more}"
+    if diverged := [each for each in effects if each.unused]:
+        reason = divergence_of(diverged[0]) + (f"; {reason}" if len(effects) > 1 else "")
     return FailureEvent(
         failure_id=sha256("\0".join(marks).encode(errors="replace")).hexdigest()[:32],
         type=type_,
         severity=DEFAULT_SEVERITY[type_],
         component=component,
         description=(
-            f"agent {agent_id} is stopped, because it is not known whether these effects took "
-            f"place: {listed}{more}; decide them with `headwater effects`, then start the agent"
+            f"agent {agent_id} is stopped, because {reason}; decide them with `headwater effects`, "
+            "then start the agent"
         ),
         context={"effects": [each.key for each in effects[:50]]},
         first_symptom_at=min((each.began_at for each in effects), default=now_ms),

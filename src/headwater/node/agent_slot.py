@@ -10,12 +10,15 @@ import inspect
 import math
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from headwater.agent.current import as_current
 from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
+from headwater.config.levels import EVENTUAL
+from headwater.errors import HeadwaterError
 from headwater.fleet.records import AgentMode, RouteStatus
 from headwater.node.hosted import AgentKind, HostedAgent
 from headwater.state.ledger import RecordedEffect, unknown_effects
@@ -71,24 +74,39 @@ class AgentRun:
         """
         if self.handle is not self.session:
             return self._step_async()
-        with as_current(self.session):
-            result = self._call_step() if self.cycle.begin() else None
+        try:
+            with as_current(self.session):
+                result = self._call_step() if self.cycle.begin() else None
+        except Exception:
+            if self._has_notes():  # the failure that ended the step is not to be replayed
+                with suppress(HeadwaterError):
+                    self.session.effect._writer.write(level=EVENTUAL)
+            raise
         # In this order: a step whose result is lost is repeated, and must find its effects.
         result = self.cycle.end(result)
-        if keys := self._spent_effects():
+        if (keys := self._spent_effects()) or self._has_notes():
             self.session.effect._end_step(keys)
         return result
 
     async def _step_async(self) -> Any:
-        with as_current(self.session):
-            result = await self._call_step() if self.cycle.begin() else None
+        try:
+            with as_current(self.session):
+                result = await self._call_step() if self.cycle.begin() else None
+        except Exception:
+            if self._has_notes():
+                with suppress(HeadwaterError):
+                    await self.session.effect._writer.write_async(level=EVENTUAL)
+            raise
         result = await self.cycle.end_async(result)
-        if keys := self._spent_effects():
+        if (keys := self._spent_effects()) or self._has_notes():
             await self.session.effect._end_step_async(keys)
         return result
 
     def _spent_effects(self) -> list[str]:
         return [] if self.cycle.is_deleted else self.session.effect._returned_in_step()
+
+    def _has_notes(self) -> bool:
+        return not (self.cycle.is_deleted or self.session.ended or self.session._has_noted_calls())
 
     def _call_step(self) -> Any:
         if self._agent is None:

@@ -13,7 +13,7 @@ result     what the call returned; ``(ended_at, reason)`` if that could not be s
 A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
 those before them are lost.
 
-Effects without a key need two kinds of notes, `StepCall` and `Rounds`. Readers of format 2 reject
+There are three kinds of notes: `StepCall`, `Rounds` and `AttemptNote`. Readers of format 2 reject
 any other shape of entry, so a note is stored as the result of a finished effect named `NOTE`.
 """
 
@@ -46,6 +46,8 @@ StepPosition = tuple[int, int]
 _FIELD = "tool_contexts"
 _ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
 _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
+_ATTEMPT = f"{NOTE}.attempt:"
+_MOST_NAMED = 5
 _LAST_STEP = 2**63 - 1  # an entry of this step never expires
 
 
@@ -63,6 +65,9 @@ class RecordedEffect:
     result: Any = None
     lost: str | None = None
     """Why the result of a call that returned was not stored."""
+    unused: tuple[tuple[str, str], ...] = ()
+    """If this call was not made because its step has diverged: key and name of each call that the
+    interrupted attempt made, and the repeated step did not ask for."""
 
     @property
     def token(self) -> Token:
@@ -131,6 +136,31 @@ class Rounds(NamedTuple):
         return position <= self.forgotten and position[1] <= self.highest_step
 
 
+class FailedCall(NamedTuple):
+    """A call that raised, with its token and, as in `StepCall`, its inputs."""
+
+    epoch: int
+    version: int
+    inputs: bytes | None
+    outputs: tuple[str, ...]
+    error: str
+
+
+class AttemptNote(NamedTuple):
+    """What a repetition of the step needs to know about the calls of one key."""
+
+    position: StepPosition
+    token: Token | None = None
+    """Of a call that must not be repeated, until a change of the program has followed it."""
+    in_branch: bool = False
+    """Whether a thread or task other than the step's own made that call."""
+    within: tuple[str, ...] = ()
+    """The keys of the effects whose calls made it."""
+    unused: tuple[tuple[str, str], ...] = ()
+    """See `RecordedEffect.unused`."""
+    failures: tuple[FailedCall, ...] = ()
+
+
 class LedgerEntries:
     """Reads and changes the ledger in a draft's or a document's ``tool_contexts``.
 
@@ -156,7 +186,14 @@ class LedgerEntries:
     def get(self, key: str) -> RecordedEffect | None:
         """The effect of this key."""
         entry = self._entries.get(key)
-        return None if entry is None or key.startswith(NOTE) else RecordedEffect.of(key, entry)
+        return None if entry is None or key.startswith(NOTE) else self._effect(key, entry)
+
+    def _effect(self, key: str, entry: Any) -> RecordedEffect:
+        effect = RecordedEffect.of(key, entry)
+        note = None if effect.finished else self.attempt_note(key)
+        if note is None or not note.unused or note.token != effect.token:
+            return effect
+        return replace(effect, unused=note.unused)
 
     def _scan(self) -> Iterator[tuple[str, tuple[Any, ...]]]:
         entries = self._entries.copy()  # another thread may be making an effect
@@ -165,7 +202,7 @@ class LedgerEntries:
     def effects(self, *, with_result: bool = True) -> list[RecordedEffect]:
         """All effects, oldest first; or only those that have no result."""
         found = (item for item in self._scan() if with_result or item[1][_ENDED_AT] is None)
-        return [RecordedEffect.of(*item) for item in found]
+        return [self._effect(*item) for item in found]
 
     def keyless(self) -> list[RecordedEffect]:
         """The effects whose key was made from a step."""
@@ -188,6 +225,27 @@ class LedgerEntries:
     def call_of(self, effect: RecordedEffect) -> StepCall:
         """The note on an effect without a key. Format 2 has none: it is of the current round."""
         return self._note_on(effect) or StepCall(self.rounds.current)
+
+    def attempt_note(self, key: str) -> AttemptNote | None:
+        """The note on the calls of a key, of whichever step."""
+        if (entry := self._entries.get(_ATTEMPT + key)) is None:
+            return None
+        note = AttemptNote(*entry[_RESULT][: len(AttemptNote._fields)])
+        return note._replace(failures=tuple(FailedCall(*each) for each in note.failures))
+
+    def attempt_notes(self) -> list[tuple[str, AttemptNote]]:
+        """All such notes, with their keys."""
+        names = (name for name in self._entries.copy() if name.startswith(_ATTEMPT))
+        keys = (name.removeprefix(_ATTEMPT) for name in names)
+        return [(key, note) for key in keys if (note := self.attempt_note(key))]
+
+    def put_attempt_note(self, key: str, note: AttemptNote | None) -> None:
+        """Set or remove that note."""
+        if note is None:
+            self._delete(_ATTEMPT + key)
+        else:
+            stored = tuple(note._replace(failures=tuple(map(tuple, note.failures))))
+            self._set(_ATTEMPT + key, (NOTE, 0, 0, 0, note.position[1], 0, stored))
 
     def position_of(self, effect: RecordedEffect) -> StepPosition | None:
         """The step that an effect belongs to; None for one with a key."""
@@ -326,10 +384,23 @@ def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
 
 def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectUnknown:
     """The error for effects that must be decided before the agent continues."""
-    keys = ", ".join(repr(effect.key) for effect in effects)
+    reasons = [divergence_of(effect) for effect in effects if effect.unused]
+    if keys := ", ".join(repr(effect.key) for effect in effects if not effect.unused):
+        reasons.append(f"it is not known whether {keys} took place")
     return EffectUnknown(
-        f"agent {agent_id!r}: it is not known whether {keys} took place; find out, then call "
+        f"agent {agent_id!r}: {'; '.join(reasons)}; find out, then call "
         "agent.effect.confirm(key, result) or agent.effect.withdraw(key), or run "
         "`headwater effects`",
         effects,
+    )
+
+
+def divergence_of(effect: RecordedEffect) -> str:
+    """Why a call with ``unused`` ones was not made."""
+    named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
+    if (more := len(effect.unused) - _MOST_NAMED) > 0:
+        named += f" and {more} more"
+    return (
+        f"the repeated step has diverged: its interrupted attempt made {named}, which it has not "
+        f"used, so {effect.name} ({effect.key!r}) was not made and may be the same call again"
     )

@@ -9,16 +9,12 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
-import threading
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import AsyncExitStack
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
-from weakref import WeakKeyDictionary
 
-from pydantic_ai import RunContext
+from pydantic_ai import AgentRunResult, RunContext
 from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.capabilities import WrapRunHandler
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
@@ -28,20 +24,25 @@ from pydantic_ai.durable_exec import (
     RoleBasedOperationConfig,
     ToolsetCallToolId,
 )
-from pydantic_ai.messages import TextPart, ToolCallPart, ToolReturnPart, UserPromptPart
+from pydantic_ai.messages import (
+    ModelMessage,
+    TextPart,
+    ToolCallPart,
+    ToolReturnPart,
+    UserPromptPart,
+)
 from pydantic_ai.models import Model
 from pydantic_ai.tools import AgentDepsT
 
-from headwater import AsyncSession, ChangeRejected, Session, current_agent
+from headwater import EffectUnknown, Session, current_agent
+from headwater.ext._numbered import enclosing, make
 
 _Options = Mapping[str, bool]
 _Body = Callable[[], Awaitable[object]]
 
 _PAYLOAD = "pydantic-ai.json"
-_enclosing: ContextVar[str] = ContextVar("headwater_enclosing_effect", default="")
-"""The effect of the tool that runs this sub-agent."""
-_counts: WeakKeyDictionary[Session, tuple[int, Counter[str]]] = WeakKeyDictionary()
-_counting = threading.Lock()
+_histories: dict[str | None, Sequence[ModelMessage]] = {}
+"""By id: the messages with which each run in progress began."""
 
 
 class HeadwaterDurability(BaseDurabilityCapability[AgentDepsT]):
@@ -57,6 +58,7 @@ class HeadwaterDurability(BaseDurabilityCapability[AgentDepsT]):
         durable_container_noun="step",
         codec=JSON_CODEC,
         unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+        nondeterminism_error_types=(EffectUnknown,),
     )
 
     def __init__(
@@ -74,6 +76,16 @@ class HeadwaterDurability(BaseDurabilityCapability[AgentDepsT]):
     def in_durable_context(self) -> bool:
         """Whether this code runs in a step, or in an ``hw.agent()`` block."""
         return current_agent() is not None
+
+    async def wrap_run(
+        self, ctx: RunContext[AgentDepsT], *, handler: WrapRunHandler
+    ) -> AgentRunResult[Any]:
+        """Remember the run's history, which a processor may replace."""
+        _histories[ctx.run_id] = list(ctx.messages)
+        try:
+            return await super().wrap_run(ctx, handler=handler)
+        finally:
+            _histories.pop(ctx.run_id, None)
 
     def get_durable_operation_backend(self) -> _LedgerBackend:
         """What Pydantic AI gives each call to."""
@@ -105,58 +117,54 @@ class _LedgerBackend(JournalCallableOperationBackend[_Options]):
         if session is None:
             return await body()
         once = isinstance(operation_id, ToolsetCallToolId) and not config.get("idempotent")
-        result = await _make(session, f"{name}/{_place(cache_key)}", body, idempotent=not once)
+
+        async def encoded() -> dict[str, str]:
+            return {_PAYLOAD: json.dumps(await body(), separators=(",", ":"))}
+
+        result = await make(session, _call(session, name, cache_key), encoded, idempotent=not once)
         if isinstance(result, dict) and result.keys() == {_PAYLOAD}:
             return json.loads(result[_PAYLOAD])
         return {"kind": "tool_return", "result": result}  # from confirm()
 
 
-async def _make(session: Session, call: str, body: _Body, *, idempotent: bool) -> object:
-    agent, step = AsyncSession(session), session.state.step
-    async with AsyncExitStack() as block:
-        while True:
-            name = f"{call}/{_next_number(session, step, call)}"
-            try:
-                effect = await block.enter_async_context(agent.effect(name, idempotent=idempotent))
-                break
-            except ChangeRejected:
-                # If it is recorded, an earlier hosted step with this number made an equal call.
-                if agent.effect.find(f"{name}@{step}") is None:
-                    raise
-        result = await effect.run(_encoded, name, body)
-    await agent.flush()
-    return result
+def _call(session: Session, name: str, inputs: tuple[object, ...]) -> str:
+    """The name of a call, with a digest of the conversation up to it.
+
+    A history processor may write another summary each time. The digest then leaves out what
+    followed the run's beginning, unless the call is recorded under that of the summarised history.
+    """
+    runs = [each for each in inputs if isinstance(each, RunContext)]
+    call = f"{name}/{_digest(_stable_parts(run, run.messages) for run in runs)}"
+    if not any(map(_is_summarised, runs)) or session.effect.find(f"{call}/1@{session.state.step}"):
+        return call
+    return f"{name}/{_digest(map(_beginning, runs))}"
 
 
-async def _encoded(name: str, body: _Body) -> dict[str, str]:
-    token = _enclosing.set(name)
-    try:
-        return {_PAYLOAD: json.dumps(await body(), separators=(",", ":"))}
-    finally:
-        _enclosing.reset(token)
-
-
-def _next_number(session: Session, step: int, call: str) -> int:
-    """Numbers the equal calls of one session and step."""
-    with _counting:
-        if session not in _counts or _counts[session][0] != step:
-            _counts[session] = step, Counter()
-        counts = _counts[session][1]
-        counts[call] += 1
-        return counts[call]
-
-
-def _place(inputs: tuple[object, ...]) -> str:
-    """A digest of the conversation up to a call."""
-    runs = [_stable_parts(each) for each in inputs if isinstance(each, RunContext)]
-    parts = [_enclosing.get(), *itertools.chain(*runs)]
+def _digest(runs: Iterable[Iterable[object]]) -> str:
+    parts = [enclosing(), *itertools.chain(*runs)]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
 
 
-def _stable_parts(run: RunContext[Any]) -> Iterator[object]:
+def _beginning(run: RunContext[Any]) -> Iterator[object]:
+    yield from _stable_parts(run, _histories.get(run.run_id, run.messages))
+    yield from filter(_is_denial, _stable_parts(run, run.messages))
+
+
+def _is_denial(part: object) -> bool:
+    return isinstance(part, tuple) and len(part) == 2
+
+
+def _is_summarised(run: RunContext[Any]) -> bool:
+    """Whether the conversation has text that came neither with the run nor from it."""
+    older = [m for at, m in enumerate(run.messages) if at == 0 or m.run_id != run.run_id]
+    texts = (part for part in _stable_parts(run, older) if isinstance(part, str))
+    return not {part for part in _beginning(run) if isinstance(part, str)}.issuperset(texts)
+
+
+def _stable_parts(run: RunContext[Any], messages: Sequence[ModelMessage]) -> Iterator[object]:
     """Without times, run ids and instructions, which may differ when the run is repeated."""
     yield from (run.run_step, run.tool_call_id, _prompt(run.prompt))
-    for part in (part for message in run.messages for part in message.parts):
+    for part in (part for message in messages for part in message.parts):
         if isinstance(part, UserPromptPart | TextPart):
             yield _prompt(part.content)
         elif isinstance(part, ToolCallPart):

@@ -1,0 +1,323 @@
+"""One attempt at a step: what it owes to an interrupted attempt, and leaves for the next one.
+
+A call that must not be repeated is *open* from its intent until the program has committed a change
+after using its result, or the attempt has ended without an exception. An open call that a later
+attempt has not asked for is *unused*: that attempt must not make a new one.
+
+A failed call is recorded once a later call has returned, or one that must not be repeated begins.
+Failures that the program did not get past are therefore attempted again.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from headwater.agent.call_errors import causes_of
+from headwater.state.ledger import (
+    LEDGER,
+    AttemptNote,
+    FailedCall,
+    LedgerEntries,
+    RecordedEffect,
+    StepPosition,
+)
+from headwater.state.runtime import RUNTIME
+from headwater.threads import Caller, current_caller
+
+log = logging.getLogger("headwater.effects")
+
+_MOST_FAILURES = 100
+
+
+@dataclass(slots=True, kw_only=True)
+class _Failure:
+    key: str
+    call: FailedCall
+    error: BaseException
+    number: int
+    """Its place among the attempt's failures."""
+    explicit: bool
+    """Whether the program chose the key."""
+    replayed: bool
+    recorded: bool
+
+
+class StepAttempt:
+    """A session's view of the attempt notes of the current step. Thread-safe.
+
+    Methods change the notes in memory; :meth:`write` puts the differences into a draft.
+    """
+
+    def __init__(self, agent_id: str) -> None:
+        self._agent_id = agent_id
+        self._lock = threading.RLock()
+        self._main: Caller = threading.main_thread()
+        self.is_scoped = False
+        """Whether a block or a hosted step says when the attempt ends, and not the release."""
+        self._position: StepPosition | None = None
+        self._epoch = 0
+        self._notes: dict[str, AttemptNote | None] = {}
+        self._unwritten: set[str] = set()
+        self._unused: set[str] = set()
+        self._nested: dict[str, list[str]] = {}
+        """By key: the unused calls that were made inside of that one."""
+        self._used: set[str] = set()
+        self._seen: set[str] = set()
+        """The open calls that the program's next change follows."""
+        self._to_replay: dict[str, list[FailedCall]] = {}
+        self._failures: list[_Failure] = []
+        self._reported = False
+        self.failure_count = 0
+        self._relied_on = 0
+        """How many failures preceded the last call that must not be repeated."""
+        self.raised: dict[str, tuple[FailedCall, BaseException, bool] | None] = {}
+        """By key: a failure that counts if the program withdraws its effect. None if replayed."""
+
+    # The attempt.
+
+    def begin(self) -> None:
+        """The caller runs the step; other threads and tasks are its branches."""
+        self._main, self.is_scoped = current_caller(), True
+
+    @property
+    def in_branch(self) -> bool:
+        """Whether the caller may have siblings."""
+        return current_caller() is not self._main
+
+    def locate(self, entries: LedgerEntries, step: int) -> None:
+        """Before any other use: read the notes, and drop those of a step that is over."""
+        position = entries.rounds.current, step
+        with self._lock:
+            if self._position is None:
+                self._load(entries, position)
+            elif position != self._position:
+                self.report_unused(entries)
+                stale = [key for key, note in self._notes.items() if note is not None]
+                self._notes = dict.fromkeys(self._unwritten)
+                self._drop(stale)
+                self._forget_all()
+            self._position = position
+
+    def _load(self, entries: LedgerEntries, position: StepPosition) -> None:
+        for key, note in entries.attempt_notes():
+            self._notes[key] = note
+            if note.position != position:
+                self._drop([key])
+                continue
+            self._to_replay[key] = list(note.failures)
+            if note.token is not None:
+                self._unused.add(key)
+                for outer in note.within:
+                    self._nested.setdefault(outer, []).append(key)
+
+    def reset(self) -> None:
+        """After a restore: the program repeats the step, as after a restart."""
+        with self._lock:
+            self._position, self._notes, self._unwritten = None, {}, set()
+            self._forget_all()
+
+    def _forget_all(self) -> None:
+        self._unused, self._used, self._seen = set(), set(), set()
+        self._nested, self._to_replay, self.raised, self._failures = {}, {}, {}, []
+        self._reported = False
+
+    def end(self, error: BaseException | None) -> None:
+        """The program has left the step. A cancellation only interrupts it."""
+        with self._lock:
+            self._main = threading.main_thread()
+            if error is None:
+                self.close(self._used)
+                self._forget_failures(self._failures)
+                self.raised = {}
+            elif isinstance(error, Exception):
+                causes = {id(each) for each in causes_of(error)}
+                # A replay that fails again would do so for ever.
+                first_free = self.failure_count if self._unused else self._relied_on
+                self._forget_failures(
+                    each
+                    for each in self._failures
+                    if id(each.error) in causes or (each.replayed and each.number >= first_free)
+                )
+
+    # Calls that must not be repeated.
+
+    def open(
+        self, effect: RecordedEffect, within: tuple[str, ...], unused: tuple[tuple[str, str], ...]
+    ) -> None:
+        """With the intent of a call, which is not made if any are ``unused``."""
+        with self._lock:
+            self._unused.discard(effect.key)
+            self._used.discard(effect.key)
+            self._seen.discard(effect.key)
+            self._edit(
+                effect.key,
+                token=effect.token,
+                in_branch=self.in_branch,
+                within=within,
+                unused=unused,
+            )
+
+    def use(self, key: str) -> None:
+        """The program has a call's outcome, and so those of the calls inside of it."""
+        with self._lock:
+            self.use_nested(key)
+            if self.see(key):
+                self._unused.discard(key)
+                self._used.add(key)
+                self._relied_on = self.failure_count
+
+    def use_nested(self, key: str) -> None:
+        """:meth:`use` the calls that were made inside of a call."""
+        with self._lock:
+            for each in self._nested.pop(key, ()):
+                self.use(each)
+
+    def see(self, key: str) -> bool:
+        """The program knows of a call without having asked for it; whether it is open."""
+        with self._lock:
+            note = self._notes.get(key)
+            if is_open := note is not None and note.token is not None:
+                self._seen.add(key)
+            return is_open
+
+    def close(self, keys: Iterable[str]) -> None:
+        """No later attempt has to use these calls."""
+        with self._lock:
+            for key in list(keys):
+                self._edit(key, token=None, in_branch=False, within=(), unused=())
+                for group in (self._unused, self._used, self._seen):
+                    group.discard(key)
+
+    def unused(self, entries: LedgerEntries) -> list[RecordedEffect]:
+        """The finished calls of an interrupted attempt that this one lacks, oldest first."""
+        with self._lock:
+            notes = [(entries.get(key), self._notes.get(key)) for key in self._unused]
+        found = (e for e, note in notes if e and note and e.finished and e.token == note.token)
+        return sorted(found, key=lambda effect: (effect.token, effect.key))
+
+    def may_be_reached(self, unused: Iterable[RecordedEffect]) -> bool:
+        """Whether another thread or task could still ask for all of these."""
+        notes = (self._notes.get(each.key) for each in unused)
+        return self.in_branch or all(note is None or note.in_branch for note in notes)
+
+    def report_unused(self, entries: LedgerEntries) -> None:
+        """Warn of finished work that the program has passed by."""
+        if self._unused and not self._reported:
+            self._reported = True
+            # A framework's own record may have the result of a call with a key.
+            if keys := [each.key for each in self.unused(entries) if each.step is not None]:
+                text = "agent %s: a repeated step did not use %s, made by its interrupted attempt"
+                log.warning(text, self._agent_id, ", ".join(map(repr, keys)))
+
+    # Failures.
+
+    def next_failure(self, key: str) -> FailedCall | None:
+        """The recorded failure that this attempt comes to next under a key."""
+        return next(iter(self._to_replay.get(key, ())), None)
+
+    def take_failure(self, key: str) -> FailedCall | None:
+        """:meth:`next_failure`, which is then passed."""
+        with self._lock:
+            return self._to_replay[key].pop(0) if self._to_replay.get(key) else None
+
+    def failed(
+        self, key: str, call: FailedCall, error: BaseException, explicit: bool, *, replayed: bool
+    ) -> None:
+        """A call has raised, and may be made again."""
+        with self._lock:
+            if len(self._failures) >= _MOST_FAILURES:
+                return
+            self._failures.append(
+                _Failure(
+                    key=key, call=call, error=error, number=self.failure_count, explicit=explicit,
+                    replayed=replayed, recorded=replayed,
+                )
+            )  # fmt: skip
+            self.failure_count += 1
+
+    def record_failures(self, count: int) -> None:
+        """The program got past the first ``count`` failures."""
+        with self._lock:
+            new = [each for each in self._failures if each.number < count and not each.recorded]
+            for each in new:
+                each.recorded = True
+            self._note_failures({each.key for each in new})
+
+    def forget_failures_of(self, key: str) -> None:
+        """An effect with an explicit key has its result, which is all that it returns from now."""
+        with self._lock:
+            self._forget_failures(each for each in self._failures if each.key == key)
+
+    def _forget_failures(self, failures: Iterable[_Failure]) -> None:
+        if gone := {id(each): each.key for each in failures}:
+            self._failures = [each for each in self._failures if id(each) not in gone]
+            for key in gone.values():
+                self._to_replay.pop(key, None)
+            self._note_failures(set(gone.values()))
+
+    def _note_failures(self, keys: set[str]) -> None:
+        for key in keys:
+            calls = (each.call for each in self._failures if each.key == key and each.recorded)
+            self._edit(key, failures=tuple(calls))
+
+    # The ledger.
+
+    def _edit(self, key: str, **fields: Any) -> None:
+        assert self._position is not None
+        before = self._notes.get(key)
+        note = (before or AttemptNote(self._position))._replace(**fields)
+        after = note if note.token is not None or note.failures else None
+        if after != before:
+            self._notes[key] = after
+            self._unwritten.add(key)
+
+    def _drop(self, keys: list[str]) -> None:
+        self._notes.update(dict.fromkeys(keys))
+        self._unwritten.update(keys)
+
+    @property
+    def awaits_change(self) -> bool:
+        """Whether :meth:`follow` may have anything to do."""
+        return bool(self._notes or self._failures)
+
+    def follow(self, entries: LedgerEntries, epoch: int) -> None:
+        """Within a change of the program, which a later attempt may begin from."""
+        with self._lock:
+            self.close(self._seen)
+            self._forget_failures(each for each in self._failures if each.explicit)
+            self.write(entries, epoch)
+
+    def write(self, entries: LedgerEntries, epoch: int) -> None:
+        """Put the notes that the ledger lacks into a draft."""
+        with self._lock:
+            for key in self._differences(entries, epoch):
+                entries.put_attempt_note(key, self._notes[key])
+
+    def is_written(self, entries: LedgerEntries, epoch: int) -> bool:
+        """With the turn: whether the ledger has all notes."""
+        with self._lock:
+            return not any(self._differences(entries, epoch))
+
+    def _differences(self, entries: LedgerEntries, epoch: int) -> Iterator[str]:
+        """A key stays unwritten until a later draft finds its note: this one may be taken back."""
+        if epoch != self._epoch:  # changes may have been dropped
+            self._unwritten.update(self._notes)
+            self._epoch = epoch
+        for key in sorted(self._unwritten):
+            if entries.attempt_note(key) != self._notes[key]:
+                yield key
+            else:
+                self._unwritten.discard(key)
+
+
+def is_programs(ops: Iterable[Any], takes_messages: bool) -> bool:
+    """Whether a draft has more than the ledger, or the count of a message's failed attempts."""
+    own = ("tool_contexts", LEDGER), ("tool_contexts", RUNTIME, "inbox")
+    paths = (tuple(op[1]) for op in ops if op is not None)
+    return takes_messages or any(
+        path[:2] != own[0] and path[:3] != own[1] and path != own[1][:2] for path in paths
+    )
