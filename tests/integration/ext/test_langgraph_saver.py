@@ -9,7 +9,8 @@ from typing import Annotated, TypedDict
 
 import pytest
 from langchain_core.messages import HumanMessage
-from langgraph.checkpoint.base import TranscriptConflictError, empty_checkpoint
+from langgraph.channels import DeltaChannel
+from langgraph.checkpoint.base import BaseCheckpointSaver, TranscriptConflictError, empty_checkpoint
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.types import _TranscriptEntry, _TranscriptWrite
@@ -26,6 +27,7 @@ from tests.support.graphs import (
     SERDE,
     chat,
     everything,
+    extend,
     history,
     observed,
     on,
@@ -352,6 +354,44 @@ def test_deleting_runs_and_pruning_keep_the_state_of_what_stays(readable, name, 
     assert len(list(saver.list(on(name)))) == 1
     graph = chat(HeadwaterSaver(readable), channel)
     assert say(graph, on(name), "four")[::2] == ["one", "two", "three", "four"]
+
+
+class ServerWrapper(BaseCheckpointSaver):
+    """Like the Agent Server's: delta channels are rebuilt by walking the parents."""
+
+    def __init__(self, inner):
+        super().__init__(serde=inner.serde)
+        for method in ("get_tuple", "list", "put", "put_writes", "get_next_version"):
+            setattr(self, method, getattr(inner, method))
+
+
+@pytest.mark.parametrize("snapshot_frequency", [3, 1000])
+@pytest.mark.parametrize("wrap", [ServerWrapper, lambda saver: saver], ids=["wrapped", "bare"])
+def test_a_delta_channel_stays_whole_without_its_ancestors(
+    readable, name, wrap, snapshot_frequency
+):
+    class State(TypedDict):
+        messages: Annotated[list, DeltaChannel(extend, snapshot_frequency=snapshot_frequency)]
+
+    saver, words = HeadwaterSaver(readable), []
+    builder = StateGraph(State).add_node("node", lambda _: {}).add_edge(START, "node")
+    graph = builder.compile(wrap(saver))
+    for n in range(8):
+        words.append(str(n))
+        assert say(graph, on(name) | {"metadata": {"run_id": f"{name}{n}"}}, str(n)) == words
+        if n in (1, 3):
+            saver.delete_for_runs([f"{name}{n - 1}"])
+        elif n in (4, 7):
+            saver.prune([name])
+        assert said(graph, on(name)) == words
+    (kept,) = graph.get_state_history(on(name))
+    assert kept.parent_config is None
+    deleted = graph.get_state(on(name)).parent_config
+    with pytest.raises(headwater.PointNotFound, match="deleted by prune"):
+        graph.invoke(None, deleted)
+    with pytest.raises(headwater.PointNotFound, match="deleted by prune"):
+        graph.update_state(deleted, {"messages": []}, as_node="node")
+    assert said(graph, graph.update_state(kept.config, None, as_node="__copy__")) == words
 
 
 def test_threads_move_in_with_their_history_and_continue(hw, readable, name):

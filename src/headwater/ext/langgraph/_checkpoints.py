@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import (
-    WRITES_IDX_MAP,
-    Checkpoint,
-    CheckpointTuple,
-    TranscriptConflictError,
-)
+from langgraph.checkpoint.base import WRITES_IDX_MAP, Checkpoint, CheckpointTuple
 from langgraph.checkpoint.serde.base import SerializerProtocol
-from langgraph.checkpoint.serde.types import _TranscriptRef, _TranscriptWrite
-from msgspec import structs
+from msgspec import DecodeError, msgpack, structs
 
 from headwater import ConfigError, Conflict, PointNotFound
+from headwater.ext._common import incompatible, is_missing, require, upstream
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
     CheckpointInfo,
@@ -27,6 +23,20 @@ from headwater.ext.graph_threads.segment import (
     WholeCheckpoint,
 )
 
+# Delta channels came with LangGraph 1.2, transcripts with 1.3.
+_DeltaChannel = upstream("langgraph.channels:DeltaChannel", "langgraph")
+_TranscriptChannel = upstream("langgraph.channels.transcript:TranscriptChannel", "langgraph")
+_TranscriptConflict = upstream("langgraph.checkpoint.base:TranscriptConflictError", "langgraph")
+Transcript, TranscriptEntry, TranscriptRef, _TranscriptWrite = (
+    upstream(f"langgraph.checkpoint.serde.types:_Transcript{name}", "langgraph")
+    for name in ("", "Entry", "Ref", "Write")
+)
+
+PAST = ":past"
+"""After a checkpoint's id: the id of the parent that stands for its deleted ancestors."""
+
+_DELTA_COUNTERS = "counters_since_delta_snapshot"
+_DELTA_SNAPSHOT_CODE = 7  # of LangGraph's MessagePack extension
 _INTERNAL_CHANNELS = ("__", "branch:", "join:")
 _is_generated_id = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-6[0-9a-f-]{21}").fullmatch  # UUID 6
 
@@ -79,14 +89,65 @@ def load_tuple(
 ) -> CheckpointTuple:
     """A stored checkpoint as LangGraph reads it."""
     info, load, as_id = whole.info, serde.loads_typed, AddressedId if addressed else str
+    metadata = load(info.metadata)
+    _check_readable(thread_id, whole, metadata)
     values = {name: load(value) for name, value in whole.values.items()}
-    values |= {name: _TranscriptRef(*pointer) for name, pointer in info.pointers.items()}
+    values |= {name: TranscriptRef(*pointer) for name, pointer in info.pointers.items()}
     return CheckpointTuple(
         config_of(thread_id, info.ns, as_id(info.id)),
         load(info.body) | {"channel_values": values},
-        load(info.metadata),
+        metadata,
         config_of(thread_id, info.ns, info.parent) if info.parent else None,
         [(task, name, load(value)) for _, task, _, name, value in whole.writes],
+    )
+
+
+def _check_readable(thread_id: str, whole: WholeCheckpoint, metadata: Mapping[str, Any]) -> None:
+    """An older LangGraph would take a kind of channel that it lacks for empty, without an error."""
+    if whole.info.pointers and is_missing(_TranscriptChannel):
+        kind = "TranscriptChannel"
+    elif is_missing(_DeltaChannel) and (
+        metadata.get(_DELTA_COUNTERS) or any(map(_is_delta_snapshot, whole.values.values()))
+    ):
+        kind = "DeltaChannel"
+    else:
+        return
+    problem = f"thread {thread_id!r} has a {kind}, which this LangGraph cannot read"
+    raise incompatible(problem, "langgraph")
+
+
+def _is_delta_snapshot(value: Serialized) -> bool:
+    with suppress(DecodeError):
+        return msgpack.decode(value[1], type=msgpack.Ext).code == _DELTA_SNAPSHOT_CODE
+    return False
+
+
+def has_past(whole: WholeCheckpoint) -> bool:
+    """Whether its delta channels depend on what it has inherited from deleted ancestors."""
+    return any(seed or writes for seed, writes in (whole.inherited or {}).values())
+
+
+def load_past(serde: SerializerProtocol, thread_id: str, whole: WholeCheckpoint) -> CheckpointTuple:
+    """What a checkpoint has inherited, as one parent. That is where LangGraph looks for it if a
+    wrapper, such as the Agent Server's, does not forward ``get_delta_channel_history``.
+    """
+    info, load, pasts = whole.info, serde.loads_typed, (whole.inherited or {}).items()
+    seeds = {name: load(seed) for name, (seed, _) in pasts if seed}
+    content = {"channel_values": seeds, "channel_versions": {}, "versions_seen": {}}
+    return CheckpointTuple(
+        config_of(thread_id, info.ns, info.id + PAST),
+        load(info.body) | content | {"updated_channels": None},
+        {"source": "loop", "step": load(info.metadata).get("step", 0) - 1, "parents": {}},
+        None,
+        [(task, name, load(value)) for name, (_, writes) in pasts for task, value in writes],
+    )
+
+
+def deleted_parent(thread_id: str) -> PointNotFound:
+    """The error for continuing from a :func:`load_past`."""
+    return PointNotFound(
+        f"thread {thread_id!r}: that checkpoint was deleted by prune or delete_for_runs; "
+        "continue from one in the thread's history"
     )
 
 
@@ -103,12 +164,18 @@ class NewCheckpoint:
     ) -> None:
         self._serde, self._config, self._metadata, self._changed = serde, config, metadata, changed
         self._thread_id, ns, parent = place_of(config)
+        self._sibling = None
+        """The checkpoint whose past it shares: a copy has the parent of its original."""
+        if parent is not None and parent.endswith(PAST):
+            self._sibling, parent = parent.removesuffix(PAST), None
         self._versions = checkpoint.get("channel_versions", {})
         body: dict[str, Any] = dict(checkpoint)
         self._values: dict[str, Any] = {}
-        self._appends: dict[str, _TranscriptWrite] = {}
+        self._appends: dict[str, Any] = {}
         for name, value in body.pop("channel_values", {}).items():
-            if isinstance(value, _TranscriptRef):
+            if type(value).__name__.lstrip("_").startswith("Transcript") and _is_upstream(value):
+                require(TranscriptRef, _TranscriptWrite)
+            if isinstance(value, TranscriptRef):
                 value = _TranscriptWrite(value.transcript_id, value.head, value.head)
             (self._appends if isinstance(value, _TranscriptWrite) else self._values)[name] = value
         self._dumped = {k: dump(serde, v) for k, v in self._values.items() if k in changed}
@@ -132,6 +199,10 @@ class NewCheckpoint:
     def check_not_late(self, history: ThreadHistory, had_checkpoints: bool) -> None:
         """Raise if it continues from a checkpoint that was deleted."""
         info = self.info
+        if self._sibling is not None:
+            if self._metadata.get("source") != "fork" or not history.find(info.ns, self._sibling):
+                raise deleted_parent(self._thread_id)
+            return
         if info.parent is None:
             # A subgraph may save before its root graph does, so a missing root proves nothing.
             is_late = info.root is not None and had_checkpoints and history.latest("") is None
@@ -174,14 +245,17 @@ class NewCheckpoint:
                     values[name] = segment.value(parent.values[name])
         values |= {k: dump(self._serde, v) for k, v in self._values.items() if k not in values}
         derived = {name for name in self._versions if not name.startswith(_INTERNAL_CHANNELS)}
-        derived.update(self._metadata.get("counters_since_delta_snapshot") or ())
+        derived.update(self._metadata.get(_DELTA_COUNTERS) or ())
         info = structs.replace(
             self.info,
             derived=sorted(derived - values.keys() - self._appends.keys()),
             versions={name: self._versions.get(name) for name in values},
         )
         transcripts = self._transcripts(history) if history and self._appends else {}
-        return WholeCheckpoint(info=info, values=values, transcripts=transcripts)
+        whole = WholeCheckpoint(info=info, values=values, transcripts=transcripts)
+        if history is not None and self._sibling is not None:
+            whole.inherited = history.past((info.ns, self._sibling), info.derived)
+        return whole
 
     def _transcripts(self, history: ThreadHistory) -> dict[str, list[TranscriptRow]]:
         found: dict[str, list[TranscriptRow]] = {}
@@ -231,12 +305,17 @@ class NewCheckpoint:
         return own[:base]
 
 
-def _require(append: _TranscriptWrite, condition: bool, otherwise: str) -> None:
+def _is_upstream(value: object) -> bool:
+    return type(value).__module__.startswith("langgraph.")
+
+
+def _require(append: Any, condition: bool, otherwise: str) -> None:
     if not condition:
         raise ValueError(f"transcript {append.transcript_id}: {otherwise}")
 
 
-def _taken(append: _TranscriptWrite) -> TranscriptConflictError:
-    return TranscriptConflictError(
+def _taken(append: Any) -> Exception:
+    error: Exception = _TranscriptConflict(
         f"transcript {append.transcript_id} has other entries after {append.base}"
     )
+    return error

@@ -9,14 +9,21 @@ from typing import Any
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import WRITES_IDX_MAP, BaseCheckpointSaver, CheckpointTuple
-from langgraph.checkpoint.serde.types import _TranscriptRef
 
 from headwater import ConfigError, Conflict
 from headwater.ext.graph_threads.segment import WholeCheckpoint
-from headwater.ext.langgraph._checkpoints import NewCheckpoint, dump, dump_writes, place_of
+from headwater.ext.langgraph._checkpoints import (
+    PAST,
+    NewCheckpoint,
+    TranscriptRef,
+    dump,
+    dump_writes,
+    place_of,
+)
 from headwater.ext.langgraph._saver import HeadwaterSaver, as_names
 
 _NO_TASK = "00000000-0000-0000-0000-000000000000"
+_HAS_DELTA_HISTORY = hasattr(BaseCheckpointSaver, "get_delta_channel_history")
 
 
 def copy_threads(
@@ -91,6 +98,8 @@ def _read(
         raise Conflict(f"thread {thread_id!r} was pruned while it was copied")
     first: RunnableConfig = {"configurable": {"thread_id": thread_id, "checkpoint_ns": ns}}
     parent = saved.parent_config or first
+    if (place_of(parent)[2] or "").endswith(PAST):
+        parent = first
     whole = NewCheckpoint(serde, parent, saved.checkpoint, saved.metadata, ()).whole()
     tasks: dict[str, list[tuple[str, Any]]] = {}
     for task_id, name, value in saved.pending_writes or ():
@@ -102,9 +111,10 @@ def _read(
             serde, writes, task_id, "" if task_id == _NO_TASK else f"{n:08}"
         )
     for pointer in whole.info.pointers.values():
-        entries = ask("get_transcript", config=config, ref=_TranscriptRef(*pointer)).entries
+        entries = ask("get_transcript", config=config, ref=TranscriptRef(*pointer)).entries
         whole.transcripts[pointer[0]] = [(e.message_id, dump(serde, e.value)) for e in entries]
-    if saved.parent_config is None and whole.info.derived:  # the source may have been pruned
+    # The source may have been pruned.
+    if parent is first and whole.info.derived and _HAS_DELTA_HISTORY:
         pasts = ask("get_delta_channel_history", config=config, channels=whole.info.derived)
         whole.inherited = {
             name: (

@@ -7,10 +7,19 @@ import builtins
 import copy
 import os
 import random
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from functools import cached_property, partial
 from itertools import islice
-from typing import Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 from uuid import UUID
 
 from langchain_core.runnables import RunnableConfig
@@ -20,12 +29,10 @@ from langgraph.checkpoint.base import (
     Checkpoint,
     CheckpointMetadata,
     CheckpointTuple,
-    DeltaChannelHistory,
     get_checkpoint_metadata,
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
-from langgraph.checkpoint.serde.types import _Transcript, _TranscriptEntry, _TranscriptRef
 
 from headwater import AsyncClient, Client, ConfigError, Conflict
 from headwater.ext._common import client_of
@@ -39,13 +46,23 @@ from headwater.ext.graph_threads.segment import (
 )
 from headwater.ext.graph_threads.store import StoredThread, ThreadStore, ThreadWrite
 from headwater.ext.langgraph._checkpoints import (
+    PAST,
     NewCheckpoint,
+    Transcript,
+    TranscriptEntry,
     config_of,
+    deleted_parent,
     dump_writes,
+    has_past,
     is_in_run,
+    load_past,
     load_tuple,
     place_of,
 )
+
+if TYPE_CHECKING:
+    from langgraph.checkpoint.base import DeltaChannelHistory
+    from langgraph.checkpoint.serde.types import _Transcript, _TranscriptRef
 
 T = TypeVar("T")
 
@@ -94,11 +111,13 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     def _store(self) -> ThreadStore:
         cipher = _unwrapped(self.serde)[1]
         key = os.getpid(), self._hw, id(cipher)
-        if key not in self._stores:
+        if (store := self._stores.get(key)) is None:
+            for old in [each for each in [*self._stores] if each[1] and each[1]._blocked]:
+                self._stores.pop(old, None)  # its connection is closed; this ends its threads
             codec = BlockCodec(cipher=cipher, compress=self._compress)
             store = ThreadStore(partial(client_of, self._hw), codec, self._cache_bytes)
-            self._stores.setdefault(key, store)
-        return self._stores[key]
+            store = self._stores.setdefault(key, store)
+        return store
 
     @property
     def _serde(self) -> SerializerProtocol:
@@ -109,6 +128,32 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         bound = copy.copy(self)
         bound._hw = self._hw or hw
         return bound
+
+    def setup(self) -> Any:
+        """Connect now, not at the first call. In an event loop, await the result."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            client_of(self._hw)
+        return _OptionalCoroutine(self.asetup)
+
+    async def asetup(self) -> None:
+        """See :meth:`setup`."""
+        await asyncio.to_thread(client_of, self._hw)
+
+    def __enter__(self) -> Self:
+        self.setup()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Close nothing: the connection is the caller's, or that of the process."""
+
+    async def __aenter__(self) -> Self:
+        await self.asetup()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """See :meth:`__exit__`."""
 
     def get_next_version(self, current: Any, channel: None = None) -> Any:
         """A version in the form of LangGraph's own savers; a number after a number."""
@@ -123,6 +168,11 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         """The checkpoint that ``config`` names, or the thread's latest, by any process."""
         thread_id, ns, id_ = place_of(config)
         thread = self._store.thread(thread_id)
+        if id_ is not None and id_.endswith(PAST):
+            if is_in_run(config):
+                raise deleted_parent(thread_id)
+            heir = thread.read(partial(ThreadHistory.whole, ns=ns, id_=id_.removesuffix(PAST)))
+            return load_past(self._serde, thread_id, heir) if heir and has_past(heir) else None
 
         def select(history: ThreadHistory) -> WholeCheckpoint | None:
             if not ns and is_in_run(config):
@@ -131,7 +181,10 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
 
         if (whole := thread.read(select)) is None:
             return None
-        return load_tuple(self._serde, thread_id, whole, addressed=self._refuses and bool(id_))
+        found = load_tuple(self._serde, thread_id, whole, addressed=self._refuses and bool(id_))
+        if has_past(whole):
+            return found._replace(parent_config=config_of(thread_id, ns, whole.info.id + PAST))
+        return found
 
     def list(
         self,
@@ -188,10 +241,11 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             raise ValueError(f"transcript {ref.transcript_id} ends at {len(rows)}, not {ref.head}")
         load = self._serde.loads_typed
         entries = [
-            _TranscriptEntry(seq, id_, load(value))
+            TranscriptEntry(seq, id_, load(value))
             for seq, (id_, value) in enumerate(rows[: ref.head], 1)
         ]
-        return _Transcript(ref.transcript_id, entries, len(rows) > ref.head)
+        found: _Transcript = Transcript(ref.transcript_id, entries, len(rows) > ref.head)
+        return found
 
     def get_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
@@ -308,10 +362,10 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Delete all but what the threads continue from; with ``"delete"``, the threads."""
-        if strategy not in ("keep_latest", "delete"):
+        if strategy not in ("keep_latest", "delete", "delete_all"):  # the Agent Server's word
             raise ValueError(f"strategy must be 'keep_latest' or 'delete', not {strategy!r}")
         for thread in map(self._store.thread, as_names(thread_ids)):
-            if strategy == "delete":
+            if strategy != "keep_latest":
                 thread.delete()
             else:
                 thread.keep(ThreadHistory.current)
@@ -406,6 +460,29 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     async def adelete_thread(self, thread_id: str) -> None:
         """See :meth:`delete_thread`."""
         await asyncio.to_thread(self.delete_thread, thread_id)
+
+
+class _OptionalCoroutine(Coroutine[Any, Any, None]):
+    """A coroutine that need not be awaited: programs call ``setup()`` with and without await."""
+
+    def __init__(self, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._call = call
+
+    @cached_property
+    def _started(self) -> Coroutine[Any, Any, None]:
+        return self._call()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._started.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._started.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._started.throw(*error)
+
+    def close(self) -> None:
+        self._started.close()
 
 
 def as_names(given: Iterable[object] | UUID) -> list[str]:
