@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -59,6 +60,11 @@ class Scheduling(LoadFileScheduling):  # type: ignore[misc]
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Scheduling:
     """How pytest-xdist distributes the tests."""
     return Scheduling(config, log)
+
+
+def pytest_runtest_setup(item):
+    if sys.version_info >= (3, 15) and item.get_closest_marker("faust"):
+        pytest.skip("the extra `streams` has no build for this Python")
 
 
 @pytest.fixture(scope="session")

@@ -40,6 +40,8 @@ def hide_passwords(text: str, url: str) -> str:
 
 def install_hint(extras: str) -> str:
     """How to install extras. Never by the package's name, which on PyPI is not this project."""
+    if extras == "streams" and sys.version_info >= (3, 15):
+        return "the extra `streams` has no build for Python 3.15; run this service on 3.14 or older"
     return f"run `pip install '.[{extras}]'` in a clone of Headwater"
 
 

@@ -166,6 +166,7 @@ def company() -> Iterator[Company]:
 
 
 @pytest.mark.long
+@pytest.mark.faust
 def test_every_role_works_with_its_own_rights(company: Company, tmp_path: Path) -> None:
     """A node dies and a program ends, their agents continue, and no request was denied."""
     operator, node = company.config("operator"), company.credentials("node")

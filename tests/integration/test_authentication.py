@@ -8,10 +8,7 @@ import traceback
 from datetime import timedelta
 
 import pytest
-from aiokafka import AIOKafkaClient
-from aiokafka.errors import KafkaError
 from click.testing import CliRunner
-from faust.transport.drivers.aiokafka import credentials_to_aiokafka_auth
 
 import headwater
 from consumers.retention.kafka import RetentionWriter
@@ -21,7 +18,6 @@ from headwater.fleet.feed import Feed
 from headwater.kafka import clients
 from headwater.kafka.membership import Membership
 from headwater.kafka.topics import connect_fleet
-from streams.insights.credentials import credentials
 from tests.support import tokens
 from tests.support.certificates import PASSWORD
 from tests.support.main_job import run_main_job
@@ -88,6 +84,11 @@ def variables(config):
 
 
 async def brokers_for_insights(config):
+    from aiokafka import AIOKafkaClient
+    from faust.transport.drivers.aiokafka import credentials_to_aiokafka_auth
+
+    from streams.insights.credentials import credentials
+
     login = credentials_to_aiokafka_auth(credentials(config))
     client = AIOKafkaClient(bootstrap_servers=config.bootstrap_servers, **login)
     try:
@@ -98,6 +99,7 @@ async def brokers_for_insights(config):
 
 
 @pytest.mark.parametrize("login", ACCEPTED)
+@pytest.mark.faust
 def test_accepted_logins(secured, login):
     config = secured.config(ACCEPTED[login])
     assert len(clients.metadata(clients.admin(config), config).brokers) == 1
@@ -108,11 +110,14 @@ def test_accepted_logins(secured, login):
     "login",
     [pytest.param(name, marks=[pytest.mark.long] * (n > 3)) for n, name in enumerate(REFUSED)],
 )
+@pytest.mark.faust
 def test_a_refused_login_does_not_wait_for_the_read_timeout(secured, login):
     config = secured.config(REFUSED[login], read_timeout=timedelta(minutes=5))
     with pytest.raises(AuthenticationFailed, match="authentication") as raised:
         headwater.connect(config).open()
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+    from aiokafka.errors import KafkaError
+
     with pytest.raises((KafkaError, AuthenticationFailed)):
         asyncio.run(brokers_for_insights(config))
 
@@ -146,6 +151,7 @@ def test_commands_log_in(secured, command, login, status):
     assert ("authentication" in result.output) == bool(status)
 
 
+@pytest.mark.faust
 def test_all_clients_share_one_token(secured):
     config = secured.config(OIDC | {ENDPOINT: "https://PROVIDER/token/901"})
     with headwater.connect(config) as hw, hw.agent("one") as agent, agent.change() as state:
@@ -207,6 +213,7 @@ def test_an_agent_outlasts_its_tokens(secured):
 
 @pytest.mark.long
 @pytest.mark.timeout(240)
+@pytest.mark.faust
 def test_insights_outlasts_its_tokens(secured, tmp_path):
     config = secured.config(OIDC | {ENDPOINT: "https://PROVIDER/token/9"})
     feed = Feed(secured.config({}), "samples")

@@ -124,6 +124,7 @@ def test_up_restarts_services_and_ctrl_c_stops_them(up: Up) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.faust
 def test_a_lost_state_is_recovered_from_the_backup_of_up(up: Up) -> None:
     """`up` runs the whole system, and other processes find its backup without a setting."""
     command = [sys.executable, "-m", "headwater", "recover", "a", "--json"]

@@ -32,7 +32,7 @@ from headwater.wire import codec
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import Program, Programs, environment, eventually, programs
 
-pytestmark = pytest.mark.kafka
+pytestmark = [pytest.mark.kafka, pytest.mark.faust]
 
 ARGUMENTS = ["--window-ms", "1000", "--sliding-ms", "4000"]
 SECONDS = 20

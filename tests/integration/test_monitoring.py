@@ -121,6 +121,7 @@ def start_prometheus(fleet):
     return child, until(lambda: re.search(r"address=(127.0.0.1:\d\d+)", child.log.read_text()))[1]
 
 
+@pytest.mark.faust
 class TestAFleet:
     @needs_prometheus
     def test_prometheus_scrapes_all_and_each_query_has_data(self, fleet):

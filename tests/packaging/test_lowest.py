@@ -10,16 +10,22 @@ from packaging.version import Version
 from tests.packaging.test_wheel import ROOT, run
 
 
+def pins(lock):
+    text, found = (ROOT / "requirements" / lock).read_text(), {}
+    for name, version in re.findall(r"^([\w-]+)==(\S+)", text, re.MULTILINE):
+        found.setdefault(name, set()).add(Version(version))
+    return found
+
+
 def test_the_lock_has_each_lower_bound():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = (each for name, each in project["optional-dependencies"].items() if name != "dev")
     declared = "\n".join(chain(project["dependencies"], *extras))
-    bounds = dict(re.findall(r"^([\w-]+)(?:\[\w+\])?>=([\d.]+)", declared, re.MULTILINE))
-    # The agent frameworks are in the first lock alone: their bounds are the tested versions.
-    lock = "".join((ROOT / "requirements" / name).read_text() for name in ("dev.txt", "lowest.txt"))
-    locked = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
-    assert "confluent-kafka" in bounds
-    assert [name for name in bounds if Version(bounds[name]) != Version(locked[name])] == []
+    bounds = re.findall(r"^([\w-]+)(?:\[\w+\])?>=([\d.]+)", declared, re.MULTILINE)
+    # The other agent frameworks are in the first lock alone: their bounds are the tested versions.
+    locked = pins("dev.txt") | pins("lowest.txt")
+    assert "confluent-kafka" in dict(bounds)
+    assert [name for name, bound in bounds if Version(bound) not in locked[name]] == []
 
 
 @pytest.mark.kafka
@@ -32,6 +38,7 @@ def test_the_lock_has_each_lower_bound():
         ("not long", "test_authentication.py"),
         ("not long", "test_tiers.py"),
         ("not long", "test_tiers_s3.py"),
+        ("not long", "ext/test_langgraph_versions.py"),
     ],
 )
 def test_on_the_lowest_versions(marked, tests):

@@ -4,7 +4,7 @@ import gzip
 import struct
 from contextlib import suppress
 
-import lz4.frame
+import cramjam
 
 from headwater.backup.format import open_segment
 from headwater.backup.source import decode_replica
@@ -12,7 +12,7 @@ from headwater.log.exports import decode_export
 from headwater.tiers import open_tier
 
 _BATCH_HEADER = 61
-_CODECS = {0: bytes, 1: gzip.decompress, 3: lz4.frame.decompress}
+_CODECS = {0: bytes, 1: gzip.decompress, 3: lambda data: bytes(cramjam.lz4.decompress(data))}
 
 
 def topics_with(data_dir, text):

@@ -8,13 +8,14 @@ import sys
 import tracemalloc
 import zlib
 
-import lz4.frame
+import cramjam
 import pytest
 import snappy
 from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.errors import CorruptData, DecompressionBomb
+from headwater.wire import lz4_formats
 from headwater.wire.compression import (
     LIMIT_BYTES,
     MEGABYTE,
@@ -162,9 +163,10 @@ def _bomb(codec: Codec, size: int) -> bytes:
         parts = [gzip.compress(piece) for _ in range(size >> 20)]
         return b"".join(parts) + gzip.flush()
     if codec is Codec.LZ4:
-        frame = lz4.frame.LZ4FrameCompressor(content_checksum=True)
-        parts = [frame.begin(), *(frame.compress(piece) for _ in range(size >> 20)), frame.flush()]
-        return b"".join(parts)
+        frame = cramjam.lz4.Compressor(level=0, content_checksum=True)
+        for _ in range(size >> 20):
+            frame.compress(piece)
+        return bytes(frame.finish())
     return _snappy_bomb(size, declared=size)
 
 
@@ -243,8 +245,30 @@ def test_a_shortage_of_memory_is_no_corruption(monkeypatch: pytest.MonkeyPatch) 
 
     data = b"x" * 1000
     packed = {codec: compress(data, codec) for codec in (Codec.LZ4, Codec.SNAPPY)}
-    monkeypatch.setattr(lz4.frame.LZ4FrameDecompressor, "decompress", fail)
+    frame = pytest.importorskip("lz4.frame")
+    monkeypatch.setattr(frame.LZ4FrameDecompressor, "decompress", fail)
     monkeypatch.setattr(snappy, "decompress", fail_too)
     for codec, found in packed.items():
         with pytest.raises(MemoryError):
             decompress(found, codec, len(data))
+
+
+@pytest.mark.parametrize("data", [b"", b"x", MIXED, bytes(300_000) + MIXED], ids=len)
+def test_the_two_libraries_for_lz4_read_each_other(data, monkeypatch) -> None:
+    """Python 3.15 has cramjam alone, and shares its topics and backups with other versions."""
+    pytest.importorskip("lz4")
+    monkeypatch.setattr(lz4_formats, "cramjam", cramjam, raising=False)
+    for writer_has_lz4 in (True, False):
+        monkeypatch.setattr(lz4_formats, "_HAS_LZ4", writer_has_lz4)
+        frame, block = compress(data, Codec.LZ4), lz4_formats.compress_block(data)
+        monkeypatch.setattr(lz4_formats, "_HAS_LZ4", not writer_has_lz4)
+        assert decompress(frame, Codec.LZ4, len(data)) == data
+        assert lz4_formats.decompress_block(block, len(data)) == data
+        for broken in (frame[:-1], frame * 2, frame[:-1] + bytes([frame[-1] ^ 1])):
+            with pytest.raises(CorruptData):
+                decompress(broken, Codec.LZ4, len(data))
+        if data:
+            with pytest.raises(DecompressionBomb):
+                decompress(frame, Codec.LZ4, len(data) - 1)
+            with pytest.raises(ValueError):
+                lz4_formats.decompress_block(block, len(data) // 2)

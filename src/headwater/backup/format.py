@@ -16,11 +16,11 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-import lz4.block
 import msgspec
 
 from headwater.backup.names import Offsets
 from headwater.errors import CorruptData, UnsupportedFormat
+from headwater.wire.lz4_formats import compress_block, decompress_block
 
 INDEX, SNAPSHOTS, CHECKPOINTS = range(3)
 TOPICS = ("index", "snapshots", "checkpoints")
@@ -105,7 +105,7 @@ def encode_segment(
 
 
 def _block(data: bytes) -> bytes:
-    stored: bytes = lz4.block.compress(data, store_size=False)
+    stored = compress_block(data)
     return _BLOCK.pack(len(stored), len(data), zlib.crc32(stored)) + stored
 
 
@@ -204,8 +204,8 @@ def _open_block(data: bytes, at: int) -> tuple[bytes, int]:
     if size > _MOST_BYTES:
         raise _corrupt("size", f"a block declares {size:,} bytes; the limit is {_MOST_BYTES:,}")
     try:
-        found: bytes = lz4.block.decompress(stored, uncompressed_size=size)
-    except lz4.block.LZ4BlockError as error:
+        found = decompress_block(stored, size)
+    except ValueError as error:
         raise _corrupt("block", str(error)) from error
     if len(found) != size:
         raise _corrupt("size", f"a block has {len(found):,} bytes, but declares {size:,}")

@@ -20,10 +20,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
-import lz4.frame
 import snappy
 
 from headwater.errors import ConfigError, CorruptData, DecompressionBomb
+from headwater.wire.lz4_formats import compress_frame, decompress_frame
 
 MEGABYTE = 1 << 20
 LIMIT_BYTES = 96 * MEGABYTE
@@ -86,8 +86,7 @@ def compress(data: bytes, codec: Codec) -> bytes:
             gzip = zlib.compressobj(_GZIP_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)  # mtime is 0
             return gzip.compress(data) + gzip.flush()
         case Codec.LZ4:
-            packed: bytes = lz4.frame.compress(data, content_checksum=True)
-            return packed
+            return compress_frame(data)
         case Codec.SNAPPY:
             raw: bytes = snappy.compress(data)
             return raw
@@ -170,14 +169,11 @@ def _gunzip(data: bytes, original_size: int) -> bytes:
 
 
 def _unlz4(data: bytes, original_size: int) -> bytes:
-    stream = lz4.frame.LZ4FrameDecompressor()
     try:
-        found: bytes = stream.decompress(data, max_length=original_size + 1)
-    except (RuntimeError, ValueError) as error:
-        if "allocation_failed" in str(error):
-            raise MemoryError(str(error)) from error  # the data may be good
+        found, ended, rest = decompress_frame(data, original_size + 1)
+    except ValueError as error:
         raise _broken(Codec.LZ4, error) from error
-    _check_end(Codec.LZ4, len(found), original_size, stream.eof, stream.unused_data)
+    _check_end(Codec.LZ4, len(found), original_size, ended, rest)
     return found
 
 

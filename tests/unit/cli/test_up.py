@@ -72,6 +72,7 @@ def test_options_for_a_local_kafka_conflict_with_a_configured_one(options: dict[
         chosen("--bootstrap-servers", "elsewhere:9092", **options)
 
 
+@pytest.mark.faust
 def test_a_service_that_cannot_run_is_named_with_what_to_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -87,6 +88,13 @@ def test_a_service_that_cannot_run_is_named_with_what_to_do(
         "backup": "run `pip install '.[tiers]'` in a clone of Headwater",
         "insights": "run `pip install '.[streams]'` in a clone of Headwater",
     }
+
+
+def test_python_315_is_named_as_the_reason_why_insights_is_missing(monkeypatch):
+    monkeypatch.setattr("headwater.cli.local.find_spec", lambda name: None)
+    monkeypatch.setattr("headwater.text.sys", SimpleNamespace(version_info=(3, 15, 1)))
+    missing = missing_services(Config(bootstrap_servers="elsewhere:9092"))
+    assert "no build for Python 3.15" in missing["insights"]
 
 
 @pytest.mark.parametrize(

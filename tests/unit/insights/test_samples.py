@@ -21,7 +21,6 @@ from headwater.fleet.records import (
     Severity,
 )
 from streams.insights.cells import bucket_figures, figures
-from streams.insights.credentials import credentials
 from streams.insights.samples import (
     KindCounts,
     Tick,
@@ -150,8 +149,11 @@ def config(**kafka: str) -> Config:
     return Config(bootstrap_servers="b:1", kafka=names)
 
 
+@pytest.mark.faust
 def test_credentials() -> None:
     """Properties of librdkafka, as Faust takes them; what it does not know is refused."""
+    from streams.insights.credentials import credentials
+
     assert credentials(config()) is None
     found = credentials(
         config(
