@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import traceback
 import uuid
+from collections.abc import Iterator
 from datetime import timedelta
+from functools import lru_cache
+from itertools import count
 from typing import Any, ClassVar
 
 from langchain_core.exceptions import ErrorCode
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import BaseChannel, LastValue
-from langgraph.errors import (
-    EmptyInputError,
-    GraphRecursionError,
-    InvalidUpdateError,
-    is_invalid_resume,
-)
+from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdateError
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import Command
 from pydantic import BaseModel, ValidationError
-from pydantic_core import to_jsonable_python
 
 from headwater import (
     AsyncSession,
@@ -29,14 +28,32 @@ from headwater import (
     Done,
     Failed,
     HostedAgent,
+    TerminalError,
     Wait,
     current_agent,
     plain,
 )
+from headwater.config.convert import as_duration
+from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
+from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
+from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
+from headwater.state.ledger import unknown_effects
+from headwater.text import error_text
+
+log = logging.getLogger("headwater.langgraph")
 
 _INPUT = "input"
+_REMEMBERED = 20
+"""Closed questions, and unused answers."""
+_TERMINAL_ATTEMPTS = 3
+_BEFORE_DEADLINE_S = 5.0
+_LONGEST_ERROR = 2000
 _default_saver = HeadwaterSaver()
+
+
+class CodeMismatch(ConfigError):
+    """The stored progress does not fit the code."""
 
 
 class _InputRefused(Exception):
@@ -50,10 +67,12 @@ class HostedGraph(HostedAgent):
     ``value`` of each question. A message whose topic is such an id answers that one; a message
     without a topic answers the first. With ``follow_up``, the agent does not finish: it puts each
     result into ``data["output"]``, and runs the graph on each message of the topic ``input``.
+    A turn that raises ``turn_attempts`` times is given up, and ``data["failed"]`` says why.
     """
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     follow_up: ClassVar[bool] = False
+    turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)
     max_attempts = 10
 
@@ -61,6 +80,8 @@ class HostedGraph(HostedAgent):
         super().__init_subclass__(**options)
         if "graph" in vars(cls):
             _check(cls.__name__, cls.graph)
+        if type(cls.turn_attempts) is not int or cls.turn_attempts < 1:
+            raise ConfigError(f"{cls.__name__}.turn_attempts must be a whole number from 1")
 
     def config(self, agent: AsyncSession) -> RunnableConfig:
         """More of a run's config, such as ``recursion_limit`` or ``configurable``."""
@@ -72,39 +93,50 @@ class HostedGraph(HostedAgent):
 
     def result(self, output: Any) -> Any:
         """What to keep of the graph's output; by default all, as JSON's types."""
-        return _as_data(output)
+        return as_data(output)
+
+    def identify(self, question: Any) -> Any:
+        """The part of a question, given as JSON's types, that its answer belongs to; by default
+        all. Leave out what differs each time the node runs, such as a timestamp.
+        """
+        return question
 
     async def step(self, agent: AsyncSession) -> Any:
         """Run the graph. What it is given is first stored, so a step can be repeated."""
+        ends_s = asyncio.get_running_loop().time() + self._turn_limit_s()
         is_repeated = agent.state.status == "running"
         if not is_repeated:
             async with agent.change() as state:
                 self._take_work(state)
             if agent.state.status != "running":
                 return _wait(agent.state)
+        questions = Questionnaire(plain(agent.state.data), self.identify)
         try:
-            output = await self._run(agent, is_repeated)
-        except (EmptyInputError, GraphRecursionError, _InputRefused) as error:
+            output = await self._run(agent, questions, is_repeated, ends_s)
+        except Exception as error:
+            if not self._gives_up(agent, error):
+                raise
+            if self.follow_up and (effects := agent.effect.pending()):
+                raise unknown_effects(agent.agent_id, effects) from error
+            questions.shown = {}
             async with agent.change() as state:
-                if self.follow_up and isinstance(error, _InputRefused):
-                    del state.data["input"]
-                    state.status, state.data["refused"] = "idle", str(error)
-                    state.then(_wait(state))
-                else:
-                    state.status = "failed"
-                    state.then(Failed(str(error)))
+                _show_questions(state, questions)
+                self._fail(state, error)
         else:
             async with agent.change() as state:
+                _show_questions(state, questions)
                 self._conclude(state, output)
         return None
 
+    def _turn_limit_s(self) -> float:
+        """A turn ends itself before its step times out, so that it can count the attempt."""
+        deadline_s = as_duration(self.deadline, "deadline").total_seconds()
+        return deadline_s - min(_BEFORE_DEADLINE_S, deadline_s / 10)
+
     def _take_work(self, state: Any) -> None:
+        _take_late_answers(state)
         if state.status == "interrupted":
-            ids = [each["id"] for each in state.data["interrupts"]]
-            for message in state.inbox.take("", *ids, limit=1):
-                state.data.update(answer=[message.topic or ids[0], message.payload], interrupts=[])
-                state.data.pop("refused", None)
-                state.status = "running"
+            self._take_answer(state)
             return
         if self.follow_up and (state.status == "idle" or state.task is None):
             inputs = [message.payload for message in state.inbox.take(_INPUT, limit=1)]
@@ -114,58 +146,102 @@ class HostedGraph(HostedAgent):
         for given in inputs:
             state.data.update(input=given, run_id=str(uuid.uuid4()))
             state.data.pop("refused", None)
+            state.data.pop("failed", None)
 
-    async def _run(self, agent: AsyncSession, is_repeated: bool) -> Any:
+    def _take_answer(self, state: Any) -> None:
+        shown = {each["id"]: plain(each["value"]) for each in state.data["interrupts"]}
+        for message in state.inbox.take("", *_ids(state, is_open=True), limit=1):
+            id_ = message.topic or next(iter(shown))
+            questions = Questionnaire(plain(state.data), self.identify)
+            if id_ in shown:  # by an older release, or with another identify()
+                content, known = questions.content(shown[id_]), questions.find(id_)
+                if known is None:
+                    questions.questions.append(Question(id=id_, content=content))
+                else:
+                    known.content = content
+                _store_questions(state, questions)
+            state.data.update(answer=[id_, message.payload], interrupts=[])
+            state.data.pop("refused", None)
+            state.status = "running"
+
+    async def _run(
+        self, agent: AsyncSession, questions: Questionnaire, is_repeated: bool, ends_s: float
+    ) -> Any:
         given = _check(type(self).__name__, getattr(self, "graph", None))
-        saver, data = given._with_default(self.hw), plain(agent.state.data)
-        graph, run = self.graph.copy({"checkpointer": saver}), {"run_id": data["run_id"]}
+        saver = RunSaver.of(given._with_default(self.hw), agent.agent_id, questions)
+        graph, data = self.graph.copy({"checkpointer": saver}), plain(agent.state.data)
         token = await saver._call(saver._store.thread(agent.agent_id).fence, current_agent())
-        thread = {"thread_id": agent.agent_id, FENCE: token}
+        thread, run = {"thread_id": agent.agent_id, FENCE: token}, {"run_id": data["run_id"]}
         config = merge_configs(self.config(agent), {"configurable": thread, "metadata": run})
 
         async def invoke(value: Any) -> Any:
-            # With "sync", a repeated task has the same id, and so have its effects.
             context = self.context(agent)
-            return await graph.ainvoke(
-                value, config, context=context, durability="sync", version="v2"
-            )
+            async with asyncio.timeout_at(ends_s if self.follow_up else None):
+                # With "sync", a repeated task has the same id, and so have its effects.
+                output = await graph.ainvoke(
+                    value, config, context=context, durability="sync", version="v2"
+                )
+            if not (again := await saver.review(output.interrupts)):
+                return output
+            async with agent.change() as state:  # a question has moved to another task
+                _store_questions(state, questions)
+            return await invoke(Command(resume=again))
 
-        if "input" in data:
+        try:
+            if "input" not in data:
+                await _add_answer(agent, saver, config, *data["answer"])
+                return await invoke(None)
             began = is_repeated and [c async for c in saver.alist(config, filter=run, limit=1)]
             if not began and isinstance(graph, CompiledStateGraph):
+                if "failed_run" in data:
+                    await close_turn(graph, saver, config, data["failed_run"])
                 await _validate(graph, saver, config, data["input"])
-            try:
-                return await invoke(None if began else data["input"])
-            except Exception as error:
-                # A node's bad update is retried. An entrypoint runs on its input's checkpoint.
-                if _is_bad_update(error) and isinstance(graph, CompiledStateGraph):
-                    last = await saver.aget_tuple(config)
-                    if last and last.metadata.get("source") == "input":
-                        raise _InputRefused(f"the graph cannot take its input: {error}") from error
-                raise
-        id_, answer = data["answer"]
-        if is_repeated:
-            # If the graph has the answer already, it would take it for that to its next question.
-            output = await invoke(None)
-            if all(each.id != id_ for each in output.interrupts):
-                return output
-        try:
-            return await invoke(Command(resume={id_: answer}))
+            return await invoke(None if began else data["input"])
         except Exception as error:
-            if not is_invalid_resume(error):
-                raise
-            async with agent.change() as state:
-                state.data["refused"] = str(error)
-        return await invoke(None)
+            if saver.problems:
+                raise CodeMismatch(saver.problems[0]) from None
+            # A node's bad update is retried. An entrypoint runs on its input's checkpoint.
+            if "input" in data and _is_bad_update(error) and isinstance(graph, CompiledStateGraph):
+                last = await saver.aget_tuple(config)
+                if last and last.metadata.get("source") == "input":
+                    raise _InputRefused(f"the graph cannot take its input: {error}") from error
+            raise
+        finally:
+            questions.has_ended = True
 
-    def _conclude(self, state: Any, output: Any) -> None:
+    def _gives_up(self, agent: AsyncSession, error: Exception) -> bool:
+        if isinstance(error, EmptyInputError | GraphRecursionError | _InputRefused):
+            return True
+        if not (self.follow_up and is_turn_error(error)):
+            return False
+        # Before the node would pause the agent.
+        limit = min(self.turn_attempts, self.max_attempts or self.turn_attempts)
+        if isinstance(error, TerminalError):
+            limit = min(limit, _TERMINAL_ATTEMPTS)
+        return next(_attempts(agent.state.data["run_id"], agent.state.step)) >= limit
+
+    def _fail(self, state: Any, error: Exception) -> None:
+        if not self.follow_up:
+            state.status = "failed"
+            state.then(Failed(str(error)))
+            return
         state.data.pop("input", None)
         state.data.pop("answer", None)
+        if isinstance(error, _InputRefused):
+            state.data["refused"] = str(error)
+        else:
+            reason = error_text(error, _LONGEST_ERROR)
+            state.data.update(failed=reason, failed_run=state.data["run_id"])
+            state.step += 1
+            log.error("agent %s: its turn has failed: %s", _agent_id(), reason, exc_info=error)
+        state.status = "idle"
+        state.then(_wait(state))
+
+    def _conclude(self, state: Any, output: Any) -> None:
+        for name in ("input", "answer", "failed_run"):
+            state.data.pop(name, None)
         state.step += 1
-        state.data["interrupts"] = [
-            {"id": each.id, "value": _as_data(each.value)} for each in output.interrupts
-        ]
-        if output.interrupts:
+        if state.data["interrupts"]:
             state.status = "interrupted"
         elif self.follow_up:
             state.status, state.data["output"] = "idle", self.result(output.value)
@@ -174,10 +250,94 @@ class HostedGraph(HostedAgent):
         state.then(Done(self.result(output.value)) if state.status == "done" else _wait(state))
 
 
+@lru_cache(maxsize=10_000)
+def _attempts(_run_id: str, _step: int) -> Iterator[int]:
+    """In memory, like the node's count: a change would commit the effects of the failed attempt."""
+    return count(1)
+
+
+async def _add_answer(
+    agent: AsyncSession, saver: RunSaver, config: RunnableConfig, id_: str, answer: Any
+) -> None:
+    """Give a question the answer that was taken for it."""
+    questions = saver.questions
+    question = questions.find(id_)
+    if id_ not in questions.closed and (question is None or question.task is None):
+        if found := await saver._call(saver.adopt, id_, answer):
+            found.content = (question or found).content
+            questions.questions = [*(q for q in questions.questions if q is not question), found]
+            async with agent.change() as state:  # the run may overwrite it in the thread
+                _store_questions(state, questions)
+        question = found or question
+    last = await saver.aget(config)
+    if last is None or (question is not None and last["id"] < question.root):
+        raise CodeMismatch(
+            f"thread {agent.agent_id!r} has lost the checkpoint of the question that was answered; "
+            "restore the thread and resume the agent, or delete the agent"
+        )
+    if question is not None:  # otherwise it was reported, or an older release has used it
+        question.answers = [answer]
+
+
+def _store_questions(state: Any, questions: Questionnaire) -> None:
+    if questions.questions or questions.closed:
+        state.data["questions"] = [each.dump() for each in questions.questions]
+        state.data["closed"] = questions.closed[-_REMEMBERED:]
+    while questions.unused:
+        question, answer, reason = questions.unused.pop(0)
+        _report_unused(state, question.id, answer, reason)
+        state.data["refused"] = f"the answer to {question.id} was not used: {reason}"
+
+
+def _show_questions(state: Any, questions: Questionnaire) -> None:
+    """After a run: show its questions, oldest first, and report what became of answers."""
+    answered = "answer" in state.data and questions.find(state.data["answer"][0])
+    questions.end()
+    state.data["interrupts"] = [
+        {"id": each.id, "value": questions.shown[each]}
+        for each in questions.questions
+        if each in questions.shown
+    ]
+    _store_questions(state, questions)
+    if questions.refusal:
+        state.data["refused"] = questions.refusal
+    elif answered and answered.has_unused_answer and answered in questions.questions:
+        state.data["refused"] = (
+            f"the graph has not asked {answered.id} again, so its answer is kept until it does; if "
+            "a question differs each time, define identify()"
+        )
+    _take_late_answers(state)
+
+
+def _take_late_answers(state: Any) -> None:
+    if ids := _ids(state, is_open=False):
+        for message in state.inbox.take(*ids):
+            reason = "the question was answered before, or is no longer asked"
+            _report_unused(state, message.topic, message.payload, reason)
+
+
+def _report_unused(state: Any, id_: str, answer: Any, reason: str) -> None:
+    unused = [*plain(state.data.get("unused", [])), {"id": id_, "answer": answer, "reason": reason}]
+    state.data["unused"] = unused[-_REMEMBERED:]
+    log.warning("agent %s: the answer to %s was not used: %s", _agent_id(), id_, reason)
+
+
+def _agent_id() -> str:
+    return agent.agent_id if (agent := current_agent()) else ""
+
+
+def _ids(state: Any, *, is_open: bool) -> list[str]:
+    """The questions that take an answer, or those that no longer do."""
+    shown = [each["id"] for each in state.data.get("interrupts", ())]
+    known = map(Question.load, state.data.get("questions", ()))
+    others = [each.id for each in known if each.is_open == is_open]
+    others += [] if is_open else state.data.get("closed", ())
+    return [id_ for id_ in others if id_ not in shown] + (shown if is_open else [])
+
+
 def _wait(state: Any) -> Wait:
-    if state.status == "idle":
-        return Wait(topics=[_INPUT])
-    return Wait(topics=["", *(each["id"] for each in state.data["interrupts"])])
+    wanted = [_INPUT] if state.status == "idle" else ["", *_ids(state, is_open=True)]
+    return Wait(topics=[*wanted, *_ids(state, is_open=False)[-_REMEMBERED:]])
 
 
 async def _validate(
@@ -205,15 +365,11 @@ async def _validate(
 def _is_bad_update(error: Exception) -> bool:
     """A reducer may raise any error. LangChain marks a malformed message with a code."""
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    return (
+    return not isinstance(error, _InputRefused) and (
         isinstance(error, InvalidUpdateError)
         or ErrorCode.MESSAGE_COERCION_FAILURE.value in str(error)
         or any(isinstance(frame.f_locals.get("self"), BaseChannel) for frame in frames)
     )
-
-
-def _as_data(value: Any) -> Any:
-    return to_jsonable_python(value, bytes_mode="base64", serialize_unknown=True)
 
 
 def _check(kind: str, graph: object) -> HeadwaterSaver:
@@ -222,10 +378,7 @@ def _check(kind: str, graph: object) -> HeadwaterSaver:
         raise ConfigError(f"{kind}.graph must be a compiled graph: graph = builder.compile()")
     for each in (graph, *(subgraph for _, subgraph in graph.get_subgraphs(recurse=True))):
         if isinstance(each, Pregel) and (each.interrupt_before_nodes or each.interrupt_after_nodes):
-            raise ConfigError(
-                f"{kind}.graph has interrupt_before or interrupt_after, which a recovery would "
-                "pass without an answer; call interrupt() in a node instead"
-            )
+            raise ConfigError(f"{kind}.graph {BREAKPOINTS}")
     if graph.checkpointer is None:
         return _default_saver
     if not isinstance(graph.checkpointer, HeadwaterSaver):

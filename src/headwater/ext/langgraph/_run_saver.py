@@ -1,0 +1,228 @@
+"""The saver of a hosted run, which stands between a thread and each graph that continues it."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Sequence
+from functools import cache
+from types import FrameType
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph._internal._constants import CONFIG_KEY_RESUMING, ERROR_SOURCE_NODE
+from langgraph.checkpoint.base import WRITES_IDX_MAP, CheckpointTuple
+from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
+from langgraph.errors import GraphBubbleUp
+from langgraph.pregel._loop import PregelLoop
+from langgraph.types import Command, Interrupt
+
+from headwater.ext._common import incompatible
+from headwater.ext.graph_threads.history import ThreadHistory
+from headwater.ext.graph_threads.segment import TaskWrite
+from headwater.ext.langgraph._checkpoints import config_of, is_in_run, place_of
+from headwater.ext.langgraph._fit import mismatches
+from headwater.ext.langgraph._questions import (
+    AskingTask,
+    Question,
+    Questionnaire,
+    TaskAnswers,
+    comparable,
+)
+from headwater.ext.langgraph._saver import HeadwaterSaver
+
+BREAKPOINTS = (
+    "has interrupt_before or interrupt_after, which a recovery would pass without an answer; call "
+    "interrupt() in a node instead"
+)
+_SEARCHED = 200
+"""The newest checkpoints of a thread, among which its open questions are."""
+
+
+class RunStopped(GraphBubbleUp):
+    """Ends a run whose graph does not fit its thread. Tools and retries let this kind pass."""
+
+
+class RunSaver(HeadwaterSaver):
+    """Checks that each graph fits its checkpoint, and gives its tasks their answers by content."""
+
+    thread_id: str
+    questions: Questionnaire
+    loops: list[PregelLoop]
+    """The runs of the root graph. LangGraph's copies of this saver share the lists."""
+    problems: list[str]
+    """Why the graph cannot continue. Nothing is stored from then on, whoever catches the error."""
+
+    @staticmethod
+    def of(saver: HeadwaterSaver, thread_id: str, questions: Questionnaire) -> RunSaver:
+        """A copy of ``saver``, which may be of a subclass."""
+        run: Any = copy.copy(saver)
+        run.__class__ = _derived(type(saver))
+        run.thread_id, run.questions, run.loops, run.problems = thread_id, questions, [], []
+        return run  # type: ignore[no-any-return]
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """As stored, unless a graph is about to run from it."""
+        loop = _loading_loop(config) if self._is_own(config) else None
+        return self._prepared(super().get_tuple(config), loop)
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """See :meth:`get_tuple`."""
+        loop = _loading_loop(config) if self._is_own(config) else None
+        saved = await super().aget_tuple(config)
+        if loop is not None and saved is not None and saved.pending_writes:
+            return await self._call(self._prepared, saved, loop)
+        return self._prepared(saved, loop)
+
+    def _check(self) -> None:
+        if self.problems:
+            raise RunStopped(self.problems[0])
+
+    def _is_own(self, config: RunnableConfig) -> bool:
+        """A node may run a graph on another thread."""
+        return place_of(config)[0] == self.thread_id
+
+    def _prepared(self, saved: CheckpointTuple | None, loop: Any) -> CheckpointTuple | None:
+        if loop is not None and not loop.is_nested:
+            self.loops.append(loop)
+        if saved is None or loop is None:
+            return saved
+        _, ns, id_ = place_of(saved.config)
+        if not ns:
+            self.questions.root = id_ or ""
+        has_no_input = loop.input is None or isinstance(loop.input, Command)
+        if not loop.config["configurable"].get(CONFIG_KEY_RESUMING, has_no_input):
+            return saved
+        rows = self._rows(saved)
+        graph = f"the subgraph in {ns.partition(':')[0]!r}" if ns else "the graph"
+        if found := "; ".join(mismatches(saved, rows, loop.nodes, loop.specs)):
+            self.problems.append(f"{graph} does not fit its thread: {found}; roll the code back")
+        if loop.interrupt_before or loop.interrupt_after:
+            self.problems.append(f"{graph} {BREAKPOINTS}")
+        self._check()
+        writes = [write for write in saved.pending_writes or () if write[1] != RESUME]
+        for task, asked, stored in _asking_tasks(saved, rows):
+            answers = self.questions.answers_for(task, stored)
+            answers.last_asked = [self.questions.content(each.value) for each in asked]
+            writes.append((task.id, RESUME, answers))
+        return saved._replace(pending_writes=writes)
+
+    def _rows(self, saved: CheckpointTuple) -> list[TaskWrite]:
+        """The pending writes with the paths of their tasks."""
+        thread_id, ns, id_ = place_of(saved.config)
+
+        def select(history: ThreadHistory) -> list[TaskWrite]:
+            return list(whole.writes) if (whole := history.whole(ns, id_)) else []
+
+        return (
+            self._store.thread(thread_id).read(select, fresh=False) if saved.pending_writes else []
+        )
+
+    def _putting(self, config: RunnableConfig, checkpoint: Any, *more: Any) -> Any:  # type: ignore[override]
+        self._check()
+        if is_in_run(config) and self._is_own(config) and not place_of(config)[1]:
+            self.questions.root = checkpoint["id"]
+        return super()._putting(config, checkpoint, *more)
+
+    def _putting_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str
+    ) -> Any:
+        self._check()
+        _, ns, id_ = place_of(config)
+        by_name = dict(writes)
+        if INTERRUPT in by_name and self._is_own(config):
+            self.questions.note_asked(AskingTask(ns, id_ or "", task_id, path), by_name[INTERRUPT])
+        if ERROR in by_name and ERROR_SOURCE_NODE not in by_name:
+            # With an output, a task counts as finished, even if its edges have raised.
+            writes = [write for write in writes if write[0] in WRITES_IDX_MAP]
+        writes = [(k, v.given.copy() if isinstance(v, TaskAnswers) else v) for k, v in writes]
+        return super()._putting_writes(config, writes, task_id, path)
+
+    # Before and after a run.
+
+    def adopt(self, id_: str, answer: Any) -> Question | None:
+        """The question that an older release has shown under an id, if the thread still has it."""
+        thread: RunnableConfig = {"configurable": {"thread_id": self.thread_id}}
+        for saved in self.list(thread, limit=_SEARCHED):
+            rows = self._rows(saved)
+            found = [
+                (task, each.value, stored)
+                for task, asked, stored in _asking_tasks(saved, rows)
+                for each in asked
+                if each.id == id_
+            ]
+            if found:
+                task, value, stored = max(found, key=lambda each: each[0].depth)
+                has_run = any(r[1] == task.id and r[3] not in (INTERRUPT, RESUME) for r in rows)
+                was_used = has_run and comparable(stored[-1:]) == comparable([answer])
+                return Question(
+                    id=id_,
+                    content=self.questions.content(value),
+                    task=task,
+                    root=saved.metadata.get("parents", {}).get("", task.checkpoint),
+                    seen=len(stored) - was_used,
+                )
+        return None
+
+    async def review(self, interrupts: Sequence[Interrupt]) -> dict[str, Any]:
+        """See :meth:`Questionnaire.review`. Raises unless the run has finished, or has asked."""
+        if not self.loops:
+            raise incompatible("the graph has loaded its thread in an unknown way", "langgraph")
+        has_questions = interrupts or self.questions.questions
+        again: dict[str, Any] = await self._call(self._review, interrupts) if has_questions else {}
+        if not (self.loops.pop().status == "done" or again or self.questions.shown):
+            self.problems.append("the graph has stopped without a question; call interrupt()")
+        self._check()
+        return again
+
+    def _review(self, interrupts: Sequence[Interrupt]) -> dict[str, Any]:
+        thread_id, questions, updated = self.thread_id, self.questions, []
+        for task in {q.task for q in questions.questions if q.task and q.has_unused_answer}:
+            # An attempt that has crashed may have used it.
+            if saved := self.get_tuple(config_of(thread_id, task.ns, task.checkpoint)):
+                questions.answers_for(task, _stored_answers(saved, task.id))
+        if interrupts and any(q.root != questions.root and not q.used for q in questions.questions):
+            saved = self.get_tuple(config_of(thread_id, "", questions.root))
+            while saved and saved.parent_config and saved.metadata.get("source") == "update":
+                updated.append(place_of(saved.parent_config)[2] or "")
+                saved = self.get_tuple(saved.parent_config)
+        return questions.review(interrupts, updated)
+
+
+@cache
+def _derived(cls: type[HeadwaterSaver]) -> type[RunSaver]:
+    return RunSaver if cls is HeadwaterSaver else type(cls.__name__, (RunSaver, cls), {})
+
+
+def _loading_loop(config: RunnableConfig) -> PregelLoop | None:
+    """The run of a graph that asks for its checkpoint. It is the only way to the nodes of a
+    subgraph that a tool calls.
+    """
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        if frame.f_code.co_name in ("__enter__", "__aenter__"):
+            loop = frame.f_locals.get("self")
+            if isinstance(loop, PregelLoop) and loop.checkpoint_config is config:
+                return loop
+        frame = frame.f_back
+    return None
+
+
+def _asking_tasks(
+    saved: CheckpointTuple, rows: Sequence[TaskWrite]
+) -> list[tuple[AskingTask, Sequence[Interrupt], list[Any]]]:
+    """The tasks that were interrupted, with their last questions and their stored answers."""
+    _, ns, id_ = place_of(saved.config)
+    paths = {row[1]: row[0] for row in rows}
+    return [
+        (AskingTask(ns, id_ or "", task, paths.get(task, "")), asked, _stored_answers(saved, task))
+        for task, name, value in saved.pending_writes or ()
+        if name == INTERRUPT and (asked := value if isinstance(value, Sequence) else [value])
+    ]
+
+
+def _stored_answers(saved: CheckpointTuple, task_id: str) -> list[Any]:
+    for task, name, value in saved.pending_writes or ():
+        if (task, name) == (task_id, RESUME):
+            return value if isinstance(value, list) else [value]
+    return []
