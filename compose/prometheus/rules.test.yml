@@ -96,6 +96,32 @@ tests:
       - {alertname: HeadwaterAgentPaused, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="MessageSetAside"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterMessageSetAside, eval_time: 9m}
+      - alertname: HeadwaterMessageSetAside
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: A message is set aside, and its agent may wait for it.
+              runbook: docs/monitoring.md#messagesetaside
+      - {alertname: HeadwaterMessageSetAside, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="StateTooNew"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterStateTooNew, eval_time: 9m}
+      - alertname: HeadwaterStateTooNew
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: An agent waits for a node with newer code.
+              runbook: docs/monitoring.md#statetoonew
+      - {alertname: HeadwaterStateTooNew, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="EffectUnknown"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterEffectUnknown, eval_time: 9m}

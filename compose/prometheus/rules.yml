@@ -50,6 +50,18 @@ groups:
         annotations:
           summary: A node has paused an agent.
           runbook: docs/monitoring.md#agentpaused
+      - alert: HeadwaterMessageSetAside
+        expr: max(headwater_alerts{alert="MessageSetAside"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: A message is set aside, and its agent may wait for it.
+          runbook: docs/monitoring.md#messagesetaside
+      - alert: HeadwaterStateTooNew
+        expr: max(headwater_alerts{alert="StateTooNew"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: An agent waits for a node with newer code.
+          runbook: docs/monitoring.md#statetoonew
       - alert: HeadwaterEffectUnknown
         expr: max(headwater_alerts{alert="EffectUnknown"}) > 0
         labels: {severity: high}

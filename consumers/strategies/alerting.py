@@ -109,7 +109,9 @@ class AlertWatch:
         observed = {
             each[:2]: each
             for each in (
-                *observed_conditions(self._live, self._fleet.route, open_),
+                *observed_conditions(
+                    self._live, self._fleet.route, self._fleet.route_conditions(), open_
+                ),
                 *self._crash_loops(now_s),
                 *self._uncompacted(now_s),
             )
@@ -140,6 +142,8 @@ class AlertWatch:
         if name == "ServiceStalled":
             same = [p for p in self._live if process_component(p.beat.role, p.node_id) == component]
             return all(each.conditions is not None for each in same)
+        if name in ("MessageSetAside", "StateTooNew"):
+            return True  # routes are always known
         if kind == "kind":
             nodes = self._instances(ProcessRole.NODE)
             return bool(nodes) and all(each.all_listed for each in nodes)

@@ -18,7 +18,9 @@ from confluent_kafka import Message
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TerminalError, Unavailable
+from headwater.fleet.alerts import route_conditions
 from headwater.fleet.components import isolated_nodes, nodes_of
+from headwater.fleet.conditions import Condition
 from headwater.fleet.feed import Feed, decoded, shared_consumer
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess
 from headwater.fleet.records import (
@@ -245,6 +247,11 @@ class FleetView:
         """The route of an agent."""
         with self._changed:
             return self._routes.get(agent_id)
+
+    def route_conditions(self) -> list[tuple[str, Condition]]:
+        """The conditions that routes show, each with its agent's kind."""
+        with self._changed:
+            return route_conditions(self._routes)
 
     def routes(self, node_id: str | None = None) -> list[Route]:
         """The routes to a node, or all."""

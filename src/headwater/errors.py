@@ -6,6 +6,7 @@
     ├── TerminalError           trying again cannot help
     │   ├── ConfigError             a setting is wrong, or cluster and settings disagree
     │   │   ├── AuthenticationFailed    the brokers reject credentials, protocol or access rights
+    │   │   ├── CodeMismatch            an agent's stored progress does not fit its code
     │   │   └── TopicMismatch           a topic is missing or not as it must be
     │   ├── UnsupportedValue        a value that a state cannot contain (also a TypeError)
     │   ├── TooLarge                a state or a change over the size limit
@@ -98,6 +99,12 @@ class ConfigError(TerminalError):
 
 class AuthenticationFailed(ConfigError):
     """The brokers reject the credentials, the security protocol or the access rights."""
+
+
+class CodeMismatch(ConfigError):
+    """An agent's stored progress does not fit the code that runs it. A node pauses the agent, a
+    child too, and the next node that claims it tries again, as after a deploy.
+    """
 
 
 class TopicMismatch(ConfigError):

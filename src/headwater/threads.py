@@ -87,16 +87,23 @@ class ElasticThreads(Executor):
     def _call(
         self, wake: queue.SimpleQueue[None], future: Future[T], call: Callable[[], T]
     ) -> None:
-        if not future.set_running_or_notify_cancel():
-            return
-        try:
-            report = partial(future.set_result, call())
-        except BaseException as error:  # noqa: BLE001 - the caller gets it
-            report = partial(future.set_exception, error)
+        report = complete(future, call)
         with self._lock:  # first, so that the caller's next call finds this thread
             self._idle[wake] = None
         report()
         del future, call, report  # an error's traceback refers to this frame
+
+
+def complete(future: Future[T], call: Callable[[], T]) -> Callable[[], None]:
+    """Make a call unless its future was cancelled; returns what gives the future its outcome."""
+    if not future.set_running_or_notify_cancel():
+        return lambda: None
+    try:
+        return partial(future.set_result, call())
+    except BaseException as error:  # noqa: BLE001 - the caller gets it
+        return partial(future.set_exception, error)
+    finally:
+        del future, call  # an error's traceback refers to this frame
 
 
 class CallThreads:

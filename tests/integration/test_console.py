@@ -330,3 +330,17 @@ def test_a_langgraph_thread_reads_as_a_chat(hw, url):
     compiled.invoke({"messages": [("user", "Rain?")]}, {"configurable": {"thread_id": "t"}})
     html = shows(f"{url}/agents/langgraph%2Ft", "Yes.")
     assert re.findall(r'class="turn (\w+)', html) == ["user", "assistant"]
+
+
+def test_a_message_that_is_set_aside_shows_with_its_command(hw, url):
+    say(hw, "stranded", "hello")
+    hw.send("stranded", "yes", topic="approval")
+    with hw.agent("stranded", claim=None) as agent:
+        for _ in range(3):
+            with suppress(KeyError), agent.change() as state:
+                raise KeyError(state.inbox.take())
+    for path in ("/", "/agents/stranded"):
+        assert "redeliver stranded" in shows(url + path, "MessageSetAside")
+    shows(f"{url}/agents/stranded?tab=inbox", "Deliver the messages again")
+    hw.delete("stranded")
+    eventually(lambda: "MessageSetAside" not in fetch(url).text, PATIENCE_S, "the alert ends")

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
 from confluent_kafka import Consumer, Message
 
 from headwater.agent.async_session import AsyncSession
+from headwater.agent.receiving import on_node_loop
 from headwater.agent.session import Session
 from headwater.agent.transaction import Transaction
+from headwater.errors import HeadwaterError
 from headwater.kafka.writer import Headers
 from headwater.log.records import IdLike
 from headwater.state.draft import StateView
@@ -36,7 +39,11 @@ class AsyncTransaction:
         """The state of an agent, to be changed until the block ends."""
         given = agent._session if isinstance(agent, AsyncSession) else agent
         if not isinstance(given, Session):
-            return await in_thread(self.transaction.change, given, session=session)
+            state = await in_thread(self.transaction.change, given, session=session)
+            if on_node_loop.get():
+                with suppress(HeadwaterError):  # left to the call that needs messages
+                    await in_session_thread(len, state.inbox)
+            return state
         async with self._joining:
             try:
                 # On the loop: waiting tasks must not take the threads that the holder needs.

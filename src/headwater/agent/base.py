@@ -31,7 +31,7 @@ from headwater.recovery import Recovered
 from headwater.state.draft import Recorder, StateView
 from headwater.state.inbox import has_taken
 from headwater.state.ledger import LEDGER, LedgerEntries
-from headwater.state.life import OUTBOX, seal_next
+from headwater.state.life import OUTBOX, StepOrigin, needs_redelivery, seal_next
 from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
 from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime
 from headwater.state.types import Stored
@@ -60,6 +60,7 @@ class SessionBase(FormerSession):
         "_before",
         "_blocked",
         "_causality",
+        "_code_version",
         "_collected",
         "_context",
         "_document",
@@ -67,20 +68,22 @@ class SessionBase(FormerSession):
         "_edition",
         "_ended_wait",
         "_folding",
+        "_has_follow_up",
         "_has_ids",
         "_inbox",
+        "_is_marked",
         "_ledger",
         "_level",
         "_max_change_bytes",
         "_max_state_bytes",
         "_now_ms",
         "_open",
+        "_origin",
         "_partition",
         "_patience_s",
         "_reader",
         "_recorder",
         "_size_bytes",
-        "_spawned",
         "_state_version",
         "_step",
         "_turn",
@@ -116,8 +119,12 @@ class SessionBase(FormerSession):
         self._now_ms: Callable[[], int] = wall_ms
         self._ended_wait: object = None
         """The stored wait that the step in progress follows."""
-        self._spawned = False
-        """Whether the last change left children to be started."""
+        self._origin: StepOrigin | None = None
+        self._has_follow_up = False
+        """Whether the last change left children to be started, or a mark to be removed."""
+        self._is_marked = needs_redelivery(recovered.agent.document)
+        """Whether the directory lists the agent for a message that is set aside."""
+        self._code_version = context.state_version
         self._state_version: int | None = None
         """The version that the next change gives the state; None while the code has none."""
         attempts = context.config.max_message_attempts
@@ -247,6 +254,11 @@ class SessionBase(FormerSession):
         self._blocked = error
         self._inbox.close()
 
+    def _use_code_version(self, version: int) -> None:
+        """Before any change: the code has this version of states, not the connection's."""
+        self._code_version = version
+        self._read_identity()
+
     def _expect_version(self, version: int) -> None:
         """The next change brings the state to that version of its layout."""
         self._state_version = version
@@ -295,7 +307,7 @@ class SessionBase(FormerSession):
         # The session's ids become part of the state with its first change, not by its claim.
         self._has_ids = ids == (self._who.session_id, self._who.request_id)
         self._state_version = None
-        code_version = self._context.state_version
+        code_version = self._code_version
         if code_version is not None:
             with suppress(InvalidState):  # reported where states are upgraded
                 found = version_of(self.agent_id, ids[0], self._document["metadata"])
@@ -386,9 +398,10 @@ class SessionBase(FormerSession):
         return patch
 
     def _seal_life(self, runtime: dict[str, Any]) -> None:
-        self._spawned = bool(runtime.get(OUTBOX))
+        unmarks = self._is_marked and not needs_redelivery(self._document)
+        self._has_follow_up = unmarks or bool(runtime.get(OUTBOX))
         if NEXT in runtime:
-            seal_next(self._recorder, self._ended_wait, self._now_ms())
+            seal_next(self._recorder, self._ended_wait, self._origin, self._now_ms())
 
     def _pack_draft(self) -> bytes | None:
         """The draft's patch for a transaction, None if it changes nothing."""

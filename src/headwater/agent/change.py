@@ -20,7 +20,7 @@ class Changeable(Protocol):
     """
 
     _turn: Turn
-    _spawned: bool
+    _has_follow_up: bool
     _inbox: SessionInbox
 
     @property
@@ -43,8 +43,8 @@ class Changeable(Protocol):
         ``block``, raises BufferError where it would wait.
         """
 
-    def _try_children(self) -> None:
-        """Without the turn: start the children of the changes that count."""
+    def _follow_up(self) -> None:
+        """Without the turn: do what the changes that count require outside of the state."""
 
     def _leave(self, holder: object) -> None:
         """Give the turn back, and take back a draft that was not sent."""
@@ -105,8 +105,8 @@ class Change:
             session._confirm(pending)
             if begun is not None:
                 begun.changed(level, pending.version)
-            if session._spawned:
-                session._try_children()
+            if session._has_follow_up:
+                session._follow_up()
 
     async def __aenter__(self) -> StateView:
         session, caller = self._session, current_caller()
@@ -139,8 +139,8 @@ class Change:
             await session._confirm_async(self.pending)
             if begun is not None:
                 begun.changed(level, self.pending.version)
-            if session._spawned:
-                await in_session_thread(session._try_children)
+            if session._has_follow_up:
+                await in_session_thread(session._follow_up)
 
 
 class TracedChange(Change):

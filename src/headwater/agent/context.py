@@ -25,11 +25,16 @@ from headwater.state.model import Document
 class Lives(Protocol):
     """What a session does to other agents."""
 
-    def start_child(self, agent_id: str, start: StartRecord, task: Any) -> None:
+    def start_child(
+        self, agent_id: str, start: StartRecord, task: Any, version: int | None
+    ) -> None:
         """Start a child, with its task in the stored form, unless that was done."""
 
     def report(self, agent_id: str, document: Document, error: str = "") -> None:
         """Send a child's outcome to its parent, once; ``error`` if it has not finished."""
+
+    def mark_set_aside(self, agent_id: str, document: Document) -> None:
+        """Raise or end the alert for an agent's messages that are set aside."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import time
@@ -18,12 +19,12 @@ from headwater.agent.receiving import Notify
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge
-from headwater.log.inboxes import InboxLimits, inbox_id, predates
+from headwater.log.inboxes import InboxLimits, inbox_id, predates, wake_of
 from headwater.log.records import IdLike, as_id
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
-from headwater.state.inbox import StoredMessage
+from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.state.types import Types
 
 log = logging.getLogger("headwater.inbox")
@@ -118,16 +119,22 @@ class Inboxes:
         limits = None if unlimited else limits_for(self.context.config, agent_id, message)
         return self._writer(agent_id).send(message, limits)
 
+    def request(self, agent_id: str, request: StoredMessage) -> None:
+        """See :class:`InboxStore`."""
+        self._writer(agent_id).send(request, None)
+
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         """See :class:`InboxStore`."""
         InboxWriter(self.context, self.barriers, agent_id).delete(version, erase=erase)
         with self._changed:
             self._writers.pop(agent_id, None)
 
-    def sent_until(self, agent_id: str) -> int:
-        """The offset after the messages that this connection has recently sent to an agent."""
+    def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:
+        """The offset after the messages that this connection has recently sent to an agent, and
+        the inbox as of then or later.
+        """
         writer = self._writers.get(agent_id)
-        return 0 if writer is None else writer.next_offset
+        return (0, ()) if writer is None else (writer.next_offset, writer._copy.messages)
 
     def read_soon(self, inbox: FollowedInbox) -> None:
         """Bring an inbox up to date in the background."""
@@ -215,11 +222,33 @@ class FollowedInbox:
         self._offset = offset
         self._notify = notify
         self._lock = threading.RLock()
-        self._is_broken = self._is_closed = False
+        self._read_until = -1
+        """``copy.messages`` has at least the records below this offset; -1 until it is loaded."""
+        self._broken: HeadwaterError | None = None
+        self._is_closed = False
 
     def messages(self) -> Sequence[StoredMessage]:
         """See :class:`InboxFeed`."""
-        return self._read(max(self._offset, self._inboxes.sent_until(self._agent_id)))
+        sent_until, sent = self._inboxes.sent(self._agent_id)
+        if asyncio._get_running_loop() is not None:
+            if (error := self._broken) is not None:
+                self._inboxes.read_soon(self)  # it may have been repaired
+                raise error
+            if self._read_until >= 0:
+                self.arrived()
+                return sent if sent_until > self._read_until else self.copy.messages
+        return self._read(max(self._offset, sent_until))
+
+    def is_ready(self) -> bool:
+        """See :class:`InboxFeed`."""
+        if not (is_ready := self._read_until >= 0 or self._broken is not None):
+            self._inboxes.read_soon(self)
+        return is_ready
+
+    def wake_request(self) -> WakeRequest:
+        """See :class:`InboxFeed`."""
+        self.arrived()
+        return wake_of(self.copy.agent.document)
 
     def _read(self, until: int) -> Sequence[StoredMessage]:
         with self._lock:
@@ -228,17 +257,19 @@ class FollowedInbox:
             except BaseException:
                 self._inboxes.read_soon(self)  # it is no longer followed, and others may wait
                 raise
-            self._is_broken = False
+            self._broken, self._read_until = None, self.copy.next_offset
             return self.copy.messages
 
     def arrived(self) -> Sequence[StoredMessage] | None:
         """See :class:`InboxFeed`."""
-        if self._is_broken:
+        if self._broken is not None:
             return None
         is_current = False
         try:
             with suppress(HeadwaterError):
                 is_current = self._lock.acquire(blocking=False) and self.copy.read_arrived()
+            if is_current and self._read_until >= 0:
+                self._read_until = self.copy.next_offset
         finally:
             with suppress(RuntimeError):  # another thread has it
                 self._lock.release()
@@ -264,11 +295,12 @@ class FollowedInbox:
         try:
             with self._lock:
                 self.copy.read(self._offset)
+                self._broken, self._read_until = None, self.copy.next_offset
         except HeadwaterError as error:
             log.warning("agent %s: its inbox cannot be read: %s", self._agent_id, error)
             if not isinstance(error, TerminalError):
                 return False
-            self._is_broken = True
+            self._broken = error
         self._notify()
         return True
 

@@ -8,21 +8,35 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
 
 from headwater.errors import HeadwaterError
-from headwater.state.inbox import StoredMessage
+from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.threads import in_session_thread, waker
 
 Notify = Callable[[], None]
+
+on_node_loop: ContextVar[bool] = ContextVar("headwater_on_node_loop", default=False)
+"""Whether the task shares its event loop with a node's agents. Sessions that it opens load their
+inboxes at once, because ``take`` cannot be awaited.
+"""
 
 
 class InboxFeed(Protocol):
     """One agent's inbox as this process follows it. Thread-safe."""
 
     def messages(self) -> Sequence[StoredMessage]:
-        """What has arrived, with all that this connection has sent. Blocks until it is loaded."""
+        """What has arrived, with all that this connection has sent. Blocks until it is loaded;
+        after that, never on an event loop.
+        """
+
+    def is_ready(self) -> bool:
+        """Whether it is loaded, or cannot be. If not, a notification follows."""
+
+    def wake_request(self) -> WakeRequest:
+        """The newest that has arrived. Does not block."""
 
     def arrived(self) -> Sequence[StoredMessage] | None:
         """The same without blocking: what needs the brokers follows with a notification. None if
@@ -53,6 +67,9 @@ class InboxStore(Protocol):
         unlimited: bool = False,
     ) -> int:
         """Store a message, if ``unlimited`` even in a full inbox; returns its id."""
+
+    def request(self, agent_id: str, request: StoredMessage) -> None:
+        """Store an ``InboxRequest``, even in a full inbox."""
 
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         """Delete the inbox of an agent that was deleted at ``version``, but not a successor's."""
@@ -90,10 +107,14 @@ class SessionInbox:
         self.is_expected = False
         return self.feed.messages()
 
-    async def load_async(self) -> None:
-        """Load the inbox off the event loop. An error is left to the call that needs messages."""
+    def load(self) -> None:
+        """Load the inbox. An error is left to the call that needs messages."""
         with suppress(HeadwaterError):
-            await in_session_thread(self.messages)
+            self.messages()
+
+    async def load_async(self) -> None:
+        """:meth:`load` off the event loop."""
+        await in_session_thread(self.load)
 
     def listen(self, notify: Notify) -> Callable[[], object]:
         """Call ``notify``, on any thread, when a message may have arrived or the session has ended.

@@ -6,7 +6,7 @@ No threads and no timers: the caller schedules, and the session's clock tells th
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -15,14 +15,17 @@ from headwater.agent.session import Session
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed
-from headwater.state.inbox import as_topics
+from headwater.state.inbox import WakeRequest, as_topics
 from headwater.state.life import (
+    BLOCKS,
     OUTBOX,
     REPORTED,
     START,
     Done,
     Failed,
     NextStep,
+    StepOrigin,
+    is_woken,
     outcome_of,
     parent_of,
     wait_of,
@@ -112,12 +115,22 @@ class StepCycle:
     """The steps of one session. Once :meth:`due_in_s` is 0: call the agent's step if :meth:`begin`
     says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
 
-    With ``failure``, the agent takes no step, and fails for this reason.
+    With ``failure``, the agent takes no step, and fails for this reason. ``upgrade`` brings a state
+    of another version to the code's, in place of the first step that is due.
     """
 
-    __slots__ = ("_called", "_failure", "_idle", "_pause", "_session", "_wait", "_woken_by")
+    __slots__ = (
+        "_called", "_failure", "_idle", "_pause", "_session", "_upgrade", "_wait", "_woken_by",
+    )  # fmt: skip
 
-    def __init__(self, session: Session, pause_s: float = 0.0, failure: str = "") -> None:
+    def __init__(
+        self,
+        session: Session,
+        pause_s: float = 0.0,
+        failure: str = "",
+        upgrade: Callable[[Session], None] | None = None,
+    ) -> None:
+        self._upgrade = upgrade
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = failure
@@ -134,6 +147,13 @@ class StepCycle:
 
     def due_in_s(self) -> float:
         """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
+        left_s = self._left_s()
+        if left_s and is_woken(self._session._document, self._session._wake_request()):
+            return 0.0
+        return left_s
+
+    def _left_s(self) -> float:
+        """:meth:`due_in_s` without wakes."""
         wait = self._wait
         if wait is None or not self._idle:
             return 0.0
@@ -154,21 +174,37 @@ class StepCycle:
         ids = tuple(self._session._unread_ids(self._wait.topics or ()))
         return ids and (self._wait.topics, ids)
 
+    async def prepare(self) -> None:
+        """Before an asynchronous step: wait until it can use its inbox without I/O."""
+        session = self._session
+        if not (session.ended or (feed := session._inbox.feed).is_ready()):
+            await session._inbox.wait_async(lambda: session.ended or feed.is_ready(), math.inf)
+        session._inbox.is_expected = False
+
     def begin(self) -> bool:
         """Whether to call the agent's step; else an earlier one has only to be completed."""
-        document = self._session._document
-        self._called = self._idle and not self._failure and outcome_of(document) is None
+        session = self._session
+        self._called = self._idle and self._may_step() and not self._is_outdated()
         if self._called:
+            wake = WakeRequest() if self._wait is None else session._wake_request()
+            session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
             self._woken_by = self._unread()
-            self._session._ended_wait = runtime_of(document).get(NEXT)
+            session._ended_wait = runtime_of(session._document).get(NEXT)
         return self._called
+
+    def _may_step(self) -> bool:
+        return not self._failure and outcome_of(self._session._document) is None
+
+    def _is_outdated(self) -> bool:
+        session = self._session
+        return self._upgrade is not None and session._state_version != session._code_version
 
     def end(self, result: Any) -> timedelta | DoneType:
         """Store what the step returned; :data:`DONE`, or a pause that the caller keeps."""
         following, pause = self._interpret(result)
-        if following is not None or self._has_ended_wait():
+        if following is not None or self._has_leftovers():
             with self._session.change(level=EVENTUAL) as state:
-                _store(state, following)
+                self._store(state, following)
         if self._look():
             self._catch_up()
         return DONE if outcome_of(self._session._document) else pause
@@ -176,9 +212,9 @@ class StepCycle:
     async def end_async(self, result: Any) -> timedelta | DoneType:
         """:meth:`end` without blocking the event loop."""
         following, pause = self._interpret(result)
-        if following is not None or self._has_ended_wait():
+        if following is not None or self._has_leftovers():
             async with self._session.change(level=EVENTUAL) as state:
-                _store(state, following)
+                self._store(state, following)
         if self._look():
             await in_thread(self._catch_up)
         return DONE if outcome_of(self._session._document) else pause
@@ -204,6 +240,19 @@ class StepCycle:
             f"a step must return None, a timedelta, Wait(), Done() or Failed(), not {result!r}"
         )
 
+    def _has_leftovers(self) -> bool:
+        """Whether the state has entries that a completed step removes."""
+        if not self._called or self._session.ended:
+            return False
+        return BLOCKS in runtime_of(self._session._document) or self._has_ended_wait()
+
+    def _store(self, state: Any, following: NextStep | None) -> None:
+        if following is not None:
+            state.then(following)
+        elif self._has_ended_wait():
+            set_runtime(state._recorder, NEXT, None)
+        set_runtime(state._recorder, BLOCKS, None)
+
     def _has_ended_wait(self) -> bool:
         session = self._session
         entry = runtime_of(session._document).get(NEXT)
@@ -219,19 +268,17 @@ class StepCycle:
         self._wait = wait_of(session._document)
         # A wait from state.then() in a WEAK change may be lost, and no later change would tell.
         unsettled = self._wait is not None and not session._flight.calm()
-        self._idle = not (unsettled or self._has_duties())
+        self._idle = not (unsettled or self._has_duties() or self._needs_upgrade())
         return not (self._idle or session.ended)
+
+    def _needs_upgrade(self) -> bool:
+        return self._is_outdated() and self._may_step()
 
     def _catch_up(self) -> None:
         complete_step(self._session)
+        if self._upgrade is not None and self._needs_upgrade():
+            self._upgrade(self._session)
         self._idle = True
-
-
-def _store(state: Any, following: NextStep | None) -> None:
-    if following is None:
-        set_runtime(state._recorder, NEXT, None)
-    else:
-        state.then(following)
 
 
 def complete_step(session: Session) -> None:

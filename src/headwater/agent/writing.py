@@ -30,9 +30,9 @@ from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
-from headwater.state.inbox import as_topics, note_failure
+from headwater.state.inbox import WakeRequest, as_topics, note_failure
 from headwater.state.ledger import replace_ledger
-from headwater.state.life import OUTBOX, StartRecord, note_started
+from headwater.state.life import OUTBOX, VERSIONS, StartRecord, needs_redelivery, note_started
 from headwater.state.model import AgentState, Document, document_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import keep_runtime, runtime_of
@@ -197,6 +197,10 @@ class WritingSession(SessionBase, ABC):
         cursor = self._reader.inbox._cursor()
         return [(m.id, cursor.attempts.get(m.id, 0)) for m in cursor.select(stored, topics)]
 
+    def _wake_request(self) -> WakeRequest:
+        """The newest that has arrived. Does not wait for the brokers, as :meth:`_unread_ids`."""
+        return self._inbox.feed.wake_request()
+
     def _on_message(self, notify: Callable[[], None]) -> Callable[[], object]:
         """See :meth:`SessionInbox.listen`."""
         return self._inbox.listen(notify)
@@ -227,18 +231,29 @@ class WritingSession(SessionBase, ABC):
             return
         for message_id in aside:
             log.error(
-                "agent %s: message %d is set aside after %s; `headwater inbox` shows it",
+                "agent %s: message %d is set aside after %s; `headwater redeliver` delivers it",
                 self.agent_id, message_id, type(error).__name__,
             )  # fmt: skip
+        if aside:
+            self._update_mark()
+
+    def _update_mark(self) -> None:
+        """With the turn: have the directory say whether a message is set aside."""
+        self._is_marked = needs_redelivery(self._document)
+        try:
+            self._context.lives.mark_set_aside(self.agent_id, self._document)
+        except HeadwaterError as error:
+            self._is_marked = True  # unknown: a later change removes the mark
+            log.warning("agent %s: its alert MessageSetAside is outdated: %s", self.agent_id, error)
 
     def _start_children(self) -> None:
         """Start the children of the changes that count, and then take them out of the outbox."""
         if not (outbox := self._in_turn(self._settled_outbox)):
             return
         crash_point("spawn.before_start")
-        for agent_id, (entry, task) in outbox.items():
+        for agent_id, (entry, task, version) in outbox.items():
             start = StartRecord(**entry)._replace(parent=self.agent_id)
-            self._context.lives.start_child(agent_id, start, task)
+            self._context.lives.start_child(agent_id, start, task, version)
         crash_point("spawn.after_start")
         with self.change(level=EVENTUAL) as state:
             for agent_id in outbox:
@@ -246,11 +261,15 @@ class WritingSession(SessionBase, ABC):
 
     def _settled_outbox(self) -> dict[str, Any]:
         self._settle_all()
-        return dict(runtime_of(self._document).get(OUTBOX, ()))
+        runtime = runtime_of(self._document)
+        outbox, versions = runtime.get(OUTBOX, {}), runtime.get(VERSIONS, {})
+        return {name: (*entry, versions.get(name)) for name, entry in outbox.items()}
 
-    def _try_children(self) -> None:
+    def _follow_up(self) -> None:
         """Raises nothing, since the caller's change counts; the next change tries again."""
         try:
+            if self._is_marked:
+                self._in_turn(self._update_mark)
             self._start_children()
         except HeadwaterError as error:
             log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
@@ -269,8 +288,8 @@ class WritingSession(SessionBase, ABC):
             if self._blocked is None:
                 for pause_s in self._pauses_before_release():
                     time.sleep(pause_s)
-                if self._spawned:
-                    self._try_children()
+                if self._has_follow_up:
+                    self._follow_up()
                 with self._turn():
                     self._release()
             else:  # no caller can write any more
@@ -284,8 +303,8 @@ class WritingSession(SessionBase, ABC):
             if self._blocked is None:
                 for pause_s in self._pauses_before_release():
                     await asyncio.sleep(pause_s)
-                if self._spawned:
-                    await in_session_thread(self._try_children)
+                if self._has_follow_up:
+                    await in_session_thread(self._follow_up)
                 async with self._turn():
                     await in_session_thread(self._release)
             else:

@@ -208,3 +208,12 @@ def record_in_audit(
         say(f"not recorded in the audit log: {error}")
     finally:
         sender.close()
+
+
+def audit_request(client: Client, verb: str, agent_id: str, reason: str) -> None:
+    """Write to the audit what the user has asked of an agent."""
+    from headwater.fleet.audit import audit_record
+    from headwater.fleet.components import agent_component
+
+    action, about = f"agent.{verb}_requested", agent_component(agent_id)
+    client._publisher.audit(audit_record(user(), action, about, reason=reason))

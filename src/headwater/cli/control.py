@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from headwater.cli.connection import (
+    audit_request,
     child_command,
     environment,
     fleet_config,
@@ -146,6 +147,37 @@ def resume(agent_ids: AgentIds, **options: Any) -> Exit:
 
 
 @click.command()
+@agents_argument()
+@click.option("--kind", metavar="NAME", help="Wake all agents of this kind.")
+@change_options
+def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
+    """Call the step of waiting agents now.
+
+    Use it after a deploy, so that new code reaches them. The wake is stored: an agent without a
+    node takes its step when it has one.
+    """
+    import headwater
+
+    if bool(agent_ids) == (kind is not None):
+        raise click.UsageError("pass either ids or --kind")
+    what = _names(list(agent_ids)) if kind is None else f"all agents of kind {kind!r}"
+    if not confirm(f"wake {what}", yes=options["yes"], dry_run=options["dry_run"]):
+        return Exit.OK
+    with headwater.connect(load_config(), follow_index=kind is not None) as client:
+        woken = client.wake(*agent_ids, kind=kind)
+        for agent_id in woken:
+            audit_request(client, "wake", agent_id, options["reason"])
+    if options["as_json"]:
+        emit_json([{"agent_id": agent_id} for agent_id in woken])
+    else:
+        finished = [each for each in agent_ids if each not in woken]
+        say(f"woke {counted(len(woken), 'agent')}")
+        if finished:
+            say(f"already finished: {_names(finished)}")
+    return Exit.OK
+
+
+@click.command()
 @agents_argument(required=True)
 @click.option(
     "--to",
@@ -194,12 +226,10 @@ def _without_nodes(
 ) -> Exit:
     """Make a call of the client for each agent, and print the results."""
     import headwater
-    from headwater.fleet.audit import audit_record
-    from headwater.fleet.components import agent_component
 
     if not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
         return Exit.OK
-    results, action = [], f"agent.{what.split(maxsplit=1)[0]}_requested"
+    results = []
     with headwater.connect(load_config(), follow_index=True) as client:
         for agent_id in agent_ids:
             error = None
@@ -208,24 +238,17 @@ def _without_nodes(
             except (AgentExists, AgentOwned) as problem:
                 error = str(problem)
             else:
-                about = agent_component(agent_id)
-                client._publisher.audit(
-                    audit_record(user(), action, about, reason=options["reason"])
-                )
+                audit_request(client, what.split(maxsplit=1)[0], agent_id, options["reason"])
             results.append(CommandResult(agent_id=agent_id, node_id="", ok=not error, error=error))
     return print_results(results, options["as_json"])
 
 
 def _routes(config: Config, agent_ids: Iterable[str]) -> dict[str, Route]:
     """The routes of those agents that a node ever ran."""
-    from headwater.fleet.routes import Routes
+    from headwater.fleet.routes import read_routes
 
-    table = Routes(config)
-    try:
-        table.wait()
-        routes = {agent_id: table.get(agent_id) for agent_id in agent_ids}
-    finally:
-        table.close()
+    table = read_routes(config)
+    routes = {agent_id: table.get(agent_id) for agent_id in agent_ids}
     return {agent_id: route for agent_id, route in routes.items() if route is not None}
 
 

@@ -186,6 +186,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
 def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     from headwater.fleet.alerts import condition_name, current_alerts
     from headwater.fleet.processes import read_processes
+    from headwater.fleet.routes import RouteTable, read_routes
 
     processes = read_processes(config)
     has_fleet = all(config.topic(name) in cluster.topics for name in INCIDENT_TOPICS)
@@ -193,7 +194,8 @@ def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     live = [each.process for each in processes if each.is_live and each.process]
     escalations = [each.escalation for each in incidents if each.escalation]
     failures = [each.failure for each in incidents if each.failure and each.status == WAITING]
-    alerts = current_alerts(config, escalations, failures, live)
+    routes = read_routes(config) if config.topic("routes") in cluster.topics else RouteTable()
+    alerts = current_alerts(escalations, failures, live, routes)
     if failing := [each for each in alerts if each.name == "BackupFailing"]:
         yield _problem("backup", failing[0].message, "")
     else:

@@ -1,4 +1,4 @@
-"""``headwater send`` and ``headwater inbox``: messages to agents."""
+"""``headwater send``, ``inbox`` and ``redeliver``: messages to agents."""
 
 from __future__ import annotations
 
@@ -7,10 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli.connection import connected, reading
-from headwater.cli.options import agent_argument, json_option
-from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
-from headwater.errors import UndecodableRecord
+from headwater.cli.connection import audit_request, connected, reading
+from headwater.cli.options import agent_argument, agents_argument, change_options, json_option
+from headwater.cli.output import (
+    confirm,
+    counted,
+    emit_columns,
+    emit_json,
+    local_time,
+    record_json,
+    say,
+)
+from headwater.errors import AgentNotFound, UndecodableRecord
 
 if TYPE_CHECKING:
     from headwater.state.inbox import Message
@@ -74,6 +82,56 @@ def inbox(agent_id: str, as_json: bool) -> None:
         emit_columns("ID TOPIC SENT STATUS ATTEMPTS PAYLOAD", map(_cells, messages))
     else:
         say("no unread messages")
+
+
+@click.command()
+@agents_argument()
+@click.option("--all", "of_all", is_flag=True, help="Of all agents with the alert MessageSetAside.")
+@click.option(
+    "--message",
+    "message_ids",
+    type=int,
+    metavar="ID",
+    multiple=True,
+    help="Only this message of one agent; repeat for more.",
+)
+@change_options
+def redeliver(
+    agent_ids: tuple[str, ...], of_all: bool, message_ids: tuple[int, ...], **options: Any
+) -> None:
+    """Deliver messages again that were set aside.
+
+    Each gets one more attempt, and ends a wait for its topic. Running this twice does no harm.
+    """
+    if bool(agent_ids) == of_all:
+        raise click.UsageError("pass either ids or --all")
+    if message_ids and len(agent_ids) != 1:
+        raise click.UsageError("--message needs exactly one agent")
+    delivered: dict[str, list[int]] = {}
+    missing: AgentNotFound | None = None
+    with connected() as client:
+        names = client._directory.set_aside() if of_all else list(dict.fromkeys(agent_ids))
+        what = f"deliver the messages again that {counted(len(names), 'agent')} set aside"
+        if names and not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
+            return
+        for name in names:
+            try:
+                delivered[name] = client.redeliver(name, *message_ids)
+            except AgentNotFound as error:
+                client._directory.unmark_set_aside(name)  # its deletion was interrupted
+                missing = None if of_all else error
+            if delivered.get(name):
+                audit_request(client, "redelivery", name, options["reason"])
+    rows = [(name, each) for name, ids in delivered.items() for each in ids]
+    if options["as_json"]:
+        emit_json([{"agent_id": name, "id": each} for name, each in rows])
+    else:
+        for name, each in rows:
+            say(f"{name}: message {each} is delivered again")
+        if not (rows or missing):
+            say(f"no {'such ' * bool(message_ids)}message is set aside")
+    if missing is not None:
+        raise missing
 
 
 def _to_json(message: Message) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from headwater.agent.claim import ClaimPolicy
 from headwater.agent.current import as_current
 from headwater.agent.lease import Lease
 from headwater.agent.notes import Emergency, Metadata
+from headwater.agent.receiving import on_node_loop
 from headwater.agent.session import Restored
 from headwater.client import Client
 from headwater.client.arguments import CLAIM_TIMEOUT, EMERGENCY_TIMEOUT
@@ -101,6 +102,12 @@ class AsyncClient:
             kind=kind,
             undo=lambda opened: opened.release_soon(),
         )
+        try:
+            if on_node_loop.get():
+                await opened._inbox.load_async()
+        except BaseException:
+            opened.release_soon()
+            raise
         return AsyncSession(opened)
 
     @former_open_many
@@ -113,6 +120,8 @@ class AsyncClient:
     def _open_many(self, agent_ids: Iterable[IdLike], **options: Any) -> AsyncIterator[AsyncOpened]:
         def opening() -> Iterator[AsyncOpened]:
             for each in self._client._open_many(agent_ids, **options):
+                if each.session is not None and on_node_loop.get():
+                    each.session._inbox.load()
                 session = None if each.session is None else AsyncSession(each.session)
                 yield AsyncOpened(agent_id=each.agent_id, session=session, error=each.error)
 
@@ -217,6 +226,10 @@ class AsyncClient:
         """Have a node run an agent; see :meth:`Client.start`."""
         return await in_thread(self._client.start, agent_id, kind=kind, task=task, labels=labels)
 
+    async def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
+        """Have the step of waiting agents called; see :meth:`Client.wake`."""
+        return await in_thread(self._client.wake, *agent_ids, kind=kind)
+
     async def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT
     ) -> None:
@@ -255,6 +268,10 @@ class AsyncClient:
     async def inbox(self, agent_id: IdLike) -> list[Message]:
         """The agent's unread messages, oldest first, with those that are set aside."""
         return await in_thread(self._client.inbox, agent_id)
+
+    async def redeliver(self, agent_id: IdLike, *message_ids: int) -> list[int]:
+        """Deliver messages again that are set aside; see :meth:`Client.redeliver`."""
+        return await in_thread(self._client.redeliver, agent_id, *message_ids)
 
     async def predict(self, agent_id: IdLike) -> Prediction:
         """What recovering the agent now would read, and the time that this predicts."""

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 from headwater.agent.claim import Claimant, ClaimPolicy
 from headwater.config.convert import DurationLike, as_duration
+from headwater.errors import ConfigError
 from headwater.log.records import IdLike, as_id, check_agent_id
 
 CLAIM_TIMEOUT = timedelta(seconds=30)
@@ -42,3 +43,11 @@ def optional_ids(values: Iterable[IdLike] | None) -> tuple[str, ...] | None:
 def optional_timeout(timeout: DurationLike | None) -> timedelta | None:
     """The argument ``timeout``, where None is allowed."""
     return None if timeout is None else as_duration(timeout, "timeout")
+
+
+def wake_ids(agent_ids: Iterable[IdLike], kind: object) -> list[str]:
+    """The ids of a call of ``wake``, each once."""
+    names = list(dict.fromkeys(map(check_agent_id, agent_ids)))
+    if names and kind is not None:
+        raise ConfigError("wake() takes either ids or a kind, not both")
+    return names

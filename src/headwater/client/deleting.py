@@ -164,6 +164,7 @@ class _FamilyDeletion(ExitStack):
 
     def _forget(self, agent_id: str) -> None:
         context, directory = self._context, self._context.directory
+        directory.unmark_set_aside(agent_id)
         if directory.route(agent_id) is not None or directory.labels(agent_id):
             directory.forget(agent_id)
             # Those may have been the route and labels of a successor that has just been started.

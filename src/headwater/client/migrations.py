@@ -19,8 +19,10 @@ from headwater.errors import (
 )
 from headwater.recovery.recover import Failed, Recovered
 from headwater.state.draft import StateView, plain
+from headwater.state.life import FRESH
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
+from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION, version_of
 
@@ -123,7 +125,7 @@ class Migrations:
         agent, agent_id = recovered.agent, recovered.agent_id
         document = agent.document
         version = self.needed(agent_id, document["session_id"], document["metadata"])
-        if version is None:
+        if version is None or is_fresh(document, recovered.version):
             return recovered
         state = self.apply(AgentState.from_document(agent_id, document, recovered.types), version)
         return dataclasses.replace(
@@ -140,6 +142,11 @@ class Migrations:
             return self.upgraded(found)
         except HeadwaterError as error:
             return Failed(agent_id=found.agent_id, error=error)
+
+
+def is_fresh(document: Document, version: int) -> bool:
+    """Whether a state is as a start left it that knew no state version. It needs no upgrade."""
+    return runtime_of(document).get(FRESH) == version
 
 
 def _state(result: object) -> AgentState:
@@ -163,8 +170,11 @@ def upgrade_session(session: Session | UnclaimedSession, migrations: Migrations)
         version = migrations.needed(session.agent_id, view.session_id, plain(view.metadata))
         if version is None:
             return
-        before = session.copy()
-        after = migrations.apply(session.copy(), version)
+        before, after = session.copy(), session.copy()
+        if is_fresh(session._document, known):
+            after.metadata[STATE_VERSION] = migrations.current
+        else:
+            after = migrations.apply(after, version)
         session._expect_version(migrations.current)
         try:
             if isinstance(session, Session):

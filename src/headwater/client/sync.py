@@ -34,6 +34,7 @@ from headwater.client.arguments import (
     claimant,
     optional_ids,
     optional_timeout,
+    wake_ids,
 )
 from headwater.client.deleting import AgentDeleter
 from headwater.client.green import check_real_threads
@@ -92,7 +93,9 @@ from headwater.state.life import (
     StartRecord,
     as_labels,
     as_selector,
+    former_names,
     kind_name,
+    state_version_of,
 )
 from headwater.state.types import Types
 
@@ -360,6 +363,12 @@ class Client:
         self._check()
         return unread_messages(self._recovery, check_agent_id(agent_id))
 
+    def redeliver(self, agent_id: IdLike, *message_ids: int) -> list[int]:
+        """Give an agent's messages that are set aside, or those with these ids, one more attempt.
+        Returns their ids; a repeated call finds none. Raises :class:`AgentNotFound`.
+        """
+        return self._lives.redeliver(check_agent_id(agent_id), self.inbox(agent_id), message_ids)
+
     def transaction(self) -> Transaction:
         """``with hw.transaction() as tx``: changes of several agents, records for other topics and
         the offsets of an input, all or nothing; see :class:`Transaction`.
@@ -466,7 +475,23 @@ class Client:
         """
         self._check()
         start = StartRecord(kind_name(kind), as_labels(labels))
-        return self._lives.start(check_agent_id(agent_id), start, task)
+        version, former = state_version_of(kind), former_names(kind)
+        return self._lives.start(check_agent_id(agent_id), start, task, version, former)
+
+    def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
+        """Have the step of waiting agents called, by id or all of a ``kind``. Returns those that
+        have not finished, once the wakes are in the log: each takes a step that begins after this
+        call, as soon as it runs on a node.
+
+        Raises :class:`AgentNotFound` for an id, after waking the others. After any other error,
+        call it again.
+        """
+        self._check()
+        names = wake_ids(agent_ids, kind)
+        if kind is None:
+            return self._lives.wake_all(names)
+        found = self._directory.of_kind({kind_name(kind), *former_names(kind)})
+        return self._lives.wake_all(found, missing_ok=True)
 
     def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT

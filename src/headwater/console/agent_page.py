@@ -46,6 +46,7 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
         "facts": AgentFacts(cluster.tables),
         "open": [i for i in cluster.tables.incidents() if i.component in components and i.open],
         "alerts": cluster.tables.alerts(),
+        "unescalated": [a for a in cluster.tables.unescalated() if a.component in components],
         "unhosted": cluster.tables.unhosted(),
         "tabs": TABS,
         "version": moment if moment.isdecimal() else head.version,

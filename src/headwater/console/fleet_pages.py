@@ -32,6 +32,7 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
         "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
         "past": [each for each in found[:100] if not each.open][:3],
         "alerts": tables.alerts(),
+        "unescalated": tables.unescalated(),
         "nodes": nodes,
         "routed": tables.routed,
         "unhosted": tables.unhosted(),

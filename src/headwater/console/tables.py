@@ -11,7 +11,7 @@ from confluent_kafka import Message
 from msgspec.structs import replace
 
 from headwater.clock import suspended_clock, wall_ms
-from headwater.fleet.alerts import Alert, firing
+from headwater.fleet.alerts import Alert, current_alerts, firing
 from headwater.fleet.directory import DirectoryTable
 from headwater.fleet.feed import decoded
 from headwater.fleet.incidents import Incident, join_incidents
@@ -114,6 +114,13 @@ class FleetTables:
         """The alerts that fire, by the ids of their incidents."""
         with self._lock:
             return {a.failure_id: a for a in firing(self._records["escalations"].values())}
+
+    def unescalated(self) -> list[Alert]:
+        """The alerts that routes show, and that no strategy has escalated yet."""
+        with self._lock:
+            escalations = self._records["escalations"].values()
+            alerts = current_alerts(escalations, (), (), self.directory.routes)
+        return [each for each in alerts if not each.failure_id]
 
     def processes(self) -> list[ProcessView]:
         """The processes with a recent heartbeat, and silent nodes that agents are routed to."""

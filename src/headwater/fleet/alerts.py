@@ -11,7 +11,6 @@ import re
 import shlex
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import closing
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import NamedTuple
@@ -19,7 +18,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
-from headwater.config import Config
 from headwater.fleet.components import SERVICES, agent_component, role_of
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
@@ -35,7 +33,7 @@ from headwater.fleet.records import (
     RouteStatus,
     Severity,
 )
-from headwater.fleet.routes import Routes, RouteTable
+from headwater.fleet.routes import RouteTable
 
 FAILED_STEPS = 3
 """An agent is failing after so many failed steps in a row."""
@@ -45,13 +43,15 @@ _AGENTS_OF_KIND = 10
 
 class AlertRule(NamedTuple):
     """What to do about an alert. In ``command``, ``{name}`` is that of its component. The
-    escalation of a condition gets this ``type`` and ``severity``.
+    escalation of a condition gets this ``type`` and ``severity``. ``for_kind`` is the command where
+    many agents share the alert.
     """
 
     advice: str
     command: str
     type: FailureType = FailureType.DATA_INCONSISTENCY
     severity: Severity = Severity.HIGH
+    for_kind: str = "nodes --agents"
 
 
 RULES = {
@@ -81,6 +81,14 @@ RULES = {
     "AgentPaused": AlertRule(
         "Its node has stopped retrying. Remove the cause of the error, then resume the agent.",
         "resume -- {name}", FailureType.PERFORMANCE_DEGRADATION,
+    ),
+    "MessageSetAside": AlertRule(
+        "The agent may wait for it. Remove the cause of the error, then deliver it again.",
+        "redeliver -- {name}", for_kind="redeliver --all",
+    ),
+    "StateTooNew": AlertRule(
+        "Start a node with the code that wrote this state, or newer.", "locate -- {name}",
+        for_kind="nodes",
     ),
     "EffectUnknown": AlertRule(
         "Find out whether the call took place, confirm or withdraw it, then start the agent.",
@@ -139,7 +147,7 @@ class Alert:
 def _command(rule: AlertRule, escalation: Escalation) -> str:
     kind, _, name = escalation.component.partition(":")
     if kind == "kind" and "{name}" in rule.command:
-        return "nodes --agents"
+        return rule.for_kind
     role = role_of(escalation.component)
     command = rule.command if name.startswith("-") else rule.command.replace(" -- ", " ")
     return command.format(
@@ -200,21 +208,18 @@ def strategies_down(failures: Iterable[FailureEvent]) -> Condition | None:
 
 
 def current_alerts(
-    config: Config,
     escalations: Iterable[Escalation],
     failures: Iterable[FailureEvent],
     live: Collection[NodeProcess],
+    routes: RouteTable,
 ) -> list[Alert]:
-    """The alerts of these escalations, and those that failures and live processes would raise
-    if the strategies ran; the latter have no id. A condition has its present message.
+    """The alerts of these escalations, and those that failures, live processes and routes would
+    raise if the strategies ran; the latter have no id. A condition has its present message.
     """
-    alerts, routes = firing(escalations), RouteTable()
-    if any(agent.state is AgentMode.PAUSED for each in live for agent in each.agents.values()):
-        with closing(Routes(config)) as read:
-            read.wait()
-        routes = read
+    alerts = firing(escalations)
     open_ = {(each.name, each.component) for each in alerts}
-    observed = (*observed_conditions(live, routes.get, open_), strategies_down(failures))
+    conditions = observed_conditions(live, routes.get, route_conditions(routes), open_)
+    observed = (*conditions, strategies_down(failures))
     new = (each for each in observed if each is not None and each[:2] not in open_)
     pending = firing(escalation_of(each, "", wall_ms()) for each in new)
     present = {each[:2]: each.message for each in observed if each is not None}
@@ -232,15 +237,31 @@ def is_paused_by_node(route: Route | None) -> bool:
     return route.given_up
 
 
+def route_conditions(routes: RouteTable) -> list[tuple[str, Condition]]:
+    """The conditions that routes show, each with its agent's kind."""
+    found = []
+    for name, kind in routes.set_aside.items():
+        message = f"a message to agent {name} is set aside, because its changes kept failing"
+        found.append((kind, Condition("MessageSetAside", agent_component(name), message)))
+    for route in (each for each in routes.pending() if each.needed_version):
+        name = route.agent_id
+        message = f"agent {name} waits for a newer node: {route.reason}"
+        found.append((route.kind, Condition("StateTooNew", agent_component(name), message)))
+    return found
+
+
 def observed_conditions(
     live: Iterable[NodeProcess],
     route_of: Callable[[str], Route | None],
+    of_routes: Iterable[tuple[str, Condition]],
     open_: Collection[tuple[str, str]] = (),
 ) -> Iterator[Condition]:
-    """The conditions that the heartbeats of live processes show. ``open_`` has the names and
-    components of those whose alerts fire.
+    """The conditions that the heartbeats of live processes show, and :func:`route_conditions`.
+    ``open_`` has the names and components of those whose alerts fire.
     """
     by_kind: defaultdict[tuple[str, str], list[Condition]] = defaultdict(list)
+    for kind, condition in of_routes:
+        by_kind[condition.name, f"kind:{kind}"].append(condition)
     for process in live:
         yield from process.conditions or ()
         for agent in process.agents.values():

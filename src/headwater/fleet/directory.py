@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
@@ -18,7 +18,7 @@ from headwater.config import Config
 from headwater.errors import AuthenticationFailed
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import LABELS, RouteTable
+from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet, partition_counts
@@ -39,7 +39,7 @@ class DirectoryTable:
 
     def take(self, key: str, route: Route | None) -> None:
         """Apply a record, or a tombstone for None."""
-        if not key.startswith(LABELS):
+        if not key.startswith(LABELS) or key.startswith(SET_ASIDE):
             self.routes.take(key, route)
         elif route is None:
             self.labels.pop(key.removeprefix(LABELS), None)
@@ -91,17 +91,48 @@ class AgentDirectory:
                 ]
         return dict(sorted(found))
 
+    def of_kind(self, kinds: Collection[str]) -> list[str]:
+        """The agents of these kinds that have not finished, sorted."""
+        found: list[Route] = []
+        for copy in map(self._read, range(len(self._copies))):
+            with copy.lock:
+                found += (route for route in copy.routes.all() if route.kind in kinds)
+        return sorted(route.agent_id for route in found if route.status is not RouteStatus.DONE)
+
+    def set_aside(self) -> list[str]:
+        """The agents that are listed for a message that is set aside, sorted."""
+        found: list[str] = []
+        for copy in map(self._read, range(len(self._copies))):
+            with copy.lock:
+                found += copy.routes.set_aside
+        return sorted(found)
+
+    def mark_set_aside(self, agent_id: str, kind: str) -> None:
+        """List an agent for a message that is set aside."""
+        key = SET_ASIDE + agent_id
+        self._put(key, route_without_node(key, kind, RouteStatus.STOPPED, 0, "{}"))
+
+    def unmark_set_aside(self, agent_id: str) -> None:
+        """Undo :meth:`mark_set_aside`."""
+        copy = self._read(partition_for(_TOPIC, key := SET_ASIDE + agent_id))
+        with copy.lock:
+            is_marked = agent_id in copy.routes.set_aside
+        if is_marked:
+            self._put(key, None)
+
     def set_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
         """Replace an agent's labels."""
         if labels != self.labels(agent_id):
             key, text = LABELS + agent_id, msgspec.json.encode(labels).decode()
-            self._put(key, _without_node(key, "", RouteStatus.STOPPED, 0, text) if labels else None)
+            self._put(
+                key, route_without_node(key, "", RouteStatus.STOPPED, 0, text) if labels else None
+            )
 
     def set_status(
         self, agent_id: str, kind: str, status: RouteStatus, epoch: int, reason: str = ""
     ) -> None:
         """Write a route without a node. Any claim after ``epoch`` supersedes it."""
-        self._put(agent_id, _without_node(agent_id, kind, status, epoch, reason))
+        self._put(agent_id, route_without_node(agent_id, kind, status, epoch, reason))
 
     def forget(self, agent_id: str) -> None:
         """Remove the route and the labels of a deleted agent."""
@@ -164,7 +195,8 @@ class AgentDirectory:
         copy.position = end
 
 
-def _without_node(key: str, kind: str, status: RouteStatus, epoch: int, reason: str) -> Route:
+def route_without_node(key: str, kind: str, status: RouteStatus, epoch: int, reason: str) -> Route:
+    """A route that any claim after ``epoch`` supersedes."""
     return Route(
         agent_id=key,
         kind=kind,

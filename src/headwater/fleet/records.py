@@ -483,6 +483,12 @@ class Route(_Record, frozen=True, kw_only=True):
         return not self.node_id and self.status is RouteStatus.RUNNING
 
     @property
+    def needed_version(self) -> int:
+        """The version of its state, if a node has left it to newer ones for that; else 0."""
+        found = re.match(r"its state has version (\d+), ", self.reason) if self.pending else None
+        return int(found[1]) if found else 0
+
+    @property
     def given_up(self) -> bool:
         """Whether the agent's failures keep it from running until a person intervenes."""
         if self.status is RouteStatus.PAUSED:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from datetime import timedelta
 
 from confluent_kafka import Message
@@ -17,6 +18,10 @@ from headwater.kafka.topics import connect_fleet
 
 LABELS = "!labels/"
 """A route with this before an agent's id is none: its ``reason`` holds the labels, in JSON."""
+SET_ASIDE = f"{LABELS}!aside/"
+"""A route with this before an agent's id says that a message of it is set aside. Older releases
+take it for the labels of no agent.
+"""
 
 _POLL_S = 0.25
 
@@ -32,12 +37,19 @@ class RouteTable:
         self._with_labels = with_labels
         self.labels: dict[str, Route] = {}
         """The records of labels by their keys, if they were asked for."""
+        self.set_aside: dict[str, str] = {}
+        """The kinds of the agents with a message that is set aside; empty if none is known."""
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
         self._pending: dict[str, Route] = {}
 
     def take(self, agent_id: str, route: Route | None) -> Route | None:
         """Apply a record, or a tombstone for None; returns the route if it is the new one."""
+        if agent_id.startswith(SET_ASIDE):
+            self.set_aside.pop(name := agent_id.removeprefix(SET_ASIDE), None)
+            if route is not None:
+                self.set_aside[name] = route.kind
+            return None
         if agent_id.startswith(LABELS):
             self.labels.pop(agent_id, None)
             if route is not None and self._with_labels:
@@ -131,6 +143,13 @@ class Routes(RouteTable):
     def close(self) -> None:
         """Close the consumer."""
         self._feed.close()
+
+
+def read_routes(config: Config) -> RouteTable:
+    """All that the topic holds now; raises :class:`Unavailable`."""
+    with closing(Routes(config)) as table:
+        table.wait()
+    return table
 
 
 def follow_routes(config: Config, *, follow: bool, timeout: timedelta | None) -> Iterator[Route]:

@@ -5,23 +5,27 @@
 ``step``     the agent's version when the inbox was created
 ``messages`` the fields of each `StoredMessage`, oldest first; senders remove taken ones
 ``data``     by the digest of a key, the id and time of the message that was sent with it
+``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``
 ============ ==============================================================================
+
+Requests are not among the messages, where older releases would hand them to the agent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
-from itertools import count, groupby
-from typing import NamedTuple
+from itertools import count, groupby, starmap
+from typing import Any, NamedTuple
 
 from headwater.errors import InboxFull
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent
-from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
+from headwater.state.values import pack, unpack
 
 INBOX_PREFIX = "headwater.inbox:"
 
@@ -33,6 +37,23 @@ KEYS_KEEP_MS = 24 * 3_600_000
 MAX_KEYS = 10_000
 
 _KEY_PREFIX = INBOX_PREFIX.encode()
+_WAKE, _REDELIVER = "wake", "redeliver"
+
+
+class InboxRequest(StoredMessage):
+    """Is written like a message, but changes the inbox's ``metadata``."""
+
+    __slots__ = ()
+
+    @classmethod
+    def to_wake(cls, agent_version: int) -> InboxRequest:
+        """For a step that begins after the agent had this version."""
+        return cls(0, _WAKE, pack(agent_version), None, "", 0)
+
+    @classmethod
+    def to_redeliver(cls, attempts: Mapping[int, int]) -> InboxRequest:
+        """For another attempt at messages, given by id with their failed attempts."""
+        return cls(0, _REDELIVER, pack({str(k): n for k, n in attempts.items()}), None, "", 0)
 
 
 @lru_cache(1 << 14)
@@ -53,7 +74,15 @@ def is_inbox(name: str | bytes) -> bool:
 
 def messages_of(inbox: Document) -> list[StoredMessage]:
     """All messages that an inbox holds."""
-    return list(map(StoredMessage._make, inbox["messages"]))
+    messages = list(starmap(StoredMessage, inbox["messages"]))
+    if redelivered := inbox["metadata"].get(_REDELIVER):
+        return [each._replace(redelivered_at=redelivered.get(str(each.id), 0)) for each in messages]
+    return messages
+
+
+def wake_of(inbox: Document) -> WakeRequest:
+    """The newest request for a step; its id is 0 if there was none."""
+    return WakeRequest(*inbox["metadata"].get(_WAKE, ()))
 
 
 def predates(inbox: Agent, version: int) -> bool:
@@ -80,11 +109,14 @@ class InboxChange:
         unread = [each for each in messages_of(inbox.document) if cursor.is_unread(each.id)]
         self._keys = {each.key: each.id for each in unread}
         self._added: list[StoredMessage] = []
+        self._requests: dict[str, Any] = {}
         self.count = len(unread)
         self.size_bytes = sum(len(each.payload) for each in unread)
 
     def add(self, message: StoredMessage, limits: InboxLimits | None) -> int | InboxFull:
         """The id that the message gets, or that an earlier one with its key has."""
+        if isinstance(message, InboxRequest):
+            return self._request(message.topic, unpack(message.payload))
         if (known := self._sent_before(message)) is not None:
             return known
         size_bytes = self.size_bytes + len(message.payload)
@@ -102,6 +134,17 @@ class InboxChange:
         self.count, self.size_bytes = self.count + 1, size_bytes
         return message_id
 
+    def _request(self, name: str, value: Any) -> int:
+        """Merge a request with those before it, so that a late one undoes none."""
+        request_id = self._inbox.head.version + 1
+        before = self._requests.get(name) or self._inbox.document["metadata"].get(name)
+        if name == _WAKE:
+            self._requests[name] = [request_id, max(value, before[1] if before else 0)]
+        else:
+            merged = sorted([*(before or {}).items(), *value.items()])
+            self._requests[name] = {k: n for k, n in merged if self._cursor.is_unread(int(k))}
+        return request_id
+
     def _sent_before(self, message: StoredMessage) -> int | None:
         if message.key is None:
             return None
@@ -109,16 +152,17 @@ class InboxChange:
         return known[0] if known else self._keys.get(message.key)
 
     def ops(self, agent_version: int = 0) -> list[Op]:
-        """The patch; empty if no message was added."""
-        if not self._added:
+        """The patch; empty if nothing was added."""
+        if not (self._added or self._requests):
             return []
-        ops = self._without_taken() + self._without_old_keys(self._added)
+        ops = self._without_taken() + (self._without_old_keys(self._added) if self._added else [])
+        ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
         if not self._inbox.document["session_id"]:
             fields = {"session_id": "inbox", "status": "inbox", "task": self._agent_id}
             ops += [(SET, (name,), value) for name, value in fields.items()]
             ops.append((SET, ("step",), agent_version))
         for message in self._added:
-            ops.append((APPEND, ("messages",), list(message)))
+            ops.append((APPEND, ("messages",), list(message[:-1])))
             if message.key is not None:
                 ops.append((SET, ("data", _digest(message.key)), [message.id, message.sent_at]))
         return ops

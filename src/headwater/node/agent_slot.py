@@ -18,7 +18,7 @@ from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
 from headwater.config.levels import EVENTUAL
-from headwater.errors import HeadwaterError
+from headwater.errors import CodeMismatch, HeadwaterError, StateTooNew, UpgradeFailed
 from headwater.fleet.records import AgentMode, RouteStatus
 from headwater.node.hosted import AgentKind, HostedAgent
 from headwater.state.ledger import RecordedEffect, unknown_effects
@@ -38,6 +38,12 @@ _MOST_TERMINAL_STEPS = 3
 def back_off_s(restarts: int) -> float:
     """How long an agent waits after a number of failed steps in a row."""
     return back_off(restarts, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
+
+
+def needs_other_code(pause_reason: str) -> bool:
+    """Whether an agent was paused for an error that a deploy or a rollback may end."""
+    error = pause_reason.partition(" failed: ")[2].partition(": ")[0]
+    return error in (CodeMismatch.__name__, StateTooNew.__name__, UpgradeFailed.__name__)
 
 
 class AgentRun:
@@ -150,6 +156,7 @@ class AgentSlot:
         "failed_steps",
         "failure",
         "gone",
+        "has_blocked",
         "held",
         "kind",
         "last_error",
@@ -186,6 +193,8 @@ class AgentSlot:
         """Whether the agent has asked for a wait that has not ended."""
         self.failure = ""
         """Why a child has no attempts left; its next run makes this its outcome."""
+        self.has_blocked = False
+        """Whether its step has cost the node its event loop, and its state does not say so yet."""
         self.held = 0
         self.stepping = False
         self.step_started_s = 0.0
@@ -331,10 +340,11 @@ class AgentSlot:
         return self.stepping and now_s - self.step_started_s > self.kind.deadline_s
 
     def extend_deadline(self, seconds: float) -> None:
-        """Extend the deadline of the step in progress, since the process was suspended."""
+        """Extend the deadline of the step in progress, since it could not run for so long."""
         with self._lock:
             if self.stepping:
                 self.step_started_s += seconds
+                self.step_started_at += round(seconds * 1000)
 
     def missed_start(self, now_s: float) -> bool:
         """Whether a step has been due for a while and has not started."""

@@ -131,7 +131,7 @@ class CommandExecutor:
         for each in command.agents:
             route = self._route(each.agent_id)
             name = each.kind or (route.kind if route is not None else "")
-            kind = self._host.kinds.get(name)
+            kind = self._host.kinds_by_name.get(name)
             forced = bool(command.arguments.get("force"))
             here = each.agent_id in self._host.slots
             if kind is None:

@@ -17,30 +17,32 @@ from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.session import Session
-from headwater.agent.steps import StepCycle
 from headwater.client import Client
 from headwater.client.aio import AsyncSession
 from headwater.clock import suspended_clock
+from headwater.config.levels import EVENTUAL
 from headwater.errors import (
     AgentOwned,
     EffectUnknown,
     Fenced,
     HeadwaterError,
     SessionClosed,
+    StateTooNew,
     TerminalError,
     Unavailable,
     Unprovable,
 )
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.log.fold import Head
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_slot import AgentRun, AgentSlot, needs_other_code
 from headwater.node.background import TaskPool
-from headwater.node.hosted import DONE, AgentKind, HostedAgent
+from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
 from headwater.node.outbox import Outbox
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
-from headwater.state.life import parent_of
+from headwater.state.life import BLOCKS, needs_redelivery, parent_of
+from headwater.state.runtime import runtime_of, set_runtime
 from headwater.text import clean_text, error_text
 
 log = logging.getLogger("headwater.node")
@@ -50,6 +52,8 @@ _CHECK_LOAD_EVERY = 25
 _LONGEST_WAIT_S = 0.3
 _POLL_S = 0.01
 _LONGEST_REASON = 600
+_MOST_BLOCKS = 3
+_BLOCKED = "it blocked the event loop, and its node had to restart"
 
 
 class StepTimeout(SessionClosed):
@@ -85,8 +89,9 @@ class AgentHost:
     ) -> None:
         self.client = client
         self.kinds = kinds
+        self.kinds_by_name = by_every_name(kinds)
         self.outbox = outbox
-        self.fenced = self.draining = False
+        self.fenced = self.draining = self.restarting = False
         # The failures for which the node is read-only; "" for a person's command.
         self.frozen_for: set[str] = set()
         self.max_agents = max_agents
@@ -120,7 +125,7 @@ class AgentHost:
         """The node's state, as heartbeats report it."""
         if self.fenced:
             return NodeMode.FENCED
-        if self.draining:
+        if self.draining or self.restarting:
             return NodeMode.DRAINING
         return NodeMode.READ_ONLY if self.read_only else NodeMode.RUNNING
 
@@ -165,6 +170,7 @@ class AgentHost:
         ``routed_first``, steps begin once the routes are written: without its route, an agent that
         crashes the node would never be quarantined.
         """
+        paused = {name: why for name, why in paused.items() if not needs_other_code(why)}
         new: dict[str, AgentSlot] = {}
         known: list[AgentSlot] = []
         with self._lock:
@@ -265,10 +271,15 @@ class AgentHost:
 
     def _start(self, slot: AgentSlot, session: Session, reason: str) -> ClaimResult:
         handle = AsyncSession(session) if slot.kind.is_async else session
-        cycle = StepCycle(session, slot.kind.pause_s, slot.failure)
+        self._count_blocks(slot, session)
+        cycle = slot.kind.cycle(session, slot.failure)
+        if _is_too_new(slot, session) and not slot.paused and slot.ending is None:
+            return self._leave_to_newer(slot, session)
+        if needs_redelivery(session._document):
+            session._update_mark()  # a crash or an older release may have left it out
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
         session._on_message(partial(self._wake, slot))
-        if slot.kind.name in self._receiving:
+        if slot.kind.is_async or slot.kind.name in self._receiving:
             session._inbox.feed.arrived()  # loads it together with others, and not in the step
         if not slot.start_run(run):
             self._tasks.submit(session.release)
@@ -286,6 +297,32 @@ class AgentHost:
         else:
             self.outbox.route(slot, RouteStatus.RUNNING, reason)
         return ClaimResult(agent_id=slot.agent_id, slot=slot)
+
+    def _leave_to_newer(self, slot: AgentSlot, session: Session) -> ClaimResult:
+        """Release an agent whose state is too new, with a route that newer nodes pick up."""
+        reason = self.outbox.leave_to_newer(slot, session.epoch, session._state_version or 0)
+        log.warning("agent %s is left to newer nodes: %s", slot.agent_id, reason)
+        self.remove(slot)
+        slot.claim_failed()
+        self._tasks.submit(session.release)
+        return ClaimResult(agent_id=slot.agent_id, error=reason)
+
+    def _count_blocks(self, slot: AgentSlot, session: Session) -> None:
+        """Keep in the state how often the agent has cost a node its event loop, since the count
+        in its slot ends with the process; and give up on it once that is too often.
+        """
+        stored = runtime_of(session._document).get(BLOCKS, 0)
+        if not (blocks := stored + slot.has_blocked):
+            return
+        slot.restarts, slot.last_error = max(slot.restarts, blocks), slot.last_error or _BLOCKED
+        if blocks >= min(slot.kind.max_attempts or _MOST_BLOCKS, _MOST_BLOCKS) and not slot.paused:
+            self._give_up(slot, blocks, _BLOCKED, is_child=parent_of(session._document) is not None)
+        try:
+            with session.change(level=EVENTUAL) as state:
+                set_runtime(state._recorder, BLOCKS, None if slot.paused else blocks)
+            slot.has_blocked = False
+        except HeadwaterError as error:
+            log.warning("agent %s: its blocking step was not counted: %s", slot.agent_id, error)
 
     def _make(self, kind: AgentKind) -> HostedAgent:
         agent = kind.cls()
@@ -486,6 +523,8 @@ class AgentHost:
         if isinstance(cause, EffectUnknown):
             self._stop_undecided(slot, cause)
             return
+        if isinstance(cause, StateTooNew) and _is_too_new(slot, run.session):
+            return  # it was paused when it was claimed; the next claim leaves it to newer nodes
         log.warning("agent %s: its step failed: %s", slot.agent_id, text, exc_info=problem)
         self._restart_or_pause(slot, text, terminal=isinstance(cause, TerminalError))
 
@@ -521,9 +560,14 @@ class AgentHost:
         if attempts is None:
             self.outbox.agent_restarted(slot, error)
             return
+        is_child = slot.abandoned is not None and parent_of(slot.abandoned._document) is not None
+        self._give_up(slot, attempts, error, is_child=is_child)
+
+    def _give_up(self, slot: AgentSlot, attempts: int, error: str, *, is_child: bool) -> None:
+        """Pause an agent, or let a child fail with its next run."""
         steps = "a step" if attempts == 1 else f"{attempts} steps in a row"
         reason = f"{steps} failed: {clean_text(error, _LONGEST_REASON)}"
-        if slot.abandoned is not None and parent_of(slot.abandoned._document) is not None:
+        if is_child and not needs_other_code(reason):
             slot.failure = slot.failure or reason  # its parent waits, and decides what follows
             log.warning("agent %s has failed: %s", slot.agent_id, reason)
             return
@@ -532,6 +576,10 @@ class AgentHost:
         self.outbox.route(slot, RouteStatus.PAUSED, reason)
         self.outbox.agent_paused(slot, reason)
         log.warning("agent %s is paused: %s", slot.agent_id, reason)
+
+
+def _is_too_new(slot: AgentSlot, session: Session) -> bool:
+    return slot.kind.migrations is not None and not slot.kind.knows(session._state_version or 0)
 
 
 def _terminal_cause(problem: BaseException) -> TerminalError | None:

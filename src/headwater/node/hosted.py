@@ -8,18 +8,22 @@ import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from headwater.agent.session import Session
 from headwater.agent.steps import DONE as DONE
 from headwater.agent.steps import DoneType as DoneType
+from headwater.agent.steps import StepCycle
 from headwater.client import Client
+from headwater.client.migrations import Migrations, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.state.ledger import RecordedEffect
-from headwater.state.life import kind_name
+from headwater.state.life import former_names, kind_name
 from headwater.text import clean_text, error_text
 
 LONGEST_PAUSE_S: Final = 365_000 * 86_400.0
@@ -46,7 +50,8 @@ class HostedAgent:
 
     ``kind`` is the name under which nodes know the class; by default, the class's own name.
     ``transitions`` lists, for each status of the state, the statuses that may follow it; empty
-    allows any. ``types`` are the classes in its state, as for ``connect(types=...)``.
+    allows any. ``types`` are the classes in its state, and ``migrations`` upgrade it, as for
+    ``connect``. ``former_kinds`` are the names under which agents of a renamed class were started.
     """
 
     kind: ClassVar[str] = ""
@@ -55,6 +60,8 @@ class HostedAgent:
     transitions: ClassVar[Mapping[str, Sequence[str]]] = {}
     max_attempts: ClassVar[int | None] = None
     types: ClassVar[Sequence[Any]] = ()
+    migrations: ClassVar[Migrations | None] = None
+    former_kinds: ClassVar[Sequence[str]] = ()
     hw: Client
     """The node's connection, set after the constructor. For tasks: ``AsyncClient(self.hw)``."""
 
@@ -115,7 +122,26 @@ class AgentKind:
     pause_s: float
     max_attempts: int | None = None
     transitions: dict[str, list[str]] = field(default_factory=dict)
+    former_names: tuple[str, ...] = ()
+    migrations: Migrations | None = None
     statistics: StepStatistics = field(default_factory=StepStatistics)
+
+    @property
+    def state_version(self) -> int | None:
+        """The version of its states; None without migrations."""
+        return None if self.migrations is None else self.migrations.current
+
+    def knows(self, state_version: int) -> bool:
+        """Whether it can run a state of this version. Without migrations, versions are ignored."""
+        return state_version <= (self.state_version or state_version)
+
+    def cycle(self, session: Session, failure: str) -> StepCycle:
+        """The steps of a new session, whose changes get this kind's state version."""
+        if self.migrations is None:
+            return StepCycle(session, self.pause_s, failure)
+        session._use_code_version(self.migrations.current)
+        upgrade = partial(upgrade_session, migrations=self.migrations)
+        return StepCycle(session, self.pause_s, failure, upgrade)
 
 
 def kind_of(cls: type[HostedAgent]) -> AgentKind:
@@ -134,6 +160,8 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         deadline_s=deadline.total_seconds(),
         pause_s=min(pause.total_seconds(), LONGEST_PAUSE_S),
         max_attempts=_max_attempts(cls),
+        former_names=former_names(cls),
+        migrations=_migrations(cls),
         transitions={
             clean_text(status): [clean_text(each) for each in after]
             for status, after in cls.transitions.items()
@@ -150,6 +178,28 @@ def _max_attempts(cls: type[HostedAgent]) -> int | None:
     return attempts
 
 
+def _migrations(cls: type[HostedAgent]) -> Migrations | None:
+    found: object = cls.migrations
+    if not isinstance(found, Migrations | None):
+        raise ConfigError(f"{cls.__name__}.migrations must be Migrations, not {describe(found)}")
+    if found is not None:
+        found.check()
+    return found
+
+
+def by_every_name(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
+    """The kinds by their present and former names. Raises :class:`ConfigError`."""
+    named = dict(kinds)
+    for kind in kinds.values():
+        for name in kind.former_names:
+            if (other := named.setdefault(name, kind)) is not kind:
+                raise ConfigError(
+                    f"kind {name!r} belongs to both {other.cls.__name__} and {kind.cls.__name__}; "
+                    "remove it from `former_kinds`"
+                )
+    return named
+
+
 def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:
     """Import the classes named ``module:Class``, or all of a ``module``; returns them by kind.
 
@@ -164,6 +214,7 @@ def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:
             kind = kind_of(cls)
             if kinds.setdefault(kind.name, kind).cls is not cls:
                 raise ConfigError(f"two classes are of kind {kind.name!r}; set `kind` in one")
+    by_every_name(kinds)
     return kinds
 
 

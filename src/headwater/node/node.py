@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from headwater.client import Client
-from headwater.clock import wall_ms
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import RetryableError, SessionClosed
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command
 from headwater.kafka.topics import connect_fleet
 from headwater.node import SHUTDOWN_S
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import LoopThreads, TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue
 from headwater.node.commands import CommandExecutor
@@ -51,6 +52,7 @@ _T = TypeVar("_T")
 _LINGER_MS = 50
 _COMMANDS_S = 2.0
 _HANDOVER_S = 12.0
+_RESTART_GRACE_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,6 +94,7 @@ class Node:
         self.settings = settings
         self.stopping = threading.Event()
         self.fault: BaseException | None = None
+        self.restart_reason = ""
         self._started_ms = wall_ms()
         types = [each for kind in kinds.values() for each in kind.cls.types]
         # With an index in memory: a takeover must not read it first.
@@ -110,6 +113,9 @@ class Node:
             threads=settings.threads,
             max_agents=settings.max_agents,
         )
+        self.client._lives.state_versions = {
+            name: kind.state_version for name, kind in self.host.kinds_by_name.items()
+        }
         self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
         self.reclaimer = Reclaimer(self.host)
         self.orphans = OrphanClaimer(
@@ -136,7 +142,8 @@ class Node:
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.known_route = self._stolen.add, self.fleet.route
         ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
-        self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks)
+        restart = None if on_alive is None else self._restart
+        self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )
@@ -203,7 +210,7 @@ class Node:
             "control_late_s": round(self.watchdog.delay_s, 3),
             "loop_late_s": round(host.async_steps.loop.delay_s, 3),
             "loops_replaced": host.async_steps.replaced,
-            "threads_lost": host.thread_steps.stuck,
+            "threads_lost": host.thread_steps.stuck + host.async_steps.threads.stuck,
             "replicas": len(self.replicas),
         }
 
@@ -230,6 +237,19 @@ class Node:
         self.commands.wait_idle(_COMMANDS_S)
         self.close()
 
+    def let_steps_end(self, stop: threading.Event) -> None:
+        """Before a restart: begin no more steps, and wait for those that can still end."""
+        host, until_s = self.host, suspended_clock() + _RESTART_GRACE_S
+        for slot in (slots := list(host.slots.values())):
+            slot.hold(0.0)
+
+        def can_end(slot: AgentSlot) -> bool:
+            is_held_up = slot.kind.is_async and host.async_steps.loop.is_blocked
+            return slot.stepping and not is_held_up
+
+        while any(map(can_end, slots)) and suspended_clock() < until_s and not stop.wait(0.1):
+            pass
+
     def close(self) -> None:
         """Stop at once. Other processes may claim its agents when the lease has expired."""
         self.host.abandon_all(SessionClosed("the node is shutting down"))
@@ -250,6 +270,10 @@ class Node:
 
     def _drained(self, reason: str) -> None:
         log.info("drained: %s", reason)
+        self.stopping.set()
+
+    def _restart(self, reason: str) -> None:
+        self.host.restarting, self.restart_reason = True, reason
         self.stopping.set()
 
     def _thread_failed(self, name: str, error: BaseException) -> None:
@@ -307,13 +331,15 @@ def run(node: Node, stop: threading.Event) -> int:
     node.start()
     while not (stop.is_set() or node.stopping.is_set()):
         stop.wait(0.1)
-    fault = node.fault
+    fault, reason = node.fault, node.restart_reason
+    if reason:
+        node.let_steps_end(stop)
     if fault is not None:
         log.critical("the node shuts down because a thread failed: %s", error_text(fault))
     exit_after(node.settings.grace_s + SHUTDOWN_S)
     try:
-        node.drain("a thread failed" if fault is not None else "shutdown requested")
+        node.drain("a thread failed" if fault is not None else reason or "shutdown requested")
     except Exception:
         log.exception("the node's agents could not be moved; other nodes claim them")
         return 1
-    return 0 if fault is None else 1
+    return 1 if fault is not None or (reason and not stop.is_set()) else 0

@@ -12,6 +12,7 @@ from headwater.clock import wall_ms
 from headwater.errors import HeadwaterError
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
+from headwater.fleet.directory import route_without_node
 from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender, SentRecord
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
@@ -53,6 +54,19 @@ class Outbox:
         )
         self._routes[slot.agent_id] = route
         self._send("routes", slot.agent_id, route)
+
+    def leave_to_newer(self, slot: AgentSlot, epoch: int, state_version: int) -> str:
+        """Publish a route without a node for an agent whose state is too new; returns why."""
+        reason = (
+            f"its state has version {state_version}, and node {self._node_id!r} knows versions "
+            f"up to {slot.kind.state_version}"
+        )
+        route = route_without_node(
+            slot.agent_id, slot.kind.name, RouteStatus.RUNNING, epoch, reason
+        )
+        self._routes[slot.agent_id] = route
+        self._send("routes", slot.agent_id, route)
+        return reason
 
     def reply(self, reply: CommandReply) -> None:
         """Reply to a command."""

@@ -185,7 +185,7 @@ class OrphanClaimer:
     ) -> None:
         wanted, not_running = {}, {}
         for route in routes:
-            kind = self._host.kinds.get(route.kind)
+            kind = self._host.kinds_by_name.get(route.kind)
             if kind is None or not route.needs_node:
                 continue
             wanted[route.agent_id] = kind

@@ -101,9 +101,12 @@ class HeartbeatReporter:
             self._count_changes(slot)
         agents = Counter(slot.kind.name for slot in slots if slot.was_claimed)
         failing = Counter(slot.kind.name for slot in awake if slot.restarts)
+        # Former names are listed so that their agents are placed here.
         return [
             kind_report(kind, agents[name], failing[name])
-            for name, kind in self._host.kinds.items()
+            if name in self._host.kinds
+            else KindReport(kind=name)
+            for name, kind in self._host.kinds_by_name.items()
         ]
 
     @staticmethod

@@ -60,7 +60,8 @@ class PendingStarts:
         now_s, before, me = suspended_clock(), self._known, self._host.client.node_id
         self._known = {}
         for route in self._fleet.pending_routes():
-            if route.kind in self._host.kinds:
+            kind = self._host.kinds_by_name.get(route.kind)
+            if kind is not None and kind.knows(route.needed_version):
                 known = before.get(route.agent_id)
                 fresh = known is None or known.route is not route
                 self._known[route.agent_id] = (
@@ -75,13 +76,14 @@ class PendingStarts:
             if now_s >= each.retry_s
             and (
                 now_s - each.seen_s >= _FIRST_CHOICE_S
+                or each.route.needed_version  # heartbeats do not say which nodes know it
                 or starting_node(agent_id, each.route.kind, me, peers) == me
             )
         ][:room]
 
     def _start(self, chosen: list[_PendingStart]) -> None:
         host = self._host
-        kinds = {each.route.agent_id: host.kinds[each.route.kind] for each in chosen}
+        kinds = {each.route.agent_id: host.kinds_by_name[each.route.kind] for each in chosen}
         for agent_id in kinds.keys() & host.slots.keys():
             host.publish_route(agent_id)
             del kinds[agent_id]

@@ -1,6 +1,6 @@
 """Drivers that call the agents' steps: async ones on an event loop, plain ones on threads.
 
-An event loop that a step blocks is replaced, and so is a thread whose step was abandoned.
+An event loop that a step blocks can be replaced, and so is a thread whose step was abandoned.
 """
 
 from __future__ import annotations
@@ -11,37 +11,102 @@ import heapq
 import itertools
 import logging
 import os
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
-from typing import Any
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from headwater.agent.receiving import on_node_loop
 from headwater.clock import suspended_clock
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot
 from headwater.process.program import end_forked_process
+from headwater.threads import ElasticThreads, complete
 from headwater.tracing import span
 
 log = logging.getLogger("headwater.node")
 
+T = TypeVar("T")
+
 _TICK_S = 0.05
+_BLOCKED_S = 0.25
+_THREADS_OF_RUN = 32
 _RUN: ContextVar[AgentRun | None] = ContextVar("headwater_run", default=None)
 
 OnStepEnd = Callable[[AgentSlot, AgentRun, Any, BaseException | None], bool]
 """Called with the result or the error of a step; returns whether to schedule the next one."""
 
 
+@dataclass(slots=True)
+class _RunCalls:
+    waiting: deque[tuple[Future[Any], Callable[[], Any]]] = field(default_factory=deque)
+    running: int = 0
+
+
+class RunThreads(ThreadPoolExecutor):
+    """The default executor of the steps' event loop; asyncio demands this base class.
+
+    Its limit of threads is for each run of an agent. With one for all, calls that hang would keep
+    the calls of every other agent from beginning.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pool = ElasticThreads(sys.maxsize, "headwater-step-call")
+        self._lock = threading.Lock()
+        self._calls: dict[AgentRun | None, _RunCalls] = {}
+
+    @property
+    def stuck(self) -> int:
+        """The number of threads that are still in a call of a run that has ended."""
+        with self._lock:
+            return sum(c.running for run, c in self._calls.items() if run and run.session.ended)
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        """Make a call as soon as the caller's run has a thread to spare."""
+        future: Future[T] = Future()
+        run = _RUN.get()
+        with self._lock:
+            calls = self._calls.get(run) or _RunCalls()
+            if calls.running < _THREADS_OF_RUN:
+                self._pool.submit(self._work, run, calls)  # first: it raises if no thread starts
+                calls.running += 1
+            calls.waiting.append((future, partial(fn, *args, **kwargs)))
+            self._calls[run] = calls
+        return future
+
+    def _work(self, run: AgentRun | None, calls: _RunCalls) -> None:
+        while True:
+            with self._lock:
+                if not calls.waiting:
+                    calls.running -= 1
+                    if not calls.running:
+                        del self._calls[run]
+                    return
+                future, call = calls.waiting.popleft()
+            complete(future, call)()
+
+
 class StepLoop:
     """An event loop on its own thread, which measures its delay."""
 
     def __init__(
-        self, on_end: OnStepEnd, schedule: Callable[[AgentSlot, AgentRun], None], number: int
+        self,
+        on_end: OnStepEnd,
+        schedule: Callable[[AgentSlot, AgentRun], None],
+        threads: RunThreads,
+        number: int,
     ) -> None:
         self._on_end = on_end
         self._schedule_next = schedule
         self._loop = asyncio.new_event_loop()
         self._loop.set_task_factory(self._make_task)
+        self._loop.set_default_executor(threads)
         self._runs: WeakKeyDictionary[asyncio.Task[Any], AgentRun] = WeakKeyDictionary()
         """The run of each task, including tasks that a step has started."""
         self._ticked_s = suspended_clock()
@@ -75,6 +140,11 @@ class StepLoop:
     def delay_s(self) -> float:
         """The loop's present delay."""
         return max(0.0, suspended_clock() - self._ticked_s - _TICK_S)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it is delayed by more than load explains."""
+        return self.delay_s > _BLOCKED_S
 
     def ignore_suspension(self, seconds: float) -> None:
         """Do not count this time as delay, since the whole process was suspended."""
@@ -142,8 +212,10 @@ class StepLoop:
     async def _step(self, slot: AgentSlot, run: AgentRun) -> None:
         result, problem = None, None
         _RUN.set(run)
+        on_node_loop.set(True)
         try:
             with span("step", agent_id=slot.agent_id, kind=slot.kind.name):
+                await run.cycle.prepare()
                 result = await run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit must not end the loop either
             problem = error
@@ -177,7 +249,8 @@ class AsyncStepDriver:
     def __init__(self, on_end: OnStepEnd) -> None:
         self._on_end = on_end
         self.replaced = 0
-        self.loop = StepLoop(on_end, self.schedule, 0)
+        self.threads = RunThreads()
+        self.loop = StepLoop(on_end, self.schedule, self.threads, 0)
 
     def schedule(self, slot: AgentSlot, run: AgentRun) -> None:
         """Begin a step when it is due. Thread-safe."""
@@ -198,7 +271,7 @@ class AsyncStepDriver:
         """Start a new loop, and leave the old one to ``kept``, whose step blocks it."""
         old = self.loop
         self.replaced += 1
-        self.loop = StepLoop(self._on_end, self.schedule, self.replaced)
+        self.loop = StepLoop(self._on_end, self.schedule, self.threads, self.replaced)
         old.retire(kept)
 
     def stop(self) -> None:

@@ -1,5 +1,8 @@
-"""The watchdog of a node: enforces the lease and the deadlines of steps, and replaces a blocked
+"""The watchdog of a node: enforces the lease and the deadlines of steps, and handles a blocked
 event loop.
+
+Semaphores and HTTP sessions belong to the loop that first used them. So a supervised node keeps its
+loop as long as it can, and then restarts; any other node can only start a new loop.
 
 It never blocks. If its thread does not run for half a lease, the node's heartbeats stop: a process
 that cannot enforce its lease must lose its agents.
@@ -22,7 +25,7 @@ from headwater.node.host import AgentHost
 log = logging.getLogger("headwater.node")
 
 _TICK_S = 0.02
-_BLOCKED_S = 0.25
+_LEAST_PATIENCE_S, _PATIENCE_S = 5.0, 30.0
 _SUSPENDED_S = 0.2
 _CHECK_STARTS_S = 1.0
 _CHECK_EACH_S = 25e-6
@@ -30,11 +33,21 @@ _CHECK_EACH_S = 25e-6
 
 
 class NodeWatchdog:
-    """Checks everything every 20 ms, and then calls ``ticks``."""
+    """Checks everything every 20 ms, and then calls ``ticks``. ``restart`` ends the process for a
+    reason; None without a supervisor.
+    """
 
     def __init__(
-        self, host: AgentHost, lease: Lease, guard: LeaseGuard, ticks: Iterable[Callable[[], None]]
+        self,
+        host: AgentHost,
+        lease: Lease,
+        guard: LeaseGuard,
+        ticks: Iterable[Callable[[], None]],
+        restart: Callable[[str], None] | None = None,
     ) -> None:
+        self._restart = restart
+        self._excused_s = 0.0
+        """Until when the deadlines were extended for a blocked event loop."""
         self._host = host
         self._guard = guard
         self._ticks = tuple(ticks)
@@ -89,33 +102,59 @@ class NodeWatchdog:
                 if check_starts and slot.missed_start(now_s):
                     self._host.schedule(slot)
                 continue
-            if slot.kind.is_async and self._host.async_steps.loop.delay_s > _BLOCKED_S:
-                self._replace_event_loop()
+            if slot.kind.is_async and self._host.async_steps.loop.is_blocked:
+                (self._replace_event_loop if self._restart is None else self._check_event_loop)()
             if slot.is_overdue(now_s):  # else another step had blocked it
                 self._host.time_out(slot)
 
     def _check_event_loop(self) -> None:
-        delay_s = self._host.async_steps.loop.delay_s
-        if delay_s > max(_BLOCKED_S, self._shortest_deadline_s):
+        loop = self._host.async_steps.loop
+        if loop.is_blocked and self._restart is not None:
+            self._keep_event_loop(loop.delay_s, self._restart)
+        elif loop.is_blocked and loop.delay_s > self._shortest_deadline_s:
             self._replace_event_loop()
+
+    def _keep_event_loop(self, delay_s: float, restart: Callable[[str], None]) -> None:
+        """Stop the deadlines of the steps that a blocked loop holds up; restart if it lasts."""
+        host, now_s = self._host, suspended_clock()
+        run = host.async_steps.loop.current_run()
+        blocker = None if run is None else host.slots.get(run.session.agent_id)
+        slots = list(host.slots.values())
+        held_up = [s for s in slots if s.stepping and s.kind.is_async and s is not blocker]
+        for slot in held_up:
+            slot.extend_deadline(min(delay_s, now_s - self._excused_s))
+        self._excused_s = now_s
+        if host.restarting or delay_s <= self._patience_s(blocker, bool(held_up)):
+            return
+        reason = self._report_block(blocker, "node.restarting", "the node restarts")
+        if blocker is not None:
+            blocker.has_blocked = True
+            host.abandon(blocker, SessionClosed(reason))
+        restart(reason)
+
+    def _patience_s(self, blocker: AgentSlot | None, holds_up_steps: bool) -> float:
+        """A step may block until its deadline, unless other kinds would wait too long for that.
+        Steps that a restart would interrupt are worth a longer wait.
+        """
+        longest_s = max(_PATIENCE_S, self._shortest_deadline_s)
+        allowed_s = min(longest_s, longest_s if blocker is None else blocker.kind.deadline_s)
+        return max(allowed_s, _PATIENCE_S if holds_up_steps else _LEAST_PATIENCE_S)
+
+    def _report_block(self, blocker: AgentSlot | None, action: str, remedy: str) -> str:
+        name = f"agent {blocker.agent_id!r}" if blocker is not None else "an unknown task"
+        what = f"{name} blocked the event loop"
+        log.error("%s for %.1f s; %s", what, self._host.async_steps.loop.delay_s, remedy)
+        component = agent_component(blocker.agent_id) if blocker is not None else ""
+        self._host.outbox.audit(action, component, message=f"{what}; {remedy}")
+        return what
 
     def _replace_event_loop(self) -> None:
         """Move all agents to a new event loop, except the one whose step blocks the present one."""
         driver = self._host.async_steps
         slots = [slot for slot in list(self._host.slots.values()) if slot.kind.is_async]
         blocker, others = find_blocker(slots, driver.loop.current_run())
-        name = f"agent {blocker.agent_id!r}" if blocker is not None else "an unknown task"
-        log.error(
-            "%s has blocked the event loop for %.1f s; starting a new one",
-            name,
-            driver.loop.delay_s,
-        )
+        self._report_block(blocker, "loop.replaced", "the other agents continue on a new one")
         driver.replace(blocker.run if blocker is not None else None)
-        self._host.outbox.audit(
-            "loop.replaced",
-            agent_component(blocker.agent_id) if blocker is not None else "",
-            message=f"{name} blocked the event loop; the other agents continue on a new one",
-        )
         for slot in others:
             if slot.stepping:
                 why = f"agent {slot.agent_id!r}: another agent blocked the event loop"

@@ -450,7 +450,7 @@ class StateView(Proxy):
         start = life.StartRecord(
             life.kind_name(kind), life.as_labels(labels), topic=as_id(topic, "topic")
         )
-        return life.add_child(self._recorder, agent_id, start, task)
+        return life.add_child(self._recorder, agent_id, start, task, life.state_version_of(kind))
 
     def then(self, following: life.NextStep) -> None:
         """As returning a `Wait`, `Done` or `Failed` from the step, but as part of this change: no

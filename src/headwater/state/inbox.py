@@ -22,7 +22,9 @@ _ENTRY = "inbox"
 
 
 class StoredMessage(NamedTuple):
-    """A message as an inbox holds it: ``payload`` is packed, ``sent_at`` in ms since 1970."""
+    """A message as an inbox holds it: ``payload`` is packed, ``sent_at`` in ms since 1970.
+    ``redelivered_at`` is the number of its failed attempts at its last redelivery.
+    """
 
     id: int
     topic: str
@@ -30,6 +32,14 @@ class StoredMessage(NamedTuple):
     key: str | None
     sender: str
     sent_at: int
+    redelivered_at: int = 0
+
+
+class WakeRequest(NamedTuple):
+    """The newest request for a step. Ids increase; ``version`` is the agent's at that time."""
+
+    id: int = 0
+    version: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,13 +86,17 @@ class InboxCursor:
         """Whether the message was not taken; also true of one that is set aside."""
         return message_id > self.last or message_id in self.passed
 
+    def is_aside(self, message: StoredMessage) -> bool:
+        """Whether the message is set aside. A redelivery lifts that until it fails once more."""
+        return message.id in self.aside and message.redelivered_at < self.attempts[message.id]
+
     def select(
         self, messages: Iterable[StoredMessage], topics: Collection[str], *, aside: bool = False
     ) -> Iterator[StoredMessage]:
         """The unread messages of some topics (none: of all) that are set aside, or are not."""
         for message in messages:
             wanted = not topics or "*" in topics or message.topic in topics
-            if wanted and self.is_unread(message.id) and (message.id in self.aside) == aside:
+            if wanted and self.is_unread(message.id) and self.is_aside(message) == aside:
                 yield message
 
     def advance(self, messages: Iterable[StoredMessage], taken: Collection[int]) -> None:
@@ -105,7 +119,7 @@ class InboxCursor:
             sender=message.sender,
             sent_at=datetime.fromtimestamp(message.sent_at / 1000, UTC),
             attempts=self.attempts.get(message.id, 0),
-            set_aside=message.id in self.aside,
+            set_aside=self.is_aside(message),
         )
 
 
@@ -194,6 +208,12 @@ class Inbox:
 def has_taken(document: Document) -> bool:
     """Whether an agent has ever taken a message."""
     return _ENTRY in runtime_of(document)
+
+
+def has_set_aside(document: Document) -> bool:
+    """Whether a message was set aside, and has not been taken since."""
+    entry = runtime_of(document).get(_ENTRY)
+    return bool(entry and entry[3])
 
 
 def note_failure(draft: RuntimeDraft, taken: Collection[int], max_attempts: int) -> list[int]:

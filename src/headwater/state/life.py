@@ -5,7 +5,10 @@ start      `StartRecord`: how the agent was started
 next       `StoredWait` or `AgentOutcome`: what follows its last step
 children   the kind of each child, by id
 outbox     the children that may not have been started yet: their start and task, by id
+versions   the state version of those among them that have one, by id
 reported   True once the parent has the outcome
+fresh      the version of the start, if that left the state version to the node
+blocks     how many steps in a row have cost a node its event loop
 ========== ===========================================================================
 """
 
@@ -17,6 +20,7 @@ from typing import Any, NamedTuple, Protocol
 
 from headwater.errors import AgentFailed, ChangeRejected, ConfigError, HeadwaterError, describe
 from headwater.state.ids import IdLike, as_id, check_agent_id
+from headwater.state.inbox import WakeRequest, has_set_aside
 from headwater.state.model import Document
 from headwater.state.runtime import (
     NEXT,
@@ -28,6 +32,10 @@ from headwater.state.runtime import (
 )
 
 START, CHILDREN, OUTBOX, REPORTED = "start", "children", "outbox", "reported"
+VERSIONS, FRESH, BLOCKS = "versions", "fresh", "blocks"
+
+NODES_VERSION = 0
+"""As the state version of a new agent: that of the node that takes its first step."""
 
 KindLike = type | str
 """A subclass of `HostedAgent`, or the name of its kind."""
@@ -110,6 +118,16 @@ class StoredWait(NamedTuple):
     due_at: int | None
 
 
+class StepOrigin(NamedTuple):
+    """How a step began: at a ``version`` of the agent, after the wake with the id ``woken``.
+    ``is_early``: its wait had not ended.
+    """
+
+    version: int
+    woken: int
+    is_early: bool
+
+
 class AgentOutcome(NamedTuple):
     """How an agent finished: with a ``value`` in its stored form, or with an ``error``."""
 
@@ -147,6 +165,17 @@ def wait_of(document: Document) -> StoredWait | None:
     return StoredWait(None if topics is None else tuple(topics), due_at)
 
 
+def is_woken(document: Document, wake: WakeRequest) -> bool:
+    """Whether a wake came too late for the step that stored the agent's wait."""
+    entry = runtime_of(document).get(NEXT, {})
+    return bool(wake.id > entry.get("woken", 0) and wake.version >= entry.get("since", 0))
+
+
+def needs_redelivery(document: Document) -> bool:
+    """Whether an agent that has not finished has a message that is set aside."""
+    return has_set_aside(document) and outcome_of(document) is None
+
+
 def outcome_of(document: Document) -> AgentOutcome | None:
     """How the agent finished."""
     entry = runtime_of(document).get(NEXT)
@@ -165,27 +194,39 @@ def set_next(draft: RuntimeDraft, following: NextStep) -> None:
     set_runtime(draft, NEXT, following._entry())
 
 
-def seal_next(draft: RuntimeDraft, ended_wait: Any, now_ms: int) -> None:
+def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, now_ms: int) -> None:
     """At the end of a change: date a new entry ``next``, or remove a wait that has ended.
 
     A step's first change removes the wait. Otherwise an agent that took its message and crashed
     would wait again, instead of repeating the step. A number tells a wait from an equal one before.
+
+    An early step keeps the wait to its end, since its wake holds as long. If it asks for the same
+    wait again, the time that has passed counts.
     """
     entry = runtime_of(draft.document)[NEXT]
+    is_early = origin is not None and origin.is_early
     if "at" not in entry:
-        _entries(draft)[NEXT].update(at=now_ms, number=(ended_wait or {}).get("number", 0) + 1)
-    elif entry == ended_wait:
+        marks = {"at": now_ms, "number": (ended_wait or {}).get("number", 0) + 1}
+        if origin is not None and "topics" in entry:
+            marks |= {"since": origin.version, "woken": origin.woken}
+            if is_early and "after_ms" in entry and entry["after_ms"] == ended_wait.get("after_ms"):
+                marks["at"] = ended_wait["at"]
+        _entries(draft)[NEXT].update(marks)
+    elif entry == ended_wait and not is_early:
         set_runtime(draft, NEXT, None)
 
 
-def add_child(draft: RuntimeDraft, agent_id: IdLike, start: StartRecord, task: Any) -> str:
+def add_child(
+    draft: RuntimeDraft, agent_id: IdLike, start: StartRecord, task: Any, version: int | None
+) -> str:
     """See ``StateView.spawn``."""
     agent_id = check_agent_id(agent_id)
     if len(start.topic.encode()) > _LONGEST_TOPIC:
         raise ConfigError(f"the topic of a child has at most {_LONGEST_TOPIC} bytes")
     reinstate_runtime(draft)
     if agent_id not in runtime_of(draft.document).get(CHILDREN, ()):
-        for name, value in ((OUTBOX, [start._asdict(), task]), (CHILDREN, start.kind)):
+        entries = {OUTBOX: [start._asdict(), task], CHILDREN: start.kind}
+        for name, value in (entries if version is None else {**entries, VERSIONS: version}).items():
             if name not in runtime_of(draft.document):
                 set_runtime(draft, name, {})
             _entries(draft)[name][agent_id] = value
@@ -194,8 +235,9 @@ def add_child(draft: RuntimeDraft, agent_id: IdLike, start: StartRecord, task: A
 
 def note_started(draft: RuntimeDraft, agent_id: str) -> None:
     """Remove a child from the outbox."""
-    if agent_id in runtime_of(draft.document).get(OUTBOX, ()):
-        del _entries(draft)[OUTBOX][agent_id]
+    for name in (OUTBOX, VERSIONS):
+        if agent_id in runtime_of(draft.document).get(name, ()):
+            del _entries(draft)[name][agent_id]
 
 
 def _entries(draft: RuntimeDraft) -> Any:
@@ -214,6 +256,25 @@ def kind_name(kind: KindLike) -> str:
     if not (isinstance(kind, str) and 0 < len(kind) <= _LONGEST_LABEL):
         raise ConfigError(f"kind must be a HostedAgent class or its name, not {describe(kind)}")
     return as_id(kind, "kind")
+
+
+def former_names(kind: KindLike) -> tuple[str, ...]:
+    """The ``former_kinds`` of a class. A subclass of another kind does not inherit them."""
+    for cls in getattr(kind, "__mro__", ()):
+        if (names := vars(cls).get("former_kinds")) is not None:
+            if not isinstance(names, list | tuple | set | frozenset):
+                raise ConfigError(f"{cls.__name__}.former_kinds must be a list of names")
+            is_own = (getattr(cls, "kind", "") or cls.__name__) == kind_name(kind)
+            return tuple(map(kind_name, names)) if is_own else ()
+    return ()
+
+
+def state_version_of(kind: KindLike) -> int | None:
+    """The state version of a new agent of this kind; None for a class without migrations."""
+    if isinstance(kind, str):
+        return NODES_VERSION
+    migrations = getattr(kind, "migrations", None)
+    return getattr(migrations, "current", None)
 
 
 def as_labels(labels: LabelsLike | None) -> dict[str, str]:

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import math
 import weakref
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,17 +16,24 @@ from typing import Any, Self
 
 from headwater.agent.async_session import AsyncSession
 from headwater.agent.current import as_current
-from headwater.agent.steps import StepCycle
 from headwater.client import Client
+from headwater.client.arguments import wake_ids
+from headwater.client.migrations import upgrade_session
 from headwater.client.results import describe_wait
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import DurationLike, as_duration
-from headwater.errors import AgentFailed, ConfigError, EffectUnknown, SessionClosed, describe
+from headwater.errors import (
+    AgentFailed,
+    ConfigError,
+    EffectUnknown,
+    SessionClosed,
+    describe,
+)
 from headwater.log.records import IdLike, check_agent_id
-from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s
+from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s, needs_other_code
 from headwater.node.host import _terminal_cause
-from headwater.node.hosted import HostedAgent, kind_of
+from headwater.node.hosted import HostedAgent, by_every_name, kind_of
 from headwater.state.inbox import InboxCursor, Message
 from headwater.state.life import (
     KindLike,
@@ -34,10 +41,12 @@ from headwater.state.life import (
     StartRecord,
     as_labels,
     as_selector,
+    former_names,
     kind_name,
     outcome_of,
     parent_of,
     start_of,
+    state_version_of,
     wait_of,
 )
 from headwater.state.model import AgentState
@@ -80,16 +89,12 @@ class Harness:
         types: Iterable[Any] = (),
         **settings: Any,
     ) -> None:
-        for cls in kinds:
-            if HostedAgent not in getattr(cls, "__mro__", ()):
-                raise ConfigError(f"a Harness takes subclasses of HostedAgent, not {describe(cls)}")
         self.config = Config(bootstrap_servers="memory").with_(**settings)
         self.errors: list[Exception] = []
-        classes = [*types, *(each for cls in kinds for each in cls.types)]
-        named = Types(classes, max_bytes=self.config.max_state_bytes)
+        self._types = list(types)
         now_ms = wall_ms() if now is None else round(now.timestamp() * 1000)
-        self._cluster = MemoryCluster(self.config, named, now_ms)
-        self._kinds = {kind.name: kind for kind in map(kind_of, kinds)}
+        self._cluster = MemoryCluster(self.config, Types(()), now_ms)
+        self._use(kinds)
         self._retry, self._max_steps, self._crash_at = retry, max_steps, crash_at
         self._points = 0
         self._crashed = ""
@@ -101,6 +106,15 @@ class Harness:
         self._in_step = False
         self._loop = asyncio.new_event_loop()
         self._close = weakref.finalize(self, self._loop.close)
+
+    def _use(self, kinds: Sequence[type[HostedAgent]]) -> None:
+        for cls in kinds:
+            if HostedAgent not in getattr(cls, "__mro__", ()):
+                raise ConfigError(f"a Harness takes subclasses of HostedAgent, not {describe(cls)}")
+        self._kinds = by_every_name({kind.name: kind for kind in map(kind_of, kinds)})
+        classes = [*self._types, *(each for cls in kinds for each in cls.types)]
+        self._cluster.types = Types(classes, max_bytes=self.config.max_state_bytes)
+        self._cluster.state_versions |= {n: each.state_version for n, each in self._kinds.items()}
 
     def __enter__(self) -> Self:
         return self
@@ -130,7 +144,9 @@ class Harness:
         agent_id = check_agent_id(agent_id)
         if agent_id not in self._slots:  # otherwise another kind raises AgentExists
             self._check_kind(agent_id, start.kind)
-        created = self._caller.lives.start(agent_id, start, task)
+        created = self._caller.lives.start(
+            agent_id, start, task, state_version_of(kind), former_names(kind)
+        )
         if run:
             self.advance(0)
         return created
@@ -152,6 +168,31 @@ class Harness:
         if run:
             self.advance(0)
         return message_id
+
+    def wake(self, *agent_ids: IdLike, kind: KindLike | None = None, run: bool = True) -> list[str]:
+        """As ``Client.wake``. Without ``run``, no step is taken yet."""
+        names = wake_ids(agent_ids, kind)
+        if kind is not None:
+            wanted = self._kinds.get(kind_name(kind))
+            starts = {name: start_of(each.document) for name, each in self._cluster.agents.items()}
+            names = sorted(n for n, s in starts.items() if s and self._kinds.get(s.kind) is wanted)
+        woken = [name for name in names if self._caller.lives.wake(name)]
+        if run:
+            self.advance(0)
+        return woken
+
+    def redeliver(self, agent_id: IdLike, *message_ids: int, run: bool = True) -> list[int]:
+        """As ``Client.redeliver``. Without ``run``, no step is taken yet."""
+        agent_id = check_agent_id(agent_id)
+        delivered = self._caller.lives.redeliver(agent_id, self.inbox(agent_id), message_ids)
+        if run:
+            self.advance(0)
+        return delivered
+
+    def deploy(self, *kinds: type[HostedAgent]) -> None:
+        """Restart the process with other classes. Takes no step."""
+        self._use(kinds)
+        self.crash()
 
     def advance(self, duration: DurationLike) -> None:
         """Let time pass, and take each step at the time when it is due."""
@@ -184,6 +225,11 @@ class Harness:
 
         def attempt() -> None:
             session = self._process.open(agent_id)
+            start = start_of(session._document)
+            kind = None if start is None else self._kinds.get(start.kind)
+            if kind is not None and kind.migrations is not None:
+                session._use_code_version(kind.migrations.current)
+                upgrade_session(session, kind.migrations)
 
             async def run_async() -> Any:
                 with as_current(session):
@@ -205,7 +251,11 @@ class Harness:
         self._node_hw.close()
         self._process = MemoryProcess(self._cluster, self._dies_at)
         self._node_hw = MemoryClient(self._process, self)
-        self._slots = {name: each for name, each in self._slots.items() if each.slot.paused}
+        self._slots = {
+            name: each
+            for name, each in self._slots.items()
+            if each.slot.paused and not needs_other_code(each.slot.pause_reason)
+        }
 
     def now(self) -> datetime:
         """The time that ``agent.now()`` returns."""
@@ -286,7 +336,7 @@ class Harness:
         if held.run is None:
             session = self._process.open(agent_id)
             handle = AsyncSession(session) if kind.is_async else session
-            cycle = StepCycle(session, kind.pause_s, held.slot.failure)
+            cycle = kind.cycle(session, held.slot.failure)
             held.run = AgentRun(session, partial(self._make, kind.cls), handle, cycle)
         return max(held.due_ms, self._cluster.now_ms + round(held.run.cycle.due_in_s() * 1000, 0))
 
@@ -326,7 +376,8 @@ class Harness:
         elif attempts:
             steps = "a step" if attempts == 1 else f"{attempts} steps in a row"
             reason = f"{steps} failed: {slot.last_error}"
-            if parent_of(self._cluster.agents[slot.agent_id].document):
+            is_child = parent_of(self._cluster.agents[slot.agent_id].document) is not None
+            if is_child and not needs_other_code(reason):
                 slot.failure = reason
             else:
                 slot.set_mode(paused=True, reason=reason)

@@ -20,13 +20,14 @@ from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
 from headwater.log.fold import Agent, Head, apply_all, fold, new_agent
-from headwater.log.inboxes import InboxChange, messages_of
+from headwater.log.inboxes import InboxChange, InboxLimits, messages_of, wake_of
 from headwater.log.large import joined
 from headwater.log.records import READERS, StateChange, parse
 from headwater.recovery import Recovered
-from headwater.state.inbox import InboxCursor, StoredMessage
-from headwater.state.life import START, StartRecord, children_of, parent_of, start_of
-from headwater.state.runtime import runtime_of, set_runtime
+from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
+from headwater.state.life import StartRecord, children_of, parent_of, start_of
+from headwater.state.model import Document
+from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
 from headwater.state.values import copy_value
 
@@ -48,6 +49,7 @@ class MemoryCluster:
         self.skips = ()
         self.labels: dict[str, dict[str, str]] = {}
         """Those of ``set_labels``, which replace the labels of the start."""
+        self.state_versions: dict[str, int | None] = {}
         self.agents: dict[str, Agent] = {}
         self.inboxes: dict[str, Agent] = {}
         self.lock = threading.RLock()
@@ -282,21 +284,29 @@ class _MemoryLives(AgentLives):
     def __init__(self, process: MemoryProcess) -> None:
         super().__init__(lambda: process.context)
         self._process = process
+        self.state_versions = process.cluster.state_versions
 
-    def start(self, agent_id: str, start: StartRecord, task: Any) -> bool:
+    def mark_set_aside(self, agent_id: str, document: Document) -> None:
+        """There are no alerts."""
+
+    def start(
+        self,
+        agent_id: str,
+        start: StartRecord,
+        task: Any,
+        version: int | None = None,
+        former: Collection[str] = (),
+    ) -> bool:
         process, cluster = self._process, self._process.cluster
         process.reach(f"before agent {agent_id!r} is started")
         found = cluster.look(agent_id)
         first = start_of(found.agent.document)
         if found.head.exists and start.parent not in (None, parent_of(found.agent.document)):
             raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
-        if first is not None and first.kind != start.kind:
+        if first is not None and first.kind not in (start.kind, *former):
             raise AgentExists(f"agent {agent_id!r} is of kind {first.kind!r}, not {start.kind!r}")
         if first is None:
-            with MemoryProcess(cluster).open(agent_id).change() as state:
-                if task is not None:
-                    state.task = task
-                set_runtime(state._recorder, START, start._asdict())
+            self._write_start(MemoryProcess(cluster).open(agent_id), start, task, version)
             if found.head.deleted:
                 cluster.inboxes.pop(agent_id, None)
         process.reach(f"after agent {agent_id!r} is started")
@@ -326,6 +336,13 @@ class _MemoryInboxes:
         cluster = self._cluster
         message = new_message(cluster.types, payload, topic, key, sender, cluster.now_ms)
         limits = None if unlimited else limits_for(cluster.config, agent_id, message)
+        return self._add(agent_id, message, limits)
+
+    def request(self, agent_id: str, request: StoredMessage) -> None:
+        self._add(agent_id, request, None)
+
+    def _add(self, agent_id: str, message: StoredMessage, limits: InboxLimits | None) -> int:
+        cluster = self._cluster
         self._process.reach(f"before a message is sent to agent {agent_id!r}")
         with cluster.lock:
             agent = cluster.existing(agent_id)
@@ -351,6 +368,13 @@ class _MemoryFeed:
 
     def messages(self) -> Sequence[StoredMessage]:
         return self.cluster.messages(self.agent_id)
+
+    def is_ready(self) -> bool:
+        return True
+
+    def wake_request(self) -> WakeRequest:
+        inbox = self.cluster.inboxes.get(self.agent_id)
+        return WakeRequest() if inbox is None else wake_of(inbox.document)
 
     def sync(self) -> None:
         """Every message has arrived."""

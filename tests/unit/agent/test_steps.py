@@ -7,6 +7,7 @@ import pytest
 
 from headwater import DONE, ChangeRejected, ConfigError, Done, Failed, Wait
 from headwater.agent.steps import StepCycle
+from headwater.state.inbox import WakeRequest
 from headwater.state.life import outcome_of, wait_of
 from tests.support.memory_log import AGENT, memory_process
 from tests.support.sessions import append
@@ -28,6 +29,7 @@ class Stage:
         session._unread_ids = lambda topics: [
             number for number, topic in enumerate(self.unread) if not topics or topic in topics
         ]
+        session._wake_request = WakeRequest
         self.cycle = StepCycle(session, pause_s=60)
         return self.cycle
 

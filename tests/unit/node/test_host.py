@@ -43,6 +43,7 @@ class FakeSession:
     recovered = None
     _document = new_document()
     _blocked = None
+    _inbox = SimpleNamespace(feed=SimpleNamespace(arrived=list, is_ready=lambda: True))
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
     def __init__(self, agent_id: str, epoch: int) -> None:

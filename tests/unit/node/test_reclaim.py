@@ -37,7 +37,7 @@ class Stage:
             heartbeats_read=ready,
         )
         self.host: Any = SimpleNamespace(
-            slots=self.slots, kinds={"K": "K"}, mode=NodeMode.RUNNING, claim=self._claim
+            slots=self.slots, kinds_by_name={"K": "K"}, mode=NodeMode.RUNNING, claim=self._claim
         )
         host: Any = self.host
         self.orphans = OrphanClaimer(

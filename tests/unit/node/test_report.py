@@ -31,7 +31,7 @@ class FakeHost:
 
     def __init__(self, agents: int) -> None:
         kind: AgentKind = kind_of(Worker)
-        self.kinds = {kind.name: kind}
+        self.kinds = self.kinds_by_name = {kind.name: kind}
         self.mode = NodeMode.RUNNING
         self.strain = False
         self.removed: list[AgentSlot] = []

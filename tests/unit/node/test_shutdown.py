@@ -18,6 +18,7 @@ node = SimpleNamespace(
     start=lambda: None,
     stopping=threading.Event(),
     fault={fault},
+    restart_reason="",
     settings=SimpleNamespace(grace_s=0.2),
     drain=drain,
 )

@@ -38,6 +38,7 @@ class Log:
 
 NO_WAITS = SimpleNamespace(
     due_in_s=float,
+    prepare=lambda: asyncio.sleep(0),
     begin=lambda: True,
     end=lambda r: r,
     end_async=lambda r: asyncio.sleep(0, r),
@@ -48,6 +49,7 @@ NO_WAITS = SimpleNamespace(
 class FakeSession(str):
     __slots__ = ("__weakref__",)
     epoch = version = size_bytes = 1
+    ended = True
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
 
@@ -307,4 +309,33 @@ def test_a_thread_in_an_abandoned_step_is_replaced_whatever_came_meanwhile() -> 
     driver.cancel(stuck[1])
     assert driver.stuck == 1
     unblock.set()
+    driver.stop()
+
+
+def test_calls_that_hang_on_threads_starve_no_other_agent() -> None:
+    """Neither before the deadline of their step, nor after it."""
+    unblock, began = threading.Event(), []
+
+    def hang() -> None:
+        began.append(1)
+        unblock.wait(60)
+
+    async def hangs(self: HostedAgent, agent: str) -> None:
+        await asyncio.gather(*(asyncio.to_thread(hang) for _ in range(100)))
+
+    async def sound(self: HostedAgent, agent: str) -> int:
+        return await asyncio.get_running_loop().run_in_executor(None, int, "7")
+
+    log = Log()
+    driver = AsyncStepDriver(log)
+    slot, run = hosted("hangs", hangs)
+    driver.schedule(slot, run)
+    try:
+        eventually(lambda: len(began) == 32, 10, "its threads hang")
+        driver.schedule(*hosted("sound", sound))
+        eventually(lambda: log.ended == [("sound", 7, None)], 10, "the other agent continues")
+        assert driver.threads.stuck == len(began) == 32
+    finally:
+        unblock.set()
+    eventually(lambda: driver.threads.stuck == 0 and len(began) == 100, 10, "the threads end")
     driver.stop()

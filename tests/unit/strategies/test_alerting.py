@@ -13,7 +13,7 @@ from consumers.strategies.escalation import Escalator
 from headwater import Config
 from headwater.backup.pin import BackupPin
 from headwater.errors import ConfigError
-from headwater.fleet.alerts import condition_name, current_alerts
+from headwater.fleet.alerts import condition_name, current_alerts, firing, route_conditions
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
@@ -25,6 +25,7 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
+from headwater.fleet.routes import SET_ASIDE, RouteTable
 from headwater.process import endpoint
 from headwater.process.endpoint import Monitor
 from streams.snapshots.compactor import PartitionStats
@@ -40,6 +41,8 @@ class Watched:
     def __init__(self):
         self.now_s, self.live, self.silent, self.routes, self.written = 0, [], [], {}, []
         self.route, self.publish = self.routes.get, self.written.append
+        self.table = RouteTable()
+        self.route_conditions = lambda: route_conditions(self.table)
         self.start("STRATEGIES")
         self.fail_over()
 
@@ -141,7 +144,7 @@ def test_current_alerts_quote_the_present_error(fleet):
     fleet.agent("a", restarts=3, last_error="first")
     fleet.after(15)
     fleet.agent("a", restarts=4, last_error="second")
-    (alert,) = current_alerts(CONFIG, fleet.written, [], fleet.live)
+    (alert,) = current_alerts(fleet.written, [], fleet.live, RouteTable())
     assert alert.message.endswith("second")
     assert alert.failure_id == fleet.written[0].failure_id
 
@@ -241,3 +244,23 @@ def test_processes_with_one_setting_get_ports_of_their_own():
             assert get(first.address, "/")[0] == 404
     with pytest.raises(ConfigError, match="host:port"):
         CONFIG.with_(metrics_listen="everywhere")
+
+
+def test_messages_that_are_set_aside_fire_without_a_node_and_share_an_alert(fleet):
+    keys = [f"{SET_ASIDE}a{number}" for number in range(50)]
+    for key in keys:
+        fleet.table.take(key, Route(agent_id=key, kind="K", node_id=""))
+    assert fleet.after(30) == ["MessageSetAside OPEN"] * 11
+    commands = {each.command for each in firing(fleet.written)}
+    assert {"headwater redeliver a0", "headwater redeliver --all"} < commands
+    for key in keys:
+        fleet.table.take(key, None)
+    assert fleet.after(30) == ["MessageSetAside RESOLVED"] * 11
+
+
+def test_a_state_that_is_too_new_fires_until_a_node_has_it(fleet):
+    reason = "its state has version 2, and node 'p' knows versions up to 1"
+    fleet.table.take("a", Route(agent_id="a", kind="K", node_id="", reason=reason))
+    assert fleet.after(30) == ["StateTooNew OPEN"]
+    fleet.table.take("a", Route(agent_id="a", kind="K", node_id="q", epoch=1))
+    assert fleet.after(30) == ["StateTooNew RESOLVED"]
