@@ -12,8 +12,9 @@ from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.fleet.audit import audit
-from headwater.fleet.feed import Feed, Sender, SentRecord, decoded, partition_for
+from headwater.fleet.feed import Feed, Sender, decoded, partition_for
 from headwater.fleet.records import FailureEvent, FailureType, Severity
+from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.shared_consumer import SharedConsumer
 
 from .detector import Finding, Topic, topic_of
@@ -70,7 +71,7 @@ class FailureLog:
         self._feed = Feed(config, "recovery", via=via)
         self.sender = Sender(config)
         self._table = FailureTable()
-        self._sent: dict[Topic, tuple[FailureEvent, SentRecord]] = {}
+        self._sent: dict[Topic, tuple[FailureEvent, DeliveryReport]] = {}
 
     @property
     def ready(self) -> bool:

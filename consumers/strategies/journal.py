@@ -16,7 +16,7 @@ import msgspec
 from headwater.clock import wall_ms
 from headwater.errors import RetryableError, Unavailable
 from headwater.fleet.audit import audit
-from headwater.fleet.feed import Sender, SentRecord
+from headwater.fleet.feed import Sender
 from headwater.fleet.records import (
     FailureEvent,
     RecoveryItem,
@@ -26,6 +26,7 @@ from headwater.fleet.records import (
     StepState,
 )
 from headwater.fleet.sizes import RECORD_BYTES, fitting, json_bytes
+from headwater.kafka.delivery import DeliveryReport
 
 RECEIVED = "received"
 CLEARED = "cleared"
@@ -54,7 +55,7 @@ class RecoveryJournal:
         self._node_id = node_id
         self._clock = clock
         self._lock = threading.RLock()
-        self._unsettled: list[SentRecord] = []
+        self._unsettled: list[DeliveryReport] = []
         self._missing = False
         self.result = msgspec.structs.replace(result, handled_by=node_id)
 

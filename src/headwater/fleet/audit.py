@@ -11,8 +11,9 @@ from confluent_kafka import Message
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.components import agent_component
-from headwater.fleet.feed import Feed, Sender, SentRecord, decoded
+from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.records import AuditRecord
+from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.rewritten import in_first_order, is_copy
 
 _POLL_S = 0.5
@@ -41,7 +42,7 @@ def audit_record(
     )
 
 
-def audit(sender: Sender, actor: str, action: str, component: str, **fields: Any) -> SentRecord:
+def audit(sender: Sender, actor: str, action: str, component: str, **fields: Any) -> DeliveryReport:
     """Send an :func:`audit_record` without waiting for its acknowledgement."""
     record = audit_record(actor, action, component, **fields)
     return sender.send("audit", record.failure_id or component, record)

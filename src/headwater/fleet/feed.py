@@ -17,6 +17,7 @@ from headwater.config import Config
 from headwater.errors import Unavailable, UndecodableRecord, UnsupportedFormat
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
+from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.reader import Reader
 from headwater.kafka.shared_consumer import SharedConsumer
@@ -153,20 +154,20 @@ class Sender:
         self._timeout_s = config.send_timeout.total_seconds()
         self._producer = clients.LastingProducer(config, linger_ms=linger_ms)
 
-    def send(self, topic: str, key: str, record: Encodable | None, *, by: str = "") -> SentRecord:
+    def send(
+        self, topic: str, key: str, record: Encodable | None, *, by: str = ""
+    ) -> DeliveryReport:
         """Send a record, or a tombstone for None, without waiting. ``by`` selects the partition if
         the key does not.
         """
-        sent = SentRecord()
+        sent = DeliveryReport(f"writing to {topic}")
         value = None if record is None else record.encode()
         partition = partition_for(topic, by or key)
-        with mapped(f"writing to {topic}"):
-            self._producer.produce(
-                self._config.topic(topic), value, key.encode(), partition, sent.delivered
-            )
+        with mapped(sent.doing):
+            self._producer.produce(self._config.topic(topic), value, key.encode(), partition, sent)
         return sent
 
-    def settle(self, *sents: SentRecord) -> None:
+    def settle(self, *sents: DeliveryReport) -> None:
         """Wait until these are acknowledged. Raises their error, or :class:`Unavailable`."""
         deadline = time.monotonic() + self._timeout_s
         while not all(sent.done for sent in sents):
@@ -175,7 +176,7 @@ class Sender:
                 raise Unavailable(f"no acknowledgement in {self._timeout_s:g} s; try again")
         for sent in sents:
             if sent.error is not None:
-                raise to_headwater(sent.error, "writing to the fleet's topics")
+                raise sent.error
 
     def put(self, topic: str, key: str, record: Encodable | None, *, by: str = "") -> int:
         """Send a record, wait until it is acknowledged, and return its offset."""
@@ -200,23 +201,6 @@ class Sender:
     def disconnect(self) -> None:
         """End the producer's threads and connections."""
         self._producer.close()
-
-
-class SentRecord:
-    """A record that was sent: once ``done``, it has an ``error`` or an ``offset``."""
-
-    __slots__ = ("done", "error", "offset")
-
-    def __init__(self) -> None:
-        self.done = False
-        self.error: KafkaError | None = None
-        self.offset = -1
-
-    def delivered(self, error: KafkaError | None, message: Message) -> None:
-        """Librdkafka's delivery callback."""
-        self.error = error
-        self.offset = -1 if error is not None else message.offset() or 0
-        self.done = True
 
 
 def decoded(cls: Any, message: Message) -> Any | None:

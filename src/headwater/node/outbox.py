@@ -14,8 +14,9 @@ from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
 from headwater.fleet.directory import route_without_node
 from headwater.fleet.effects import unknown_effects_failure
-from headwater.fleet.feed import Sender, SentRecord
+from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
+from headwater.kafka.delivery import DeliveryReport
 from headwater.node.agent_slot import AgentSlot
 from headwater.state.ledger import RecordedEffect
 
@@ -34,7 +35,7 @@ class Outbox:
         self._node_id = lease.node_id
         self._incarnation = lease.incarnation
         self._lease_ms = lease.lease_ms
-        self._in_flight: deque[tuple[SentRecord, str, str, Any, str]] = deque(maxlen=_MOST)
+        self._in_flight: deque[tuple[DeliveryReport, str, str, Any, str]] = deque(maxlen=_MOST)
         self._routes: dict[str, Route] = {}
         self.address = ""
 
@@ -154,7 +155,7 @@ class Outbox:
             if not sent.done:
                 self._in_flight.append(entry)
             elif sent.error is not None:
-                log.warning("writing to %s failed, will be retried: %s", topic, sent.error.str())
+                log.warning("writing to %s failed, will be retried: %s", topic, sent.error)
                 # An older route must not follow a newer one of the same agent.
                 if topic != "routes" or self._routes.get(key) is record:
                     self._send(topic, key, record, by=by)
