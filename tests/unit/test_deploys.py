@@ -171,3 +171,20 @@ def test_a_message_is_delivered_again_once_for_each_time_that_it_was_set_aside()
         assert (list(harness.result("a")), harness.inbox("a")) == ([49, True], [])
 
     crash_at_every_point(scenario, Mistyped, retry=True)
+
+
+def test_an_upgrade_between_two_attempts_at_a_step_repeats_no_effect():
+    paid = []
+
+    class Paying(HostedAgent):
+        def step(self, agent):
+            with agent.effect("pay") as effect:
+                effect.run(paid.append, "once")
+            return Done(agent.state.task // (agent.state.task >= 100))
+
+    with Harness(Paying) as harness:
+        with pytest.raises(ZeroDivisionError):
+            harness.start("a", kind=Paying, task=49)
+        harness.deploy(type("Paying", (Paying,), {"migrations": Refund.migrations}))
+        harness.advance(0)
+        assert (harness.result("a"), paid) == (4900, ["once"])

@@ -24,7 +24,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.checkpoints import head_of, list_checkpoints
 from headwater.recovery.inboxes import unread_messages
 from headwater.state.compare import compare
-from headwater.state.ledger import LedgerEntries, RecordedEffect
+from headwater.state.ledger import LedgerEntries, RecordedEffect, divergence_of
 from headwater.state.life import CHILDREN, children_of, outcome_of, parent_of, wait_of
 from headwater.state.model import AgentState
 from headwater.state.runtime import RUNTIME
@@ -130,7 +130,8 @@ class AgentTabs:
         """The ledger: undecided effects first, then the newest."""
         found = LedgerEntries(self._shown.agent.document["tool_contexts"]).effects()
         found.sort(key=lambda effect: (effect.finished, -effect.began_at))
-        return self._rows([(effect, self._status(effect)) for effect in found])
+        rows = self._rows([(effect, self._status(effect)) for effect in found])
+        return rows | {"divergence_of": divergence_of}
 
     def _status(self, effect: RecordedEffect) -> str:
         if self._shown.version < self._head.version and not effect.finished:

@@ -16,6 +16,7 @@ from typing import Any, Self
 
 from headwater.agent.async_session import AsyncSession
 from headwater.agent.current import as_current
+from headwater.agent.owning import releasing
 from headwater.client import Client
 from headwater.client.arguments import wake_ids
 from headwater.client.migrations import upgrade_session
@@ -235,9 +236,8 @@ class Harness:
                 with as_current(session):
                     return await program(AsyncSession(session))
 
-            with as_current(session):
+            with releasing(session), as_current(session):
                 results.append(self._complete(run_async()) if is_async else program(session))
-            session.release()
 
         while not self._survives(attempt):
             pass

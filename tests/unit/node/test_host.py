@@ -56,6 +56,9 @@ class FakeSession:
     def _invalidate(self, error: HeadwaterError) -> None:
         self.ended = True
 
+    def _has_noted_calls(self):
+        return True
+
     def _on_message(self, notify):
         """None arrives."""
 
