@@ -39,6 +39,19 @@ APPS = "src/headwater/cli/apps.py"
 """Imports the apps for the type checker only."""
 
 
+FOLLOWERS = ("src/headwater/recovery/followed.py", "src/headwater/recovery/follower.py")
+"""They alone construct an `AgentLog`."""
+
+UNCLAIMED_WRITERS = tuple(
+    f"src/headwater/{name}.py"
+    for name in (
+        *("agent/append", "agent/inbox_writer", "agent/unclaimed", "shared"),
+        *("ext/_unclaimed", "ext/graph_threads/store", "ext/pydantic_ai/store"),
+    )
+)
+"""They leave pauses between attempts to `agent/group_commit.py`."""
+
+
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and full name of each absolute import, wherever in the module it stands."""
     for node in ast.walk(tree):
@@ -57,12 +70,23 @@ def long_functions(tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, f"{node.name} has {lines} lines, more than {FUNCTION_LINES}"
 
 
+def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each call that does the job of a mechanism in docs/architecture.md."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and path.startswith(("src/", "streams/", "consumers/")):
+            name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
+            if name == "AgentLog" and path not in FOLLOWERS:
+                yield node.lineno, "constructs an AgentLog: use FollowedAgent"
+            if name == "sleep" and path in UNCLAIMED_WRITERS:
+                yield node.lineno, "sleeps: use GroupCommit or repeat"
+
+
 def problems(path: str, source: str) -> Iterator[str]:
     """Everything that is wrong with the shape of one module; `path` is relative to the checkout."""
     if (count := source.count("\n")) > MODULE_LINES and path != CLIENT:
         yield f"{path}: has {count} lines, more than {MODULE_LINES}: split it"
     tree = ast.parse(source, path)
-    for line, problem in long_functions(tree):
+    for line, problem in (*long_functions(tree), *second_ways(path, tree)):
         yield f"{path}:{line}: {problem}"
     banned = [
         name

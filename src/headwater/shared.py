@@ -14,19 +14,18 @@ from __future__ import annotations
 import inspect
 import secrets
 import threading
-import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
 from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
+from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain
 from headwater.agent.transaction import Transaction
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.clock import back_offs, wall_ms
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import as_switch
 from headwater.config.levels import EVENTUAL
@@ -36,6 +35,7 @@ from headwater.errors import (
     ChangeRejected,
     ConfigError,
     Conflict,
+    HeadwaterError,
     InDoubt,
     OutcomeUnknown,
     RetryableError,
@@ -47,7 +47,7 @@ from headwater.recovery import Recovered
 from headwater.state.draft import StateView, plain
 from headwater.state.types import Types
 from headwater.state.views import MapView
-from headwater.threads import check_cancelled, in_thread
+from headwater.threads import in_thread
 
 VERSIONS = "headwater.versions"
 """The key in ``metadata`` that holds the version vectors of a shared state."""
@@ -58,8 +58,6 @@ SESSION = "shared"
 _RESOLVED = "+"
 """Ends the writer's name for the result of a resolver, which even that writer has not read."""
 
-_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.5
-_POLL_S = 0.05
 _RECENT = 16
 _IN_DOUBT = (
     "this write may be in the shared state, or not, because the brokers did not answer in time; "
@@ -253,19 +251,9 @@ def _put(data: MapView, name: str, value: Any) -> None:
         data[name] = value
 
 
-@dataclass(slots=True, eq=False)
-class _Write:
-    """One call of a writer: what it does to a draft, which may be done again, and its outcome."""
-
-    apply: Callable[[StateView, int], Any]
-    result: Any = None
-    error: BaseException | None = None
-    ended: threading.Event = field(default_factory=threading.Event)
-
-    def end(self, error: BaseException | None = None) -> None:
-        """Let the caller continue."""
-        self.error = error
-        self.ended.set()
+_Apply = Callable[[StateView, int], Any]
+"""What a write does to the draft of a version, which may be done again."""
+_Write = QueuedWrite[_Apply]
 
 
 class _Refused(Exception):
@@ -281,42 +269,34 @@ _working = threading.local()
 """``log`` is the :class:`SharedLog` whose writes this thread makes."""
 
 
-class SharedLog:
+class SharedLog(GroupCommit[_Apply]):
     """This process's writes to one shared state. Those that come while others are sent are made
     together, by one change.
     """
 
     def __init__(self, open_: Callable[[], UnclaimedSession], timeout_s: float) -> None:
+        super().__init__(timeout_s)
         self._open = open_
-        self._timeout_s = timeout_s
         self._session: UnclaimedSession | None = None
-        self._lock = threading.Lock()
-        self._waiting: list[_Write] = []
-        self._worker: threading.Thread | None = None
+        self._sent: dict[_Write, Any] = {}
+        """The writes of the change that may be in doubt, with their results."""
         self._awaited: SharedLog | None = None
         """The log to which the function of one of these writes is writing."""
 
     def write(self, apply: Callable[[StateView, int], T]) -> T:
         """Make a write, and return what ``apply`` returned, once it is in the log."""
-        write, caller = _Write(apply), getattr(_working, "log", None)
+        if self._session is not None:
+            self._session._check_blocked()  # a forked process does not have the worker
+        caller = getattr(_working, "log", None)
         try:
             if caller is not None:
                 caller._awaited = self
                 self._check_not_awaiting(caller)
-            self._queue(write)
-            while not write.ended.wait(_POLL_S):
-                check_cancelled()
-        except BaseException:
-            with self._lock, suppress(ValueError):  # it was sent
-                self._waiting.remove(write)
-            raise
+            result: T = self._write_all([apply], _start_worker)[0]
+            return result
         finally:
             if caller is not None:
                 caller._awaited = None
-        if write.error is not None:
-            raise write.error
-        result: T = write.result
-        return result
 
     def _check_not_awaiting(self, caller: SharedLog) -> None:
         log: SharedLog | None = self
@@ -328,94 +308,78 @@ class SharedLog:
                 )
             log = log._awaited
 
-    def _queue(self, write: _Write) -> None:
-        with self._lock:
-            self._waiting.append(write)
-            if self._worker is None or not self._worker.is_alive():
-                # A thread of its own: neither a signal nor a cancelled task ends others' writes.
-                self._worker = threading.Thread(
-                    target=self._work, name="headwater-shared", daemon=True
-                )
-                self._worker.start()
+    def _contention_s(self) -> float:
+        return 0.0 if self._session is None else self._session._appender.contention_s()
 
-    def _work(self) -> None:
+    def _give_up(self, write: _Write, error: HeadwaterError | None) -> Exception | None:
+        if error is not None and write in self._sent:
+            return _in_doubt(error)
+        if isinstance(error, Conflict | InDoubt):
+            return Unavailable(f"{error}, for {self._timeout_s:g} s now")
+        return error
+
+    def _commit(self, batch: Sequence[_Write]) -> None:
         _working.log = self
-        while True:
-            with self._lock:
-                batch, self._waiting = self._waiting, []
-                if not batch:
-                    self._worker = None
-                    return
-            self._finish(batch)
-
-    def _finish(self, batch: Sequence[_Write]) -> None:
-        """Make these writes, and let each caller continue."""
-        parts = deque([batch])
-        while parts:
-            parts.extendleft(reversed(self._attempt(parts.popleft())))
-
-    def _attempt(self, batch: Sequence[_Write]) -> list[Sequence[_Write]]:
-        """Make these writes by one change, or return the parts that need a change each."""
-        failure = None
         try:
-            self._publish(batch)
-        except _Refused as refused:
-            if refused.index:  # it saw the writes before it, which may never count like this
-                return [batch[: refused.index], batch[refused.index :]]
-            batch[0].end(refused.error)
-            return [batch[1:]] if batch[1:] else []
-        except BaseException as error:  # noqa: BLE001 - the callers have to know
-            if len(batch) > 1 and isinstance(error, TerminalError):
-                return [[write] for write in batch]  # one may have made the state too large
-            failure = error
-        for write in batch:
-            write.end(failure)
-        return []
+            if self._session is not None and self._session._is_in_doubt:
+                self._session.flush()  # raises Conflict if the change does not count
+                self._acknowledge()
+            else:
+                self._publish(batch)
+        except RetryableError as error:  # also while a restore owns the state
+            if isinstance(error, OutcomeUnknown):
+                for write in self._sent:
+                    write.end(error=_in_doubt(error))
+            if self._session is None or not self._session._is_in_doubt:
+                self._sent = {}
+            raise TryAgain(error) from error
 
     def _publish(self, batch: Sequence[_Write]) -> None:
-        """Make one change of all these writes, again and again until it is the first in the log."""
-        deadline = time.monotonic() + self._timeout_s
-        pauses = back_offs(_PAUSE_S, _LONGEST_PAUSE_S)
-        sent = False
-        while True:
-            try:
-                # What is in doubt may be an earlier batch, whose callers have an error.
-                if self._settle() and sent:
-                    return
-                sent = True
-                self._send(batch)
+        """Make one change of these writes, or of those before the first whose function raises."""
+        try:
+            self._send(batch)
+        except _Refused as refused:
+            if refused.index:  # it saw the writes before it, which may never count like this
+                self._publish(batch[: refused.index])
+            else:
+                batch[0].end(error=refused.error)
+        except TerminalError as error:
+            if self._session is None or self._session._is_in_doubt:
+                raise
+            if len(batch) == 1:
+                batch[0].end(error=error)
                 return
-            except Conflict as conflict:
-                if sent and isinstance(conflict, OutcomeUnknown):
-                    raise InDoubt(_IN_DOUBT) from conflict
-                sent = False
-                if time.monotonic() > deadline:
-                    raise Unavailable(f"{conflict}, for {self._timeout_s:g} s now") from conflict
-            except RetryableError as error:  # as while a restore owns the state
-                sent = sent and self._session is not None and self._session._is_in_doubt
-                if time.monotonic() > deadline:
-                    if sent:
-                        raise InDoubt(_IN_DOUBT) from error
-                    raise
-                time.sleep(next(pauses))
+            for write in batch:  # one may have made the state too large
+                self._publish([write])
+        else:
+            self._acknowledge()
 
-    def _settle(self) -> bool:
-        """Whether a change was in doubt, and counts. :class:`Conflict` if it does not."""
-        if self._session is None or not self._session._is_in_doubt:
-            return False
-        self._session.flush()
-        return True
-
-    def _send(self, batch: Iterable[_Write]) -> None:
+    def _send(self, batch: Sequence[_Write]) -> None:
         session = self._session = self._session or self._open()
-        session._shows_newer = False
+        session._shows_newer, self._sent = False, {}
+        session._catch_up()
         with session.change(level=EVENTUAL) as state:
             state.status = SESSION
-            for index, write in enumerate(batch):
+            for index, each in enumerate(batch):
                 try:
-                    write.result = write.apply(state, session.version + 1)
+                    self._sent[each] = each.write(state, session.version + 1)
                 except BaseException as error:  # whatever the caller's function raises
                     raise _Refused(index, error) from error
+
+    def _acknowledge(self) -> None:
+        sent, self._sent = self._sent, {}
+        for write, result in sent.items():
+            write.end(result)
+
+
+def _start_worker(work: Callable[[], None]) -> None:
+    threading.Thread(target=work, name="headwater-shared", daemon=True).start()
+
+
+def _in_doubt(cause: HeadwaterError) -> InDoubt:
+    error = InDoubt(_IN_DOUBT)
+    error.__cause__ = cause
+    return error
 
 
 class SharedState:

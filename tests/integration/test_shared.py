@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from headwater import Client, Config
+from headwater.agent.barriers import Barriers
+from headwater.agent.inbox_writer import InboxWriter
+from headwater.agent.inboxes import new_message
+from headwater.clock import wall_ms
+from headwater.ext._unclaimed import update
 from headwater.shared import MULTI_VALUE
+from tests.support.at_once import at_once
 from tests.support.processes import programs
 from tests.support.shared import UPDATES
 
@@ -34,6 +41,23 @@ def test_no_update_is_lost_or_made_twice(hw: Client, config: Config, tmp_path: P
     assert state.read() == {"n": 100 + 2 * UPDATES + 9, "p0": UPDATES, "p1": UPDATES, "p2": 9}
     assert found.version < state.read()["n"]  # a process makes the writes of its threads together
     assert not found.head.owned
+
+
+def test_equal_writes_of_one_connection_each_count(hw, monkeypatch):
+    """Under one session id, and in one millisecond."""
+    now_ms = wall_ms()
+    monkeypatch.setattr("headwater.agent.append.wall_ms", lambda: now_ms)
+
+    def count(state):
+        state.data["n"] = state.data.get("n", 0) + 1
+        return state.data["n"]
+
+    assert sorted(at_once([partial(update, hw, "equal", count)] * 12)) == list(range(1, 13))
+    context = hw._context
+    message = new_message(context.recovery.types, "same", "", None, "", now_ms)
+    writers = [InboxWriter(context, Barriers(context), "equal") for _ in range(6)]
+    ids = at_once([partial(each.send, message, None) for each in writers])
+    assert sorted(ids) == [each.id for each in hw.inbox("equal")]
 
 
 def test_concurrent_writes_of_two_connections(hw: Client, other: Client) -> None:

@@ -72,6 +72,8 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
         ("src/headwater/x.py", "def f():\n    from streams import z\n", "imports streams.z"),
         ("streams/x.py", "x = 1\n" * 701, "has 701 lines"),
         ("consumers/x.py", "def f():\n" + "    x = 1\n" * 70, "f has 71 lines"),
+        ("src/headwater/client/x.py", "log = AgentLog(recovery)\n", "use FollowedAgent"),
+        ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),
     ],
 )
 def test_layout_check_finds(path: str, source: str, problem: str) -> None:

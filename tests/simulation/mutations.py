@@ -74,12 +74,8 @@ _ALL = (
         name="deleted-under-a-session",
         # A session that was quiet reports a change that was made as an error for good: it reads on
         # where events have been deleted meanwhile.
-        module="headwater.agent.ownlog",
-        replace={
-            "        except Unprovable:\n            return self._renew(chain_hash, offset)\n": (
-                "        except ZeroDivisionError:\n            return None\n"
-            )
-        },
+        module="headwater.recovery.followed",
+        replace={"with suppress(Unprovable):  # the next": "with suppress():  # the next"},
         seeds=10,
         only=("retention",),
     ),
@@ -376,7 +372,7 @@ _ALL = (
         name="send-not-read-back",
         # A send is acknowledged although a rival's record came first.
         module="headwater.agent.inbox_writer",
-        replace={"return self._copy.successor == sent.hash": "return True"},
+        replace={"        return is_admitted\n": "        return True\n"},
         seeds=40,
         only=("messages", "slow"),
     ),

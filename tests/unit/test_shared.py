@@ -16,7 +16,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.agent import ownlog
-from headwater.errors import ChangeRejected, ConfigError, Conflict, InDoubt, TooLarge, Unavailable
+from headwater.errors import (
+    ChangeRejected,
+    ConfigError,
+    Conflict,
+    InDoubt,
+    TooLarge,
+    Unavailable,
+    Unprovable,
+)
 from headwater.recovery.agent_log import AgentLog
 from headwater.shared import (
     LAST_WRITER_WINS,
@@ -352,17 +360,19 @@ def test_a_write_after_a_deletion_that_was_not_seen_is_concurrent(board: Open) -
 def test_a_write_whose_outcome_the_log_no_longer_tells_is_not_made_again(
     board: Open, process: MemoryProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Others have written since, and the records between are too many to read."""
+    """Others have written since, and the records between were deleted."""
     ann, bob = board("ann", timeout_s=0.5), board("bob", timeout_s=0.5)
     ann.write(n=0)
     read = AgentLog.read_through
-    failed: list[int] = []
+    failed: list[AgentLog] = []
 
     def read_late(follower: AgentLog, offset: int, own: Any) -> Any:
         if not failed:
-            failed.append(offset)
+            failed.append(follower)
             bob.write(topic="t")
             raise Unavailable("no answer")
+        if follower in failed:
+            raise Unprovable("deleted")
         return read(follower, offset, own)
 
     monkeypatch.setattr(AgentLog, "read_through", read_late)

@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 import secrets
+import time
+from contextlib import closing
 
 from headwater.agent.claim import Claimant
+from headwater.agent.context import Context
+from headwater.agent.large import in_one_record
 from headwater.agent.lease import INCARNATION_BYTES, Lease
-from headwater.agent.pending import Flight, Pending
+from headwater.agent.ownlog import HeadFollower
+from headwater.agent.pending import Delivery, Flight, Pending
+from headwater.agent.publisher import NOT_SENT
+from headwater.clock import wall_ms
+from headwater.errors import InDoubt
+from headwater.kafka.errors import to_headwater
 from headwater.log.chain import record_digest
-from headwater.log.fold import Head
-from headwater.log.records import Encoder
+from headwater.log.fold import Admission, Head
+from headwater.log.records import Encoder, StateChange
+from headwater.recovery.followed import FollowedAgent
+from headwater.threads import current_caller
 
-CONNECTION_BYTES = 8
+_LONGEST_CONTENTION_S = 4.0
+_CONNECTION_BYTES = 8
 """How much of the incarnation in such a record is its connection's; the rest is random."""
 
 
@@ -38,7 +50,7 @@ class AttemptEncoder:
         return Flight(self._lease, -1).add(digest, head.version + 1), value
 
     def _new_encoder(self, epoch: int) -> Encoder:
-        unique = secrets.token_bytes(INCARNATION_BYTES - CONNECTION_BYTES)
+        unique = secrets.token_bytes(INCARNATION_BYTES - _CONNECTION_BYTES)
         return Encoder(
             agent_id=self._who.agent_id,
             epoch=epoch,
@@ -46,6 +58,107 @@ class AttemptEncoder:
             session_id=self._who.session_id,
             request_id=self._who.request_id,
             node_id=self._lease.node_id,
-            incarnation=self._lease.incarnation[:CONNECTION_BYTES] + unique,
+            incarnation=self._lease.incarnation[:_CONNECTION_BYTES] + unique,
             lease_ms=0,
         )
+
+
+class Appender(FollowedAgent):
+    """Appends to an agent without an owner, one record at a time: :meth:`append`, then
+    :meth:`outcome`. ``patience_s`` is how long an acknowledgement may take.
+
+    ``sent`` is noted before it is sent, and stays until the caller clears it. So after an exception
+    at any instruction, the same caller or another one can ask for its outcome.
+    """
+
+    def __init__(self, context: Context, who: Claimant, patience_s: float) -> None:
+        super().__init__(context.recovery, who.agent_id)
+        self._context = context
+        self._patience_s = patience_s
+        self._encoder = AttemptEncoder(context.lease, who)
+        self.sent: Pending | None = None
+        self._base = self.head, 0
+        """The head that it extends, and where the records after that begin."""
+        self._has_gap = False
+        """Whether a recovery has taken the place of some of these records."""
+        self._refused_at: dict[bytes, int] = {}
+        self._sent_s, self._round_trip_s, self._contention_s = 0.0, 0.05, 0.0
+
+    def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> Pending:
+        """Send a record that extends the head. After one of Headwater's errors it was not sent."""
+        context = self._context
+        patch = in_one_record(context, self._agent_id, patch, block=True)
+        self._check_open()
+        pending, value = self._encoder.extend(self.head, kind, patch, now_ms or wall_ms())
+        pending.caller, pending.awaited = current_caller(), True
+        self._base, self._has_gap = (self.head, self.next_offset), False
+        self._sent_s, self.sent = time.monotonic(), pending
+        try:
+            headers, report = context.causality.stamp(self.partition, pending)
+            key = self._agent_id.encode()
+            context.publisher.send(self.partition, key, value, report, True, headers)
+        except NOT_SENT:
+            self.sent = None
+            raise
+        return pending
+
+    def outcome(self) -> bool | None:
+        """Read the log through the record: True if it is admitted, False if it is refused, None if
+        the log no longer tells. Raises :class:`InDoubt` if it is not acknowledged.
+        """
+        assert self.sent is not None
+        admitted = self._read_back(self.sent, self.sent)
+        self._round_trip_s = min(time.monotonic() - self._sent_s, 2 * self._round_trip_s + 0.001)
+        return admitted
+
+    def resolve(self) -> bool | None:
+        """:meth:`outcome` of a record that may still be on its way, or lost: send one that changes
+        nothing but extends the same head, and see in the log which of the two came first.
+        """
+        assert self.sent is not None
+        rival, value = self._encoder.extend(self._base[0], "CHECKPOINT", b"", wall_ms())
+        self._context.publisher.send(self.partition, self._agent_id.encode(), value, rival)
+        return self._read_back(self.sent, rival)
+
+    def _read_back(self, sent: Pending, last: Pending) -> bool | None:
+        self._context.publisher.wait(lambda: last.delivery is not Delivery.SENT, self._patience_s)
+        if last.report is None:
+            cause = None if last.error is None else to_headwater(last.error, "sending a record")
+            raise InDoubt(f"agent {self._agent_id!r}: a record was not acknowledged") from cause
+        self.read_through(last.offset, last.report)
+        self._context.causality.saw(self.partition, last.offset + 1)
+        if not self._has_gap:
+            sent.dropped = not sent.settled
+        return sent.settled or (False if sent.dropped else None)
+
+    def recover(self, until: int | None = None) -> None:
+        """Before it begins anew, look for the record among those that this skips."""
+        self.is_loaded, self._has_gap, sent = False, True, self.sent
+        if sent is not None and until is not None and not (sent.settled or sent.dropped):
+            head, start = self._base
+            with closing(HeadFollower(self._context, head, self.partition, start)) as heads:
+                passes = heads.passes(sent, until - 1)
+            sent.settled, sent.dropped = passes is True, passes is False
+        super().recover(until)
+
+    def contention_s(self) -> float:
+        """The time in which each connection that has recently lost a compare-and-set can have its
+        turn; 0 if there is none.
+        """
+        if self._refused_at:
+            now_ms, within_ms = wall_ms(), 1000 * (1 + 2 * self._contention_s)
+            refused = self._refused_at.items()
+            self._refused_at = {who: at for who, at in refused if abs(now_ms - at) < within_ms}
+            needed_s = 3 * len(self._refused_at) * self._round_trip_s
+            self._contention_s = min(_LONGEST_CONTENTION_S, needed_s)
+        return self._contention_s
+
+    def _note(self, change: StateChange, admission: Admission) -> None:
+        if admission is Admission.ADMITTED:
+            if self.sent is not None and change.digest == self.sent.hash:
+                self.sent.settled = True
+        elif admission in (Admission.CONFLICT, Admission.STALE):
+            self._refused_at[change.incarnation[:_CONNECTION_BYTES]] = change.created_at
+
+    def _check_open(self) -> None:
+        """Raise if nothing may be sent any more: writing parts can take long."""

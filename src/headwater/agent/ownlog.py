@@ -4,25 +4,27 @@ from __future__ import annotations
 
 from headwater.agent.context import Context
 from headwater.agent.pending import Pending
-from headwater.errors import Unprovable
 from headwater.log.fastpath import MovingHead
-from headwater.log.fold import Admission, Head, admit, advance
-from headwater.log.records import parse
-from headwater.recovery.agent_log import AgentLog
+from headwater.log.fold import Head, advance
+from headwater.log.records import StateChange, parse
+from headwater.recovery.followed import FollowedAgent
 
 _FAR = 20_000
 """Records after which the index is asked for a later head, instead of reading them all."""
 
 
-class HeadFollower:
-    """Follows an agent's head from a known one on, and tells which records its chain holds."""
+class HeadFollower(FollowedAgent):
+    """Follows an agent's head from a known one on, and tells which records its chain holds. It
+    subscribes to the log only once there is something to read.
+    """
 
     def __init__(self, context: Context, head: Head, partition: int, start: int) -> None:
-        self._recovery = context.recovery
-        self._partition = partition
-        self._next_offset = start
-        self._log: AgentLog | None = None
+        super().__init__(context.recovery, head.agent_id)
+        self.partition, self.next_offset, self.is_loaded = partition, start, True
         self._moving = MovingHead(head)
+        self._sought = b"", 0
+        """The hash and the offset that :meth:`passes` was asked about."""
+        self._passed: bool | None = False
 
     @property
     def head(self) -> Head:
@@ -36,52 +38,36 @@ class HeadFollower:
         Where records before ``offset`` were deleted, or are very many, snapshots lead there. They
         cannot tell, which gives None, if several other records have come since.
         """
-        chain_hash, own = pending.hash, pending.report if pending.offset == offset else None
-        if offset - self._next_offset > _FAR:
-            return self._renew(chain_hash, offset)
+        self._sought, self._passed = (pending.hash, offset), False
+        own = pending.report if pending.offset == offset else None
         # All in-sync replicas have a reported record, so only what precedes it has to be read.
         value = None if own is None else own.value()
-        try:
-            passed = self._read(chain_hash, offset + 1 if value is None else offset)
-        except Unprovable:
-            return self._renew(chain_hash, offset)
-        if value is not None:
+        last = offset if value is None else offset - 1
+        if offset - self.next_offset > _FAR or not self.is_loaded:
+            self.recover()
+        elif self.next_offset <= last:
+            self.read_through(last)
+        if value is not None and self.next_offset <= offset:
             self._take_own(value, offset)
-        self._next_offset = offset + 1
-        return passed or self._moving.hash == chain_hash
+        return self._moving.hash == pending.hash or self._passed
 
-    def _read(self, chain_hash: bytes, until: int) -> bool:
-        """Take in the records below ``until``; whether one of them made ``chain_hash``."""
-        if until <= self._next_offset:
-            return False
-        if self._log is None:
-            agent_id = self.head.agent_id
-            self._log = AgentLog(self._recovery, agent_id, self._partition, self._next_offset)
-        passed = False
-        for _, change in self._log.read_through(until - 1):
-            if admit(self.head, change) is Admission.ADMITTED:
-                self._moving = MovingHead(advance(self.head, change))
-                passed |= self._moving.hash == chain_hash
-        return passed
+    def _take(self, change: StateChange, offset: int) -> None:
+        self._moving = MovingHead(advance(self.head, change))
+        self._passed = self._passed or self._moving.hash == self._sought[0]
 
     def _take_own(self, value: bytes, offset: int) -> None:
         if self._moving.extend(value) is None:
-            key = self.head.agent_id.encode()
+            key = self._agent_id.encode()
             self._moving.take(parse(key, value, self._recovery.skips), value)
         if self._log is not None and self._log.subscription.next_offset == offset:
             self._log.subscription.next_offset += 1  # or it would be decoded, as a repetition
+        self.next_offset = offset + 1
 
-    def _renew(self, chain_hash: bytes, offset: int) -> bool | None:
+    def recover(self, until: int | None = None) -> None:
+        """Begin anew, with the record that is sought."""
         self.close()
-        known = self.head
-        recovered = self._recovery.look(known.agent_id, until=offset + 1)
-        self._moving, self._next_offset = MovingHead(recovered.head), recovered.next_offset
-        if self.head.hash == chain_hash:
-            return True
-        return False if self.head.sequence <= known.sequence + 1 else None
-
-    def close(self) -> None:
-        """Stop following."""
-        if self._log is not None:
-            self._log.close()
-            self._log = None
+        found = self._recovery.look(self._agent_id, until=self._sought[1] + 1)
+        if not self._passed and found.head.sequence > self.head.sequence + 1:
+            self._passed = None
+        self._moving, self.next_offset = MovingHead(found.head), found.next_offset
+        self.is_loaded = True

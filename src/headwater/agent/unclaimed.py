@@ -6,19 +6,15 @@ from __future__ import annotations
 
 import time
 from typing import NoReturn
-
-from confluent_kafka import Message
+from weakref import proxy
 
 from headwater._compat import former_members
-from headwater.agent.append import AttemptEncoder
+from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
-from headwater.agent.large import in_one_record
 from headwater.agent.notes import Metadata, new_note
-from headwater.agent.ownlog import HeadFollower
-from headwater.agent.pending import Delivery, Pending
-from headwater.agent.publisher import NOT_SENT
+from headwater.agent.pending import Pending
 from headwater.agent.unreported import OutcomeReport
 from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
@@ -35,18 +31,35 @@ from headwater.errors import (
     SessionClosed,
     TooLarge,
     Unavailable,
-    Unprovable,
 )
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.fold import VERSIONED, Admission, Agent, Head, admit, advance, fold
+from headwater.log.fold import VERSIONED, Agent, advance, fold
 from headwater.log.notes import encode_note
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered
-from headwater.recovery.agent_log import AgentLog
 from headwater.recovery.travel import Moment
 from headwater.state.draft import StateView
 from headwater.state.model import AgentState, state_hash
 from headwater.threads import Caller, current_caller
+
+
+class _SessionAppender(Appender):
+    """Leaves folding to its session, whose drafts change the same document."""
+
+    def __init__(self, session: UnclaimedSession) -> None:
+        super().__init__(session._context, session._who, session._patience_s)
+        self._session: UnclaimedSession = proxy(session)  # one that is dropped stops following
+        super().adopt(session.recovered)
+
+    def adopt(self, found: Recovered) -> None:
+        self._session._begin_at(found)
+        super().adopt(found)
+
+    def _take(self, change: StateChange, offset: int) -> None:
+        self._session._take(change, offset)
+
+    def _check_open(self) -> None:
+        self._session._check_blocked()
 
 
 @former_members
@@ -54,29 +67,25 @@ class UnclaimedSession(WritingSession):
     """One agent that no one owns; of several changes the first in the log wins. Made by
     ``connection.agent(..., claim=None)``.
 
-    As in an owner's session, an exception may end any method at any instruction. A change is noted
-    before it is sent, and ``_behind`` is set while the log is taken in. Each call keeps the turn
-    until it has read the log up to its event.
+    As in an owner's session, an exception may end any method at any instruction. Each call keeps
+    the turn until it has read the log up to its event.
     """
 
     def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
         super().__init__(context, who, recovered)
         self._barriers = Barriers(context)
-        self._encoder = AttemptEncoder(context.lease, who)
-        self._sent: Pending | None = None
-        """The event whose outcome is not known yet; its draft can still be taken back."""
-        self._base: tuple[Head, int] = recovered.head, recovered.next_offset
-        """The head that it extends, and where the records after that begin."""
-        self._agent: Agent = recovered.agent
-        self._log = self._log_behind(recovered)
-        self._behind = False
+        self._appender = _SessionAppender(self)
         self._shows_newer = True
         """Whether a conflict has a copy of the state; a caller that only retries needs none."""
 
-    def _log_behind(self, recovered: Recovered) -> AgentLog:
-        return AgentLog(
-            self._context.recovery, self.agent_id, self._partition, recovered.next_offset
-        )
+    @property
+    def _agent(self) -> Agent:
+        return self._appender.agent
+
+    @property
+    def _sent(self) -> Pending | None:
+        """The event whose outcome is not known yet; its draft can still be taken back."""
+        return self._appender.sent
 
     @property
     def exists(self) -> bool:
@@ -112,8 +121,14 @@ class UnclaimedSession(WritingSession):
         self._settle_all()
         deadline_s = time.monotonic() + self._context.config.read_timeout.total_seconds()
         barrier = self._barriers.append(self._partition, deadline_s)
-        self._read_through(barrier.offset, barrier.message)
+        self._appender.read_through(barrier.offset, barrier.message)
         return self._agent.head.hash != before
+
+    def _catch_up(self) -> None:
+        """Take in what has arrived. Unlike :meth:`refresh`, it costs no round trip."""
+        with self._turn():
+            self._prepare()
+            self._appender.read_arrived(block=True)
 
     def _validate(self, cause: BaseException | None = None) -> None:
         """Raise :class:`Conflict` if a caller that sends nothing has decided from a stale copy."""
@@ -127,7 +142,7 @@ class UnclaimedSession(WritingSession):
         if patch is None:
             self._validate()
         else:
-            self._settle(self._send("CHANGE", patch, True), level)
+            self._settle(self._appender.append("CHANGE", patch), level)
 
     def _send_checkpoint(
         self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
@@ -137,7 +152,7 @@ class UnclaimedSession(WritingSession):
         head, now_ms = self._agent.head, wall_ms()
         digest = state_hash(self.agent_id, self._document)
         note = new_note(type_, label, metadata, head.version, digest, self_contained)
-        pending = self._send("CHECKPOINT", encode_note(note), True, now_ms)
+        pending = self._appender.append("CHECKPOINT", encode_note(note), now_ms)
         return self._made(note, head.version, head.sequence + 1, pending.hash, now_ms), pending
 
     def _level_of(self, level: LevelLike | None, wait: bool | None = None) -> Level:
@@ -154,7 +169,7 @@ class UnclaimedSession(WritingSession):
     @property
     def _needs_settling(self) -> bool:
         """Whether :meth:`_begin` would refuse, or read the log first."""
-        undecided = self._sent is not None or self._behind
+        undecided = self._sent is not None or not self._appender.is_loaded
         return self._blocked is not None or undecided or self._agent.head.owned
 
     @property
@@ -188,8 +203,8 @@ class UnclaimedSession(WritingSession):
             raise self._in_doubt()
         self._unreported.forget(caller)
         self._settle_all()
-        if self._behind or self._agent.head.owned:
-            self._recover()
+        if not self._appender.is_loaded or self._agent.head.owned:
+            self._appender.recover()
         if self._agent.head.owned:
             raise self._owned()
 
@@ -227,65 +242,38 @@ class UnclaimedSession(WritingSession):
         """Send the draft; it can be taken back until its outcome is known."""
         patch = self._seal()
         if patch is not None:
-            return self._send("CHANGE", patch, block)
+            return self._appender.append("CHANGE", patch)
         self._close_draft()
         return None
 
-    def _send(self, kind: str, patch: bytes, block: bool, now_ms: int | None = None) -> Pending:
-        """Send an event that extends the newest head."""
-        patch = in_one_record(self._context, self.agent_id, patch, block=block)
-        self._check_blocked()
-        head = self._agent.head
-        pending, value = self._encoder.extend(head, kind, patch, now_ms or wall_ms())
-        pending.caller, pending.awaited = current_caller(), True
-        self._base = head, self._log.next_offset
-        self._sent = pending
-        try:
-            headers, report = self._causality.stamp(self._partition, pending)
-            self._context.publisher.send(self._partition, self._key, value, report, block, headers)
-        except NOT_SENT:
-            self._sent = None
-            raise
-        return pending
-
     def _settle(self, pending: Pending, level: Level) -> None:
         """Wait for the event's acknowledgement, and read the log through it."""
-        self._await_acknowledged(pending)
         try:
-            self._read_through(pending.offset, pending.report)
-        except Unavailable as error:  # which would mean that nothing was sent
+            self._appender.outcome()
+        except (InDoubt, Unavailable) as error:  # the latter would mean that nothing was sent
             raise self._in_doubt() from error
+        self._conclude()
         self._deliver(OutcomeReport(current_caller(), [pending]))
-        self._causality.saw(self._partition, pending.offset + 1)
-
-    def _await_acknowledged(self, pending: Pending) -> None:
-        wait = self._context.publisher.wait
-        wait(lambda: pending.delivery is not Delivery.SENT, self._patience_s)
-        if pending.delivery is not Delivery.UNPROVEN:  # without a lease nothing better comes
-            raise self._in_doubt()
 
     def _settle_all(self) -> None:
-        """Where a change is in doubt: send a record that changes nothing but extends the same head,
-        and see in the log which of the two came first.
-        """
         self._check_blocked()
-        if self._sent is None:
-            self._abandon()  # which an exception may have left open
-            return
-        self._unreported.abandon(self._sent)
-        rival, value = self._encoder.extend(self._base[0], "CHECKPOINT", b"", wall_ms())
-        self._context.publisher.send(self._partition, self._key, value, rival)
-        try:
-            self._await_acknowledged(rival)
-        except InDoubt as error:
-            if self._sent.caller is current_caller():
-                raise
-            raise Unavailable(
-                f"agent {self.agent_id!r}: the brokers do not answer, and an earlier change is "
-                "undecided; this call did nothing: try again"
-            ) from error
-        self._read_through(rival.offset, rival.report)
-        self._causality.saw(self._partition, rival.offset + 1)
+        if (sent := self._sent) is not None:
+            self._unreported.abandon(sent)
+            try:
+                self._appender.resolve()
+            except InDoubt as error:
+                if sent.caller is current_caller():
+                    raise self._in_doubt() from error
+                raise Unavailable(
+                    f"agent {self.agent_id!r}: the brokers do not answer, and an earlier change is "
+                    "undecided; this call did nothing: try again"
+                ) from error
+        self._conclude()
+
+    def _conclude(self) -> None:
+        """Nothing is in doubt. A draft that is still open does not count."""
+        self._abandon()
+        self._appender.sent = None
 
     def _error_of(self, report: OutcomeReport) -> HeadwaterError | None:
         if all(pending.settled for pending in report.records):
@@ -298,33 +286,12 @@ class UnclaimedSession(WritingSession):
             self.copy(),
         )
 
-    def _read_through(self, offset: int, own: Message | None) -> None:
-        """Take in the log up to ``offset``, and note the outcome of the event that was sent."""
-        if self._behind:
-            self._renew(offset)
-            return
-        self._behind = True
-        try:
-            for at, change in self._log.read_through(offset, own):
-                if admit(self._agent.head, change) is Admission.ADMITTED:
-                    self._take(change, at)
-        except Unprovable:
-            self._renew(offset)
-            return
-        self._abandon()
-        if self._sent is not None:
-            self._sent.dropped = not self._sent.settled
-        self._sent, self._behind = None, False
-
     def _take(self, change: StateChange, offset: int) -> None:
         """Take in the admitted record at ``offset``."""
-        following = advance(self._agent.head, change)
-        if self._sent is not None and following.hash == self._sent.hash:
-            self._sent.settled = True
-            if self._open:
-                self._agent.head = following
-                self._close_draft()  # its draft stays
-                return
+        if self._open and self._sent is not None and change.digest == self._sent.hash:
+            self._agent.head = advance(self._agent.head, change)
+            self._close_draft()  # its draft stays
+            return
         self._abandon()
         self._causality.recovered(self._partition, offset + 1)
         change = self._context.recovery.joined(self._agent.head, change, offset)
@@ -338,29 +305,11 @@ class UnclaimedSession(WritingSession):
         elif change.kind in VERSIONED:
             self._install(self._document, self._size_bytes + len(change.patch))
 
-    def _renew(self, offset: int) -> None:
-        """:meth:`_read_through` from anew: an exception ended it early, or events that this session
-        has not read yet were deleted.
-        """
-        if self._sent is not None and not self._sent.settled:
-            heads = HeadFollower(self._context, self._base[0], self._partition, self._base[1])
-            try:
-                passes = heads.passes(self._sent, offset)
-            finally:
-                heads.close()
-            self._sent.settled, self._sent.dropped = passes is True, passes is False
-        self._recover(offset + 1)
-
-    def _recover(self, until: int | None = None) -> None:
-        """Recover the agent anew, as of the end of the log or of the record before ``until``."""
-        self._behind = True
-        recovered = self._context.recovery.look(self.agent_id, until=until)
+    def _begin_at(self, recovered: Recovered) -> None:
+        """The agent was recovered anew."""
         self._causality.recovered(self._partition, recovered.next_offset)
-        before, self._log = self._log, self._log_behind(recovered)
-        before.close()
-        self._agent = recovered.agent
         self._install(recovered.agent.document)
-        self._sent, self._behind, self._folding = None, False, False
+        self._folding = False
 
     def _conflict(self) -> HeadwaterError:
         if self._agent.head.owned:
@@ -392,4 +341,4 @@ class UnclaimedSession(WritingSession):
         if self._blocked is None:
             self._blocked = SessionClosed(f"agent {self.agent_id!r}: this session has ended")
             self._inbox.close()
-            self._log.close()
+            self._appender.close()

@@ -8,18 +8,20 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 from headwater.agent.context import Context
 from headwater.client.lives import present_route
-from headwater.errors import AgentFailed, AgentNotFound, ResultTimeout, Unavailable, Unprovable
+from headwater.errors import AgentFailed, AgentNotFound, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
-from headwater.log.fold import PATCHING
-from headwater.recovery.agent_log import AgentLog
+from headwater.log.fold import PATCHING, Agent, advance
+from headwater.log.records import StateChange
+from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, outcome_of, start_of, wait_of
-from headwater.state.model import Document
+from headwater.state.model import Document, new_document
 from headwater.text import utc
 from headwater.threads import check_cancelled, in_thread, waker
 
@@ -29,27 +31,30 @@ _PACE_S = 0.01
 """The changes of a busy agent are read together."""
 
 
-class ResultWatch:
-    """One wait for a result. ``check`` raises once the client is closed."""
+class ResultWatch(FollowedAgent):
+    """One wait for a result, which keeps only the agent's head. ``check`` raises once the client is
+    closed.
+    """
 
     def __init__(
         self, context: Context, check: Callable[[], None], agent_id: str, timeout: timedelta | None
     ) -> None:
+        super().__init__(context.recovery, agent_id)
         self._context = context
         self._check = check
-        self._agent_id = agent_id
         self._timeout_s = math.inf if timeout is None else timeout.total_seconds()
         self._deadline_s = time.monotonic() + self._timeout_s
-        self._log: AgentLog | None = None
+        self._done: Done | None = None
         self._route: Route | None = None
         self._wait: StoredWait | None = None
-        self._has_changed = False
+        self._has_changed = self._is_released = False
 
     def wait(self) -> Any:
         """See ``Client.result``."""
         wake = threading.Event()
+        self._notify = wake.set
         with closing(self):
-            while (done := self._look(wake.set)) is None:
+            while (done := self._look()) is None:
                 wake.wait(self._pause_s())
                 time.sleep(_PACE_S)
                 wake.clear()
@@ -59,8 +64,9 @@ class ResultWatch:
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread while nothing happens."""
         wake = asyncio.Event()
+        self._notify = partial(waker().wake, wake)
         with closing(self):
-            while (done := await in_thread(self._look, partial(waker().wake, wake))) is None:
+            while (done := await in_thread(self._look)) is None:
                 pause_s = self._pause_s()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
@@ -68,12 +74,6 @@ class ResultWatch:
                 await asyncio.sleep(_PACE_S)
                 wake.clear()
             return done.value
-
-    def close(self) -> None:
-        """Stop following the agent."""
-        if self._log is not None:
-            self._log.close()
-            self._log = None
 
     def _pause_s(self) -> float:
         if (left_s := self._deadline_s - time.monotonic()) > 0:
@@ -83,30 +83,34 @@ class ResultWatch:
             f"{_whereabouts(self._route, None if self._has_changed else self._wait)}"
         )
 
-    def _look(self, notify: Callable[[], None]) -> Done | None:
+    def _look(self) -> Done | None:
         self._check()
         try:
-            return self._read(notify) if self._may_have_ended() else None
+            self.read_arrived(block=True)
+            if self._done is None and self._may_have_ended():
+                self.recover()
         except Unavailable:
             self.close()
             if time.monotonic() >= self._deadline_s:
                 raise
-            return None
+        return self._done
+
+    def _wants_more(self) -> bool:
+        return self._done is None
+
+    def _take(self, change: StateChange, offset: int) -> None:
+        self.agent.head = advance(self.head, change)
+        self._has_changed |= change.kind in PATCHING
+        self._is_released |= change.kind in ("RELEASE", "DELETE")
 
     def _may_have_ended(self) -> bool:
-        if self._log is None:
-            return True
-        try:
-            kinds = {change.kind for _, change in self._log.read()}
-        except Unprovable:  # retention was faster
-            return True
-        self._has_changed |= not kinds.isdisjoint(PATCHING)
         if self._has_changed and time.monotonic() >= self._deadline_s:
             return True  # the error names its present wait
-        released = not kinds.isdisjoint(("RELEASE", "DELETE"))
-        return released or self._context.directory.route(self._agent_id, _ROUTE_S) != self._route
+        directory = self._context.directory
+        return self._is_released or directory.route(self._agent_id, _ROUTE_S) != self._route
 
-    def _read(self, notify: Callable[[], None]) -> Done | None:
+    def recover(self, until: int | None = None) -> None:
+        """Read the route and the state, and follow the agent unless they have its result."""
         context, agent_id = self._context, self._agent_id
         self.close()
         self._route = context.directory.route(agent_id)
@@ -114,12 +118,11 @@ class ResultWatch:
         if not found.head.exists:
             raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
         context.causality.recovered(found.partition, found.next_offset)
-        self._wait, self._has_changed = wait_of(found.agent.document), False
-        done = self._result(found.agent.document)
-        if done is None:
-            place = found.partition, found.next_offset
-            self._log = AgentLog(context.recovery, agent_id, *place, notify=notify)
-        return done
+        self._wait = wait_of(found.agent.document)
+        self._has_changed = self._is_released = False
+        self._done = self._result(found.agent.document)
+        if self._done is None:
+            self.adopt(replace(found, agent=Agent(found.head, new_document())))
 
     def _result(self, document: Document) -> Done | None:
         if (outcome := outcome_of(document)) is not None:

@@ -26,11 +26,10 @@ from headwater.errors import (
     UndecodableRecord,
     Unprovable,
 )
-from headwater.kafka.follower import Notify
 from headwater.log.fold import RESETTING, VERSIONED, Admission, Agent, fold
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered
-from headwater.recovery.agent_log import AgentLog
+from headwater.recovery.followed import FollowedAgent
 from headwater.recovery.past import Missing
 from headwater.recovery.travel import past_of
 from headwater.state.json_patch import json_patch, replacing
@@ -71,29 +70,28 @@ class Update:
         return json.dumps(values, separators=(",", ":"))
 
 
-class Watch(ABC, Generic[T]):
+class Watch(FollowedAgent, ABC, Generic[T]):
     """One watch, to be iterated once, by a thread or a task. A task takes a thread only while it
     needs the brokers.
     """
 
     def __init__(self, context: Context, agent_id: str, timeout: timedelta | None) -> None:
-        self._recovery = context.recovery
+        super().__init__(context.recovery, agent_id)
         self._replica = context.replica
-        self._agent_id = agent_id
         self._timeout_s = inf if timeout is None else timeout.total_seconds()
         self._deadline_s = inf
         self._found: Recovered | None = None
-        self._log: AgentLog | None = None
         self._ready: deque[T] = deque()
         self._ended = False
 
     def __iter__(self) -> Iterator[T]:
         arrived = threading.Event()
+        self._notify = arrived.set
         with closing(self):
             while True:
                 check_cancelled()
                 arrived.clear()
-                self._read(arrived.set, block=True)
+                self._read(block=True)
                 if self._ready:
                     yield self._ready.popleft()
                 elif (left_s := self._left_s()) > 0:
@@ -103,13 +101,13 @@ class Watch(ABC, Generic[T]):
 
     async def __aiter__(self) -> AsyncIterator[T]:
         arrived = asyncio.Event()
-        notify = partial(_wake_once, waker().wake, arrived, armed := [None])
+        self._notify = partial(_wake_once, waker().wake, arrived, armed := [None])
         with closing(self):
             while True:
                 arrived.clear()
                 armed[:] = [None]
-                is_done = self._read(notify, block=False)
-                is_done = is_done or await in_watch_thread(self._read, notify, block=True)
+                is_done = self._read(block=False)
+                is_done = is_done or await in_watch_thread(self._read, block=True)
                 if self._ready:
                     yield self._ready.popleft()
                     await asyncio.sleep(0)  # a backlog must not keep other tasks waiting
@@ -121,45 +119,34 @@ class Watch(ABC, Generic[T]):
                 else:
                     return
 
-    def close(self) -> None:
-        """Stop following."""
-        if self._log is not None:
-            self._log.close()
-            self._log = None
-
     def _left_s(self) -> float:
         return 0.0 if self._ended else self._deadline_s - time.monotonic()
 
-    def _read(self, notify: Notify, *, block: bool) -> bool:
+    def _read(self, *, block: bool) -> bool:
         """Prepare the next item, if it has arrived. False if that needs the brokers, without
         ``block``, or they do not answer.
         """
         try:
-            while not (self._ready or self._ended):
-                if self._log is not None and self._found is not None:
-                    with suppress(Unprovable):  # the watcher was slower than events are kept
-                        return self._fold_next(self._log, self._found, block)
-                    self.close()
-                if not block:
-                    return False
-                self._recover(notify)
+            return self.read_arrived(block=block)
         except RetryableError as error:
             if self._found is None:
                 raise
             log.info("agent %s is not watched for now: %s", self._agent_id, error)
             return False
-        return True
 
-    def _fold_next(self, records: AgentLog, found: Recovered, block: bool) -> bool:
-        for offset, change in records.admitted(found.agent, block=block):
-            self._fold(found, change, offset)
-            if change.kind in VERSIONED:
-                self._ended = found.head.deleted
-                self._deadline_s = time.monotonic() + self._timeout_s
-                break
-        return not records.is_behind
+    def _wants_more(self) -> bool:
+        return not (self._ready or self._ended)
 
-    def _recover(self, notify: Notify) -> None:
+    def _take(self, change: StateChange, offset: int) -> None:
+        assert self._found is not None
+        self._fold(self._found, change, offset)
+        if change.kind in VERSIONED:
+            self._ended = self.head.deleted
+            self._deadline_s = time.monotonic() + self._timeout_s
+
+    def recover(self, until: int | None = None) -> None:
+        """Begin with the newest state: at first, and if the watcher is slower than retention."""
+        self.close()
         self._recovery.follower.check()
         before, found = self._found, self._replica.newest(self._agent_id)
         if not found.head.exists:
@@ -172,8 +159,8 @@ class Watch(ABC, Generic[T]):
         if before is None or found.version != before.version:
             self._begin(found, is_first=before is None)
             self._deadline_s = time.monotonic() + self._timeout_s
-        place = self._agent_id, found.partition, found.next_offset
-        self._found, self._log = found, AgentLog(self._recovery, *place, notify)
+        self._found = found
+        self.adopt(found)
 
     @abstractmethod
     def _begin(self, found: Recovered, *, is_first: bool) -> None:

@@ -64,15 +64,16 @@ class AgentLog:
         """Whether the next record is one that the follower may not have seen."""
         return bool(self._ahead)
 
-    def read(self, *, block: bool = True) -> Records:
-        """The records that have arrived, whether admitted or not."""
-        return self._records(self._arrived(), block, None)
+    def read(self, agent: Agent | None = None, *, block: bool = True) -> Records:
+        """The records that have arrived, whether admitted or not. Those that extend ``agent`` have
+        their whole patches; the caller folds each before it asks for the next.
+        """
+        return self._records(self._arrived(), block, agent)
 
     def admitted(self, agent: Agent, until: int = 0, *, block: bool = True) -> Records:
-        """The records that have arrived, or lie below ``until``, and extend ``agent``, with their
-        whole patches. The caller folds each before it asks for the next.
-        """
-        return self._records(max(until, self._arrived()), block, agent)
+        """As :meth:`read`, with the records below ``until``, but only those that extend it."""
+        records = self._records(max(until, self._arrived()), block, agent)
+        return (each for each in records if admit(agent.head, each[1]) is Admission.ADMITTED)
 
     def read_through(self, offset: int, own: Message | None = None) -> Records:
         """The records up to ``offset``, whether admitted or not; waits for them.
@@ -107,14 +108,11 @@ class AgentLog:
             if recovery.transactions.counted(self._partition, [message]):
                 with suppress(UndecodableRecord):  # the compactor sets it aside
                     change = self.subscription.parse(message, recovery.skips)
-            if change is not None and agent is not None:
-                if admit(agent.head, change) is not Admission.ADMITTED:
-                    change = None
-                elif block:
-                    change = recovery.joined(agent.head, change, offset)
-                elif change.kind in PATCHING and is_in_parts(change.patch):
+            if change is not None and agent is not None and _needs_parts(agent, change):
+                if not block:
                     self.is_behind = True
                     return
+                change = recovery.joined(agent.head, change, offset)
             if self._ahead:
                 self._ahead.popleft()
             else:
@@ -166,3 +164,8 @@ class AgentLog:
                 if size_bytes > _AHEAD_BYTES:
                     return
         subscription.next_offset = max(subscription.next_offset, until)
+
+
+def _needs_parts(agent: Agent, change: StateChange) -> bool:
+    is_large = change.kind in PATCHING and is_in_parts(change.patch)
+    return is_large and admit(agent.head, change) is Admission.ADMITTED

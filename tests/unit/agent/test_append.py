@@ -2,11 +2,14 @@
 
 import random
 import time
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
-from headwater.agent.append import AttemptEncoder
-from headwater.errors import Conflict
+from headwater.agent.append import Appender, AttemptEncoder
+from headwater.errors import Conflict, InDoubt, OutcomeUnknown, Unavailable
+from headwater.ext._unclaimed import update
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import genesis
 from headwater.log.records import parse
@@ -59,6 +62,52 @@ def test_attempts_of_one_writer_on_one_head_differ(process):
         values += [encoder.extend(moving.head, "CHANGE", b"\x90", 1)[1] for _ in range(3)]
         moving.take(parse(AGENT.encode(), values[-1]), values[-1])
     assert len(set(values)) == 6
+
+
+def appender(process):
+    made = Appender(process.context, WHO, 5)
+    made.recover()
+    return made
+
+
+@pytest.mark.parametrize("kind", ["CHANGE", "CHECKPOINT", "DELETE"])
+def test_one_of_equal_records_is_admitted(process, kind):
+    writers = [appender(process) for _ in range(3)]
+    for each in writers:
+        each.append(kind, b"")
+    assert [each.outcome() for each in writers] == [True, False, False]
+    assert [each.outcome() for each in writers] == [True, False, False]
+    assert writers[0].contention_s() == 0 < writers[1].contention_s()
+
+
+@pytest.mark.parametrize("fault", ["losing", "reporting"])
+def test_a_record_in_doubt_is_resolved(process, fault):
+    writer = appender(process)
+    process.log.losing, process.log.reporting = fault == "losing", fault != "reporting"
+    writer.append("CHANGE", b"\x90")
+    with pytest.raises(InDoubt):
+        writer.outcome()
+    process.log.losing, process.log.reporting = False, True
+    assert writer.resolve() is (fault == "reporting")
+    assert writer.head == process.log.look(AGENT).head
+
+
+def test_an_update_whose_outcome_the_log_no_longer_tells_is_not_made_again(process, monkeypatch):
+    session = process.open_unclaimed()
+    hw = SimpleNamespace(agent=lambda *_, **__: nullcontext(session))
+
+    def overtaken(writer):
+        monkeypatch.setattr(Appender, "outcome", outcome)
+        append(process.open_unclaimed(), "other")
+        process.log.first, process.log.following = len(process.log.records), False
+        raise Unavailable("no answer")
+
+    outcome = Appender.outcome
+    monkeypatch.setattr(Appender, "outcome", overtaken)
+    process.log.following = False
+    with pytest.raises(OutcomeUnknown):
+        update(hw, AGENT, lambda state: state.messages.append("once"))
+    assert process.log.look(AGENT).state.messages == ["once", "other"]
 
 
 def test_consecutive_changes_of_a_session_take_the_fast_path(process):

@@ -31,7 +31,7 @@ CODE = tuple(
     f"{HOME}/{name}"
     for name in (
         *("agent/", "threads", "client/reads", "state/draft", "state/views", "state/seq"),
-        *("recovery/agent_log", "kafka/follower"),
+        *("recovery/agent_log", "recovery/followed", "kafka/follower"),
     )
 )
 

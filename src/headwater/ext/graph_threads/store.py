@@ -15,13 +15,12 @@
 from __future__ import annotations
 
 import logging
-import random
 import secrets
 import threading
 import time
-from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
@@ -41,6 +40,7 @@ from headwater import (
     Session,
     Unprovable,
 )
+from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain, repeat
 from headwater.ext._common import agent_id
 from headwater.ext.graph_threads.history import (
     LAYOUT,
@@ -179,15 +179,14 @@ class ThreadStore:
                 raise found.error
 
 
-class StoredThread:
+class StoredThread(GroupCommit[ThreadWrite]):
     """One thread. Any number of callers may use it; they take turns."""
 
     def __init__(self, store: ThreadStore, thread_id: str) -> None:
+        super().__init__(_PATIENCE_S)
         self._store, self.thread_id = store, thread_id
         self._agent_id = agent_id(PREFIX, thread_id)
         self._lock = threading.Lock()
-        self._queue: deque[tuple[ThreadWrite, Future[None]]] = deque()
-        self._scheduled = False
         self._session: Any = None
         self._history: ThreadHistory | None = None
         self._stamp = _stamp_of({})
@@ -200,6 +199,8 @@ class StoredThread:
         self._labels: dict[str, str] = {}
         self._added: list[tuple[CheckpointKey, list[TaskWrite]]] = []
         self._needs_validation = False
+        self._is_stale = False
+        """Whether the next attempt begins with a refresh."""
 
     # The session, and the history in memory.
 
@@ -252,27 +253,27 @@ class StoredThread:
 
     def _attempt(self, work: Callable[[], T], *, fresh: bool) -> T:
         """With the lock: call ``work``, and again while other writers come first."""
-        began, pause_s = time.monotonic(), 0.0
+        self._is_stale |= fresh
+        return repeat(partial(self._attempt_once, work), _PATIENCE_S)
+
+    def _attempt_once(self, work: Callable[[], T]) -> T:
         try:
-            while True:
-                if fresh and self._session is not None:
-                    self._session.refresh()
-                try:
-                    return work()
-                except _PageMissing as missing:
-                    if not self._is_outdated():
-                        raise Unprovable(
-                            f"thread {self.thread_id!r}: the agent {missing} with a part of its "
-                            "history is missing; restore it, or delete the thread"
-                        ) from None
-                except (_Outdated, AgentOwned) as error:  # a deletion claims the agent briefly
-                    if time.monotonic() - began > _PATIENCE_S:
-                        raise Conflict(
-                            f"thread {self.thread_id!r}: other writers kept coming first; try again"
-                        ) from error
-                self._history, fresh = None, True
-                time.sleep(random.random() * pause_s)
-                pause_s = min(time.monotonic() - began, 0.25)
+            if self._is_stale and self._session is not None:
+                self._session.refresh()
+            self._is_stale = False
+            try:
+                return work()
+            except (_PageMissing, _Outdated, AgentOwned) as error:  # a deletion claims it briefly
+                if isinstance(error, _PageMissing) and not self._is_outdated():
+                    raise Unprovable(
+                        f"thread {self.thread_id!r}: the agent {error} with a part of its "
+                        "history is missing; restore it, or delete the thread"
+                    ) from None
+                self._history, self._is_stale = None, True
+                why = f"thread {self.thread_id!r}: other writers kept coming first; try again"
+                raise TryAgain(Conflict(why), error) from error
+        except TryAgain:
+            raise
         except BaseException:
             self._forget()  # a change in doubt may still count, as that of any other writer
             raise
@@ -303,32 +304,15 @@ class StoredThread:
                 return result
         raise _Outdated
 
-    # Group commit: the holder of the lock makes one change of all waiting writes.
+    # Group commit: one change of all waiting writes.
 
     def write(self, *writes: ThreadWrite) -> None:
         """Apply writes in order, and wait until they are stored."""
-        waiting = [(write, Future[None]()) for write in writes]
-        try:
-            self._queue.extend(waiting)
-            with self._lock:
-                while not waiting[-1][1].done():
-                    self._commit_waiting()
-        except BaseException:
-            for _, done in waiting:
-                done.cancel()  # or the next write would store them, however much later
-            raise
-        for _, done in waiting:
-            done.result()
+        self._write_all(writes)
 
     def write_soon(self, write: ThreadWrite) -> Future[None]:
         """:meth:`write` by a worker. It cannot be cancelled."""
-        done = Future[None]()
-        done.set_running_or_notify_cancel()
-        self._queue.append((write, done))
-        if not self._scheduled:
-            self._scheduled = True
-            self._store.workers.submit(self._drain)
-        return done
+        return self._write_soon(write, self._store.workers.submit)
 
     def defer(self, key: CheckpointKey, writes: list[TaskWrite]) -> bool:
         """Leave writes to the change that stores their checkpoint's child, if that is to come.
@@ -342,30 +326,13 @@ class StoredThread:
         self._store.keep_early(self.thread_id, key, writes)
         return self.last_put == key  # else the child may have missed them
 
-    def _drain(self) -> None:
+    def _commit(self, batch: Sequence[QueuedWrite[ThreadWrite]]) -> None:
         with self._lock:
-            while self._queue:
-                self._commit_waiting()
-            self._scheduled = False
-            while self._queue:  # added just now, by a caller that relied on this worker
-                self._commit_waiting()
+            errors = self._attempt_once(partial(self._apply, [each.write for each in batch]))
+        for each, error in zip(batch, errors, strict=False):
+            each.end(error=error)
 
-    def _commit_waiting(self) -> None:
-        batch = [each for each in self._queue.copy() if not each[1].done()]
-        try:
-            errors = self._attempt(partial(self._commit, [w for w, _ in batch]), fresh=False)
-        except Exception as error:  # noqa: BLE001 - raised in each caller
-            errors = [error] * len(batch)
-        for (_, done), outcome in zip(batch, errors, strict=False):
-            with suppress(InvalidStateError):
-                if outcome is None:
-                    done.set_result(None)
-                else:
-                    done.set_exception(outcome)
-        while self._queue and self._queue[0][1].done():
-            self._queue.popleft()
-
-    def _commit(self, writes: list[ThreadWrite]) -> list[Exception | None]:
+    def _apply(self, writes: list[ThreadWrite]) -> list[Exception | None]:
         """Store as many of the writes as the head has room for; returns the outcome of each."""
         history = self._current()
         if history.is_full:
