@@ -342,8 +342,8 @@ _ALL = (
         # After a lease has expired, an effect fails instead of claiming the agent again.
         module="headwater.agent.effects",
         replace={
-            "ensure_ownership()\n                self._writer": (
-                "check_ownership()\n                self._writer"
+            "ensure_ownership()\n            self._writer": (
+                "check_ownership()\n            self._writer"
             )
         },
         seeds=10,
@@ -354,7 +354,7 @@ _ALL = (
         name="result-lost",
         # A call whose result cannot be stored is not recorded as made.
         module="headwater.agent.effects",
-        replace={"except Exception as error:": "except () as error:"},
+        replace={"except Exception as error:  # noqa": "except () as error:  # noqa"},
         seeds=10,
         only=("effects",),
         machine="effects",

@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.agent import ownlog
+from headwater.agent.group_commit import QueuedWrite
 from headwater.errors import (
     ChangeRejected,
     ConfigError,
@@ -38,7 +39,6 @@ from headwater.shared import (
     SharedState,
     VersionOrder,
     VersionVector,
-    _Write,
     compare,
     increment,
     merge,
@@ -435,10 +435,11 @@ def test_an_error_rests_only_on_writes_that_count(board):
     ann.write(n=0)
     ann._log._session._max_state_bytes = 5000
     batch = [
-        _Write(lambda state, _: state.data.update(large="x" * 9000)),
-        _Write(lambda state, _: 1 // ("large" not in state.data)),
+        QueuedWrite(lambda state, _: state.data.update(large="x" * 9000), 0),
+        QueuedWrite(lambda state, _: 1 // ("large" not in state.data), 0),
     ]
-    ann._log._finish(batch)
+    for _ in batch:
+        ann._log._commit([each for each in batch if not each.done])
     assert isinstance(batch[0].error, TooLarge)
     assert (batch[1].error, batch[1].result) == (None, 1)
 
