@@ -26,7 +26,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.log.deletions import ERASES, KEEPS
-from headwater.log.inboxes import MAX_BATCH, InboxChange, InboxLimits, inbox_id, predates
+from headwater.log.inboxes import MAX_BATCH, InboxChange, InboxLimits, inbox_id, messages_of, predates
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.patch import encode_patch
@@ -63,8 +63,13 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
         self.used_s = time.monotonic()
         self.next_offset = 0
         """After the last message that this writer has acknowledged."""
-        self.size_bytes = 0
-        """About the size of the payloads that it keeps in memory."""
+        self.messages: Sequence[StoredMessage] = ()
+        """The inbox as of that offset, or later. Any thread may read both."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the payloads that it keeps in memory."""
+        return sum(len(each.payload) for each in self.messages)
 
     def send(self, message: StoredMessage, limits: InboxLimits | None) -> int:
         """Store a message, and return its id."""
@@ -94,7 +99,9 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
                 outcomes = self._outcomes if self._is_admitted() else {}
             except HeadwaterError as error:
                 outcomes = dict.fromkeys(batch, self._failure_after_sending(error))
-        self.next_offset = max(self.next_offset, self._inbox.next_offset)
+        if self._inbox.next_offset > self.next_offset:
+            self.messages = messages_of(self._inbox.agent.document)
+            self.next_offset = self._inbox.next_offset
         for each, outcome in outcomes.items():
             each.end(error=outcome) if isinstance(outcome, HeadwaterError) else each.end(outcome)
         self._inbox.sent, self._outcomes = None, {}
@@ -129,7 +136,6 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
         before = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
         outcomes: _Outcomes = {each: change.add(*each.write) for each in batch}
         after = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
-        self.size_bytes = change.size_bytes
         is_full = any(isinstance(outcome, InboxFull) for outcome in outcomes.values())
         return change, outcomes, is_full or after != before
 

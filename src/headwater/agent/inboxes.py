@@ -134,7 +134,7 @@ class Inboxes:
         the inbox as of then or later.
         """
         writer = self._writers.get(agent_id)
-        return (0, ()) if writer is None else (writer.next_offset, writer._copy.messages)
+        return (0, ()) if writer is None else (writer.next_offset, writer.messages)
 
     def read_soon(self, inbox: FollowedInbox) -> None:
         """Bring an inbox up to date in the background."""

@@ -151,6 +151,8 @@ def describe_wait(wait: StoredWait) -> str:
 def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:
     if route is None or route.status is RouteStatus.DONE:
         return "it is not started"
+    if route.needed_version:
+        return f"it waits for a newer node: {route.reason}"
     if route.pending:
         return f"it waits for a node that runs kind {route.kind!r}; see `headwater nodes`"
     if route.status is RouteStatus.RUNNING:
