@@ -26,7 +26,14 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.log.deletions import ERASES, KEEPS
-from headwater.log.inboxes import MAX_BATCH, InboxChange, InboxLimits, inbox_id, messages_of, predates
+from headwater.log.inboxes import (
+    MAX_BATCH,
+    InboxChange,
+    InboxLimits,
+    inbox_id,
+    messages_of,
+    predates,
+)
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.patch import encode_patch
