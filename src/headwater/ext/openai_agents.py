@@ -1,31 +1,73 @@
-"""Sessions of the OpenAI Agents SDK."""
+"""The OpenAI Agents SDK: its sessions, and runs whose calls are effects without a key.
+
+The effects' names and results are stored data: keep them as they are.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import hashlib
 import json
+import secrets
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
+from functools import cache
 from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
-from headwater import AsyncClient, Client, Conflict, plain
+from headwater import (
+    AsyncClient,
+    Client,
+    ConfigError,
+    Conflict,
+    HeadwaterError,
+    current_agent,
+    plain,
+)
 from headwater.ext._common import agent_id, client_of, incompatible, needs_extra, upstream
+from headwater.ext._numbered import enclosing, make
 from headwater.ext._unclaimed import read, update
 
 with needs_extra("openai-agents"):
-    from agents import OpenAIResponsesCompactionSession, SessionSettings, TResponseInputItem
+    from agents import (
+        AgentsException,
+        FunctionTool,
+        Model,
+        ModelBehaviorError,
+        ModelResponse,
+        OpenAIResponsesCompactionSession,
+        SessionSettings,
+        ToolOriginType,
+        ToolOutputFileContent,
+        ToolOutputImage,
+        ToolOutputText,
+        TResponseInputItem,
+        get_current_span,
+    )
     from agents.memory.session import await_session_mutation
     from agents.memory.session_settings import coerce_session_settings, resolve_session_limit
+    from agents.tool import get_function_tool_origin
+    from agents.tool_context import ToolContext
+    from agents.usage import deserialize_usage, serialize_usage
+    from openai.types.responses import Response, ResponseCompletedEvent
+    from pydantic_core import to_jsonable_python
 
-__all__ = ["HeadwaterSession"]
+__all__ = ["DurableModel", "HeadwaterSession", "durable_tool"]
 
 T = TypeVar("T")
 
 _CompactionSnapshot = upstream("agents.memory.session:_CompactionSnapshot", "openai-agents")
 _COMPACTION_HOOKS = "_get_compaction_snapshot", "_read_compaction_items", "_atomic_replace_items"
+_evaluate_approval = upstream(
+    "agents.util._approvals:evaluate_function_tool_approval", "openai-agents"
+)
+
+_PAYLOAD = "openai-agents.json"
+_WRITES, _WRITES_KEPT = "durable_writes", 100
+"""In the session's ``state.data``: the token and the result of its last durable writes."""
 
 
 class _Seen(NamedTuple):
@@ -42,6 +84,8 @@ class _Seen(NamedTuple):
 
 _compacting: ContextVar[tuple[str, _Seen] | None] = ContextVar("compacting", default=None)
 """The agent and conversation that this task's compaction began with."""
+_stops: ContextVar[list[HeadwaterError]] = ContextVar("stops")
+"""Within a tool: the errors of its sub-agent's effects, which the SDK would show to the model."""
 
 
 class HeadwaterSession:
@@ -49,6 +93,9 @@ class HeadwaterSession:
 
     Each call is atomic, also across processes. The object holds nothing: make one for each request.
     Without ``hw`` it uses the process's default connection.
+
+    With ``durable``, the calls are effects of :func:`headwater.current_agent`, if there is one: a
+    repeated step reads what its first attempt read, and writes nothing twice.
     """
 
     def __init__(
@@ -57,6 +104,7 @@ class HeadwaterSession:
         hw: Client | AsyncClient | None = None,
         *,
         session_settings: SessionSettings | dict[str, Any] | None = None,
+        durable: bool = False,
     ) -> None:
         self.session_id = str(session_id)
         self.agent_id = agent_id("openai-agents/", session_id)
@@ -64,6 +112,7 @@ class HeadwaterSession:
             session_settings or {}
         )
         self._hw = None if hw is None else client_of(hw)
+        self._durable = durable
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         """The last ``limit`` items, oldest first; all for None, or below 0 as in SQLite."""
@@ -71,19 +120,22 @@ class HeadwaterSession:
         if limit == 0:
             return []
 
-        return await self._read(lambda state: _last(state, limit))
+        items: list[TResponseInputItem] = await self._replayed(
+            f"get/{limit}", lambda: self._read(lambda state: _last(state, limit))
+        )
+        return items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append all of the items or none. They come back as from JSON."""
         if isinstance(items, str | Mapping):
             raise TypeError("add_items takes a list of items: write add_items([item])")
         if copies := _as_json(items):
-            await self._update(lambda state: state.messages.extend(copies))
+            await self._write(f"add/{_digest(copies)}", lambda state: state.messages.extend(copies))
 
     async def pop_item(self) -> TResponseInputItem | None:
         """Remove the last item and return it; None if there is none."""
-        return await self._update(
-            lambda state: plain(state.messages.pop()) if state.messages else None
+        return await self._write(
+            "pop", lambda state: plain(state.messages.pop()) if state.messages else None
         )
 
     async def clear_session(self) -> None:
@@ -91,12 +143,41 @@ class HeadwaterSession:
         caller = sys._getframe(1).f_globals.get("__name__")
         if caller == OpenAIResponsesCompactionSession.__module__:
             _check_compaction_hooks()  # without them, the SDK clears and then adds
-        await self._update(lambda state: state.messages and state.messages.clear())
+        await self._write("clear", lambda state: state.messages.clear() if state.messages else None)
 
     def close(self) -> None:
         """Do nothing: for code that was written for ``SQLiteSession``."""
 
-    # The SDK's private hooks for compaction.
+    async def _replayed(self, call: str, body: Callable[[], Awaitable[Any]]) -> Any:
+        if not self._durable:
+            return await body()
+        return await _recorded(f"session/{_digest(self.agent_id)}/{call}", body, idempotent=True)
+
+    async def _write(self, call: str, edit: Callable[[Any], T]) -> T:
+        if not self._durable or current_agent() is None:
+            return await self._update(edit)
+
+        async def new_token() -> str:
+            return secrets.token_hex(8)
+
+        # The write and its effect are two records: the token recognises it after a crash between.
+        token = await self._replayed(f"{call}/token", new_token)
+
+        def edit_once(state: Any) -> Any:
+            writes = plain(state.data.get(_WRITES, {}))
+            if token in writes:
+                return writes[token]
+            result = edit(state)
+            state.data.setdefault(_WRITES, {})[token] = result
+            if len(writes) >= _WRITES_KEPT:
+                del state.data[_WRITES][next(iter(writes))]
+            return result
+
+        found: T = await self._replayed(call, lambda: self._update(edit_once))
+        return found
+
+    # The SDK's private hooks for compaction. They need no effects: the SDK compacts only what the
+    # model has just seen, so a repeated turn does not compact again.
 
     async def _read_compaction_items(self, limit: int | None) -> tuple[list[Any], bool]:
         """The items to compact, and whether they are all. It replaces the SDK's cache, which lacks
@@ -147,15 +228,17 @@ class HeadwaterSession:
         # An EncryptedSession around the compaction session reads by itself.
         seen = began[1] if began and began[0] == self.agent_id else None
 
-        def edit(state: Any) -> None:
+        def edit(state: Any) -> bool:
             if seen and _Seen.of(state.messages[: seen.length]) != seen:
-                raise Conflict(
-                    f"session {self.session_id!r}: items were removed or compacted during this "
-                    "compaction, so it has changed nothing; run it again"
-                )
+                return False
             state.messages[: seen.length if seen else None] = copies
+            return True
 
-        await self._update(edit)
+        if not await self._update(edit):
+            raise Conflict(
+                f"session {self.session_id!r}: items were removed or compacted during this "
+                "compaction, so it has changed nothing; run it again"
+            )
         return True
 
     @property
@@ -173,6 +256,173 @@ class HeadwaterSession:
     async def _update(self, edit: Callable[[Any], T]) -> T:
         writing = asyncio.to_thread(lambda: update(client_of(self._hw), self.agent_id, edit))
         return await await_session_mutation(writing)
+
+
+class DurableModel(Model):
+    """``model``, with its responses recorded in the ledger of :func:`headwater.current_agent`, if
+    there is one. A repeated step gets them again, with the same call ids.
+    """
+
+    def __init__(self, model: Model) -> None:
+        if not isinstance(model, Model):
+            raise ConfigError(
+                f"expected a Model, such as OpenAIProvider().get_model(NAME), not {model!r}"
+            )
+        self._model = model
+        # Model has defaults for these, so __getattr__ would not be asked.
+        for name, default in vars(Model).items():
+            if callable(default) and not name.startswith("__") and name not in vars(DurableModel):
+                setattr(self, name, getattr(model, name))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_model"), name)
+
+    async def get_response(self, *args: Any, **options: Any) -> ModelResponse:
+        """The recorded response, or a new one."""
+
+        async def ask() -> dict[str, Any]:
+            response = await self._model.get_response(*args, **options)
+            output = [_dumped(item) for item in response.output]
+            return vars(response) | {"output": output, "usage": serialize_usage(response.usage)}
+
+        if current_agent() is None:
+            return await self._model.get_response(*args, **options)
+        found = await _recorded(f"model/{_request(args, options)}", ask, idempotent=True)
+        output = Response.construct(output=found["output"]).output
+        return ModelResponse(
+            **found | {"output": output, "usage": deserialize_usage(found["usage"])}
+        )
+
+    def stream_response(self, *args: Any, **options: Any) -> AsyncIterator[Any]:
+        """The events of a new response as they come; of a recorded one, only the last."""
+        if current_agent() is None:
+            return self._model.stream_response(*args, **options)
+        return self._stream(args, options)
+
+    async def _stream(self, args: Sequence[Any], options: dict[str, Any]) -> AsyncIterator[Any]:
+        events: asyncio.Queue[Any] = asyncio.Queue()
+        completed = []
+
+        async def ask() -> Any:
+            async for event in self._model.stream_response(*args, **options):
+                if event.type == "response.completed":
+                    completed.append(event)  # the runner acts on it, so it is recorded first
+                else:
+                    events.put_nowait(event)
+            if not completed:
+                raise ModelBehaviorError("Model did not produce a final response")
+            return _dumped(completed[-1])
+
+        call = f"stream/{_request(args, options)}"
+        asking = asyncio.create_task(_recorded(call, ask, idempotent=True))
+        asking.add_done_callback(lambda _: events.put_nowait(None))
+        try:
+            while (event := await events.get()) is not None:
+                yield event
+            found = await asking
+            yield completed[-1] if completed else ResponseCompletedEvent.construct(**found)
+        finally:
+            asking.cancel()
+
+
+def durable_tool(tool: FunctionTool, *, idempotent: bool = False) -> FunctionTool:
+    """A copy of ``tool`` whose calls are effects of :func:`headwater.current_agent`, if there is
+    one. An interrupted call is an unknown effect, unless the tool is ``idempotent``.
+    """
+    if not isinstance(tool, FunctionTool):
+        raise ConfigError(f"expected the result of @function_tool, not {type(tool).__name__}")
+    origin = get_function_tool_origin(tool)
+    # A sub-agent may pause for an approval, which its result does not show.
+    is_agent = origin is not None and origin.type == ToolOriginType.AGENT_AS_TOOL
+
+    async def invoke(context: ToolContext[Any], arguments: str) -> Any:
+        async def call() -> Any:
+            stops: list[HeadwaterError] = []
+            reset = _stops.set(stops)
+            try:
+                output = await tool.on_invoke_tool(context, arguments)
+            finally:
+                _stops.reset(reset)
+            if stops:
+                raise stops[0]
+            return output
+
+        async def stored() -> Any:
+            return _as_plain(await call(), has_schema=tool.output_json_schema is not None)
+
+        if is_agent or current_agent() is None:
+            return await call()
+        name = f"{tool.name}/{context.tool_call_id}/{_digest([enclosing(), arguments])}"
+        return await _recorded(name, stored, idempotent=idempotent)
+
+    async def needs_approval(context: Any, parameters: dict[str, Any], call_id: str) -> bool:
+        # For its own invoker, the SDK also asks if validation changes the arguments.
+        found = await _evaluate_approval(tool, context, json.dumps(parameters), call_id)
+        return bool(found.outcome == "require_approval")
+
+    durable = copy.copy(tool)
+    durable.on_invoke_tool = invoke
+    if callable(tool.needs_approval):
+        durable.needs_approval = needs_approval
+    return durable
+
+
+async def _recorded(call: str, body: Callable[[], Awaitable[Any]], *, idempotent: bool) -> Any:
+    if (session := current_agent()) is None:
+        return await body()
+
+    async def encoded() -> dict[str, str]:
+        return {_PAYLOAD: json.dumps(await body(), separators=(",", ":"))}
+
+    try:
+        result = await make(session, call, encoded, idempotent=idempotent)
+    except HeadwaterError as error:
+        if not isinstance(error, AgentsException):
+            kind: type = type(error)
+            error.__class__ = _also_of_the_sdk(kind)
+        _stops.get([]).append(error)
+        raise
+    if isinstance(result, dict) and result.keys() == {_PAYLOAD}:
+        return json.loads(result[_PAYLOAD])
+    return result  # from confirm()
+
+
+@cache
+def _also_of_the_sdk(kind: type) -> Any:
+    """The runner wraps each error of a tool in ``UserError``, unless it is one of its own."""
+    return type(
+        kind.__name__, (kind, AgentsException), {"__module__": kind.__module__, "run_data": None}
+    )
+
+
+def _request(args: Sequence[Any], options: Mapping[str, Any]) -> str:
+    """A digest of agent and conversation. Not of the instructions, which may have the time."""
+    span = get_current_span()
+    names = [getattr(span and span.span_data, name, None) for name in ("agent_name", "name")]
+    items = args[1] if len(args) > 1 else options["input"]
+    stored = [options.get(name) for name in ("previous_response_id", "conversation_id")]
+    return _digest([enclosing(), names[0] or names[1], items, stored])
+
+
+def _digest(value: Any) -> str:
+    text = json.dumps(value, sort_keys=True, default=lambda v: to_jsonable_python(v, fallback=str))
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _dumped(value: Any) -> Any:
+    return value.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
+
+
+def _as_plain(output: Any, *, has_schema: bool) -> Any:
+    """A tool's output as JSON data of which the SDK makes the same item for the model."""
+    parts = output if isinstance(output, list | tuple) else [output]
+    content = ToolOutputText | ToolOutputImage | ToolOutputFileContent
+    if has_schema or any(isinstance(part, content) for part in parts):
+        return to_jsonable_python(output, fallback=str)
+    with suppress(TypeError, ValueError):
+        if str(as_json := json.loads(json.dumps(output))) == str(output):
+            return as_json
+    return str(output)
 
 
 def _last(state: Any, limit: int | None) -> list[TResponseInputItem]:

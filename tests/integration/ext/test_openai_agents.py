@@ -75,6 +75,19 @@ def test_a_bad_batch_stores_nothing_and_a_cancelled_one_is_settled(hw):
     asyncio.run(main())
 
 
+def test_a_durable_session_repeats_a_step_and_continues_in_the_next(hw, monkeypatch):
+    monkeypatch.setattr("headwater.ext.openai_agents._WRITES_KEPT", 2)
+    session = HeadwaterSession("durable", hw, durable=True)
+    for step in (0, 0, 1, 2, 2, 3):
+        with hw.agent("talker") as agent:
+            with agent.change() as state:
+                state.step = step
+            assert len(asyncio.run(session.get_items())) == step
+            asyncio.run(session.add_items([{"n": 1}]))
+    assert len(asyncio.run(session.get_items())) == 4
+    assert len(hw.recover(session.agent_id).state.data["durable_writes"]) == 2
+
+
 SUMMARY = {"type": "compaction", "encrypted_content": "summary"}
 LATE = {"role": "user", "content": "late"}
 
