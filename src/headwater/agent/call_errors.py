@@ -26,7 +26,7 @@ class _Headers(dict[str, str]):
     def __contains__(self, name: object) -> bool:
         return super().__contains__(str(name).lower())
 
-    def get(self, name: str, default: Any = None) -> Any:  # type: ignore[override]
+    def get(self, name: str, default: Any = None) -> Any:
         return super().get(name.lower(), default)
 
 
@@ -108,7 +108,7 @@ def _rebuilt(fields: dict[str, Any]) -> Exception:
     if "group" in fields:
         args = [*args, [_rebuilt(each) for each in fields["group"]]]
     builtin = next(each for each in cls.__mro__ if each.__module__ == "builtins")
-    error: Exception = builtin.__new__(cls, *args)  # type: ignore[call-overload]
+    error: Exception = builtin.__new__(cls, *args)
     builtin.__init__(error, *args)  # type: ignore[misc]
     for name, value in fields["attributes"].items():
         object.__setattr__(error, name, value)

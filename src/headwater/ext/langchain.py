@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -15,14 +16,17 @@ from headwater.ext._common import needs_extra
 with needs_extra("langchain"):
     from langchain.agents.middleware import AgentMiddleware, ModelRequest, ModelResponse
     from langchain_core.messages import ToolMessage
-    from langgraph.checkpoint.serde.base import SerializerProtocol
+    from langgraph.checkpoint.base import BaseCheckpointSaver
     from langgraph.config import get_config
     from langgraph.errors import GraphBubbleUp, is_invalid_resume
     from langgraph.prebuilt.tool_node import ToolCallRequest, msg_content_output
 
+    from headwater.ext._graph_tasks import TaskOutput, stored_calls
+
 __all__ = ["HeadwaterMiddleware"]
 
 _SERIALIZED = "langchain.serialized"
+_OUTPUT, _PLACE = "langchain.output", "langchain.place"
 _numbering = threading.Lock()
 
 
@@ -93,7 +97,8 @@ class _GraphTask:
     id: str
     execution: tuple[object, ...]
     """Differs each time the task runs from its start, as after an ``interrupt()``."""
-    serde: SerializerProtocol
+    saver: BaseCheckpointSaver[Any]
+    output: TaskOutput
 
 
 @contextmanager
@@ -141,11 +146,15 @@ def _current_task(request: Any) -> _GraphTask | None:
         )
     info = request.runtime.execution_info
     execution = info.task_id, info.node_first_attempt_time, info.node_attempt
-    return _GraphTask(agent, info.task_id, execution, saver.serde)
+    return _GraphTask(agent, info.task_id, execution, saver, TaskOutput(given, info, saver.serde))
 
 
 def _fields_of(response: ModelResponse[Any]) -> dict[str, Any]:
     return {"result": response.result, "structured_response": response.structured_response}
+
+
+class _Suspended(BaseException):
+    """Carries LangGraph's control flow past the ledger, which would record it as a failure."""
 
 
 @dataclass(slots=True)
@@ -160,45 +169,83 @@ class _LedgerCall:
     returned: Any = None
 
     def make(self, call: Callable[[], Any]) -> Any:
+        def dumped() -> Any:
+            with self._calling() as first_write:
+                self.returned = call()
+            return self._dump(first_write)
+
         agent = self.task.agent
+        if self._may_diverge():
+            self._mark_stored_calls()
         try:
-            with agent.effect(self.name, key=self.key, idempotent=self.idempotent) as effect:
-                recorded = effect.run(lambda: self._dump(call()))
-        except Exception as error:
-            if self._is_run_again(error):
+            with self._effect(agent) as effect:
+                recorded = effect.run(dumped)
+        except _Suspended as suspended:
+            if not self.idempotent:
                 agent.effect.withdraw(self.key)
-            raise
+            raise suspended.args[0] from suspended.args[0].__cause__
         agent.flush()  # or the thread could get ahead of the ledger
         return self._load(recorded)
 
     async def make_async(self, call: Callable[[], Awaitable[Any]]) -> Any:
         async def dumped() -> Any:
-            return self._dump(await call())
+            with self._calling() as first_write:
+                self.returned = await call()
+            return self._dump(first_write)
 
         agent = AsyncSession(self.task.agent)
+        if self._may_diverge():
+            await asyncio.to_thread(self._mark_stored_calls)
         try:
-            async with agent.effect(self.name, key=self.key, idempotent=self.idempotent) as effect:
+            async with self._effect(agent) as effect:
                 recorded = await effect.run(dumped)
-        except Exception as error:
-            if self._is_run_again(error):
+        except _Suspended as suspended:
+            if not self.idempotent:
                 await agent.effect.withdraw(self.key)
-            raise
+            raise suspended.args[0] from suspended.args[0].__cause__
         await agent.flush()
         return self._load(recorded)
 
-    def _is_run_again(self, error: Exception) -> bool:
-        """By LangGraph's contract, code that calls ``interrupt()`` runs again from its start."""
-        is_control = isinstance(error, GraphBubbleUp) or is_invalid_resume(error)
-        return is_control and not self.idempotent
+    def _effect(self, agent: Session | AsyncSession) -> Any:
+        return agent.effect(self.name, key=self.key, idempotent=self.idempotent, generated=True)
 
-    def _dump(self, result: Any) -> Any:
-        self.returned = result
-        return {_SERIALIZED: self.task.serde.dumps_typed(result)}
+    def _may_diverge(self) -> bool:
+        return not self.idempotent and bool(self.task.agent.effect.unused())
+
+    def _mark_stored_calls(self) -> None:
+        ledger = self.task.agent.effect
+        # A confirmed result has no place, and a person knows of that call.
+        places = {
+            each.key: each.result.get(_PLACE) if isinstance(each.result, dict) else None
+            for each in ledger.unused()
+            if each.step is None
+        }
+        with suppress(NotImplementedError):  # a saver without synchronous methods cannot tell
+            places = dict.fromkeys(stored_calls(self.task.saver, places))
+        for key in places:
+            ledger.mark_used(key)
+
+    @contextmanager
+    def _calling(self) -> Iterator[int]:
+        """By LangGraph's contract, code that calls ``interrupt()`` runs again from its start."""
+        try:
+            yield self.task.output.position
+        except Exception as error:
+            if isinstance(error, GraphBubbleUp) or is_invalid_resume(error):
+                raise _Suspended(error) from None
+            raise
+
+    def _dump(self, first_write: int) -> Any:
+        output = self.task.output
+        recorded = {_SERIALIZED: self.task.saver.serde.dumps_typed(self.returned)}
+        more = {_OUTPUT: output.since(first_write), _PLACE: not self.idempotent and output.place}
+        return recorded | {name: value for name, value in more.items() if value}
 
     def _load(self, recorded: Any) -> Any:
         if self.returned is not None:
             return self.returned
         if isinstance(recorded, dict) and _SERIALIZED in recorded:
-            return self.task.serde.loads_typed(recorded[_SERIALIZED])
+            self.task.output.replay(recorded.get(_OUTPUT, ()))
+            return self.task.saver.serde.loads_typed(recorded[_SERIALIZED])
         content: Any = msg_content_output(recorded)  # given to confirm()
         return ToolMessage(content, name=self.name, tool_call_id=self.tool_call_id)

@@ -244,7 +244,7 @@ class LedgerEntries:
         if note is None:
             self._delete(_ATTEMPT + key)
         else:
-            stored = tuple(note._replace(failures=tuple(map(tuple, note.failures))))
+            stored = (*note[:-1], tuple(tuple(each) for each in note.failures))
             self._set(_ATTEMPT + key, (NOTE, 0, 0, 0, note.position[1], 0, stored))
 
     def position_of(self, effect: RecordedEffect) -> StepPosition | None:

@@ -1,12 +1,15 @@
 import asyncio
+import operator
 import uuid
+from typing import Annotated
 
 import pytest
-from langchain.agents import create_agent
+from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import AgentMiddleware
 from langchain.tools import ToolRuntime
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import ToolMessage
+from langgraph.config import get_config
 from langgraph.types import Command, interrupt
 
 import headwater
@@ -24,7 +27,9 @@ TASK = {"messages": ["Pay 1."]}
 @pytest.fixture(scope="module")
 def config(headwater_kafka):
     """With a long lease, so that only the tests make calls fail."""
-    return fresh_config(headwater_kafka, profile="default", lease="30s", partitions=1)
+    return fresh_config(
+        headwater_kafka, profile="default", lease="30s", partitions=1, effects_wait="50ms"
+    )
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -39,6 +44,7 @@ def run(request, hw, tmp_path, monkeypatch):
                 output = graph.invoke(given, on(run.name), durability=durability)
             else:
                 output = asyncio.run(graph.ainvoke(given, on(run.name), durability=durability))
+        run.output = output
         return output["messages"][-1].content
 
     run.name = uuid.uuid4().hex
@@ -171,3 +177,73 @@ def test_other_middleware_may_call_a_tool_several_times(run, idempotent, made):
     run(graph, TASK)
     assert run(graph, Command(resume="yes")) == "1 invoices are paid."
     assert paid == made
+
+
+class LosesToolResults(LosesEachResultOnce):
+    def wrap_model_call(self, request, handler):
+        return handler(request)
+
+    async def awrap_model_call(self, request, handler):
+        return await handler(request)
+
+
+def test_a_replayed_tool_writes_to_its_channels_again(run):
+    class State(AgentState):
+        files: Annotated[list, operator.add]
+
+    def pay(invoice: int) -> str:
+        """Pay."""
+        note(invoice)
+        get_config()["configurable"]["__pregel_send"]([("files", ["receipt.txt"])])
+        return "paid"
+
+    middleware = [LosesToolResults(), HeadwaterMiddleware()]
+    graph = create_agent(NotingModel(), [pay], middleware=middleware, state_schema=State)
+    with pytest.raises(ConnectionError):
+        run(graph, TASK)
+    run(graph, None)
+    assert (run.output["files"], calls().count("1")) == (["receipt.txt"], 1)
+
+
+def test_the_answer_to_a_replayed_tool_reaches_no_later_question(run):
+    answers = []
+
+    def pay(invoice: int) -> str:
+        """Pay."""
+        return interrupt("pay?")
+
+    class Publishes(AgentMiddleware):
+        def _ask(self, result):
+            answers.append((result.content, interrupt("publish?")))
+            return result
+
+        def wrap_tool_call(self, request, handler):
+            return self._ask(handler(request))
+
+        async def awrap_tool_call(self, request, handler):
+            return self._ask(await handler(request))
+
+    graph = create_agent(NotingModel(), [pay], middleware=[Publishes(), HeadwaterMiddleware()])
+    for given in (TASK, Command(resume="paid"), Command(resume="no")):
+        run(graph, given)
+    assert answers == [("paid", "no")]
+
+
+def test_a_new_run_does_not_repeat_a_call_that_its_thread_lacks(run):
+    class AlwaysPays(NotingModel):
+        def _generate(self, messages, stop=None, run_manager=None, **options):
+            return super()._generate(messages[-1:])
+
+    def pay(invoice: int) -> str:
+        """Pay."""
+        note(invoice)
+        return "paid"
+
+    graph = create_agent(
+        AlwaysPays(), [pay], middleware=[LosesToolResults(), HeadwaterMiddleware()]
+    )
+    with pytest.raises(ConnectionError):
+        run(graph, TASK)
+    with pytest.raises(headwater.EffectUnknown, match="has diverged"):
+        run(graph, TASK)
+    assert calls().count("1") == 1
