@@ -139,15 +139,15 @@ services:
   node-1:
     <<: *node
     hostname: node-1
-    command: [headwater, -v, node, run, compose.auditors, --node-id, node-1, --listen, "0.0.0.0:8080", --advertise, "node-1:8080"]
+    command: [headwater, -v, node, run, "compose.auditors:Auditor", --node-id, node-1, --listen, "0.0.0.0:8080", --advertise, "node-1:8080"]
   node-2:
     <<: *node
     hostname: node-2
-    command: [headwater, -v, node, run, compose.auditors, --node-id, node-2, --listen, "0.0.0.0:8080", --advertise, "node-2:8080"]
+    command: [headwater, -v, node, run, "compose.auditors:Auditor", --node-id, node-2, --listen, "0.0.0.0:8080", --advertise, "node-2:8080"]
   node-3:
     <<: *node
     hostname: node-3
-    command: [headwater, -v, node, run, compose.auditors, --node-id, node-3, --listen, "0.0.0.0:8080", --advertise, "node-3:8080"]
+    command: [headwater, -v, node, run, "compose.auditors:Auditor", --node-id, node-3, --listen, "0.0.0.0:8080", --advertise, "node-3:8080"]
 
   demo:
     <<: *headwater

@@ -29,12 +29,14 @@ Kafka = LocalKafka | ExistingKafka
 
 
 @contextmanager
-def demo(kafka: Kafka, tmp_path: Path, **variables: str) -> Iterator[subprocess.Popen[str]]:
+def demo(
+    kafka: Kafka, tmp_path: Path, *options: str, **variables: str
+) -> Iterator[subprocess.Popen[str]]:
     """A running demo on this Kafka; it is killed if it has not ended by then."""
     path = os.pathsep.join([str(ROOT / "src"), str(ROOT)])
     given = {"HEADWATER_BOOTSTRAP_SERVERS": kafka.bootstrap_servers, "PYTHONPATH": path}
     with subprocess.Popen(
-        [sys.executable, "-m", "headwater", "demo", *SMALL],
+        [sys.executable, "-m", "headwater", "demo", *SMALL, *options],
         cwd=tmp_path,
         env={**os.environ, **given, **variables},
         stdout=subprocess.PIPE,
@@ -48,9 +50,11 @@ def demo(kafka: Kafka, tmp_path: Path, **variables: str) -> Iterator[subprocess.
             process.kill()
 
 
-def finish(kafka: Kafka, tmp_path: Path, **variables: str) -> tuple[int, dict[str, Any], str]:
+def finish(
+    kafka: Kafka, tmp_path: Path, *options: str, **variables: str
+) -> tuple[int, dict[str, Any], str]:
     """Run the demo to its end: exit code, result, and what it said."""
-    with demo(kafka, tmp_path, **variables) as process:
+    with demo(kafka, tmp_path, *options, **variables) as process:
         out, said = process.communicate(timeout=240)
     assert out, said
     return process.returncode, json.loads(out), said
@@ -64,7 +68,7 @@ def demo_topics(kafka: Kafka) -> set[str]:
 
 @pytest.mark.long
 def test_nothing_is_lost_and_nothing_done_twice(headwater_kafka: Kafka, tmp_path: Path) -> None:
-    """A worker and a compactor are killed in mid-work, and every state is that of a calm run."""
+    """A node and a compactor are killed in mid-work, and every state is that of a calm run."""
     before = demo_topics(headwater_kafka)
     status, result, said = finish(headwater_kafka, tmp_path)
     assert result["problems"] == [], said
@@ -82,6 +86,35 @@ def test_nothing_is_lost_and_nothing_done_twice(headwater_kafka: Kafka, tmp_path
     assert result["compactor"]["caught_up"]
     assert result["audit"]["files"] >= result["audit"]["verified"] > 0
     assert demo_topics(headwater_kafka) == before
+    failures = {each["component"]: each for each in result["failures"]}
+    assert failures["compactor:compactor-1"]["resolved"]
+    node = failures["node:worker-2"]
+    assert (node["type"], node["status"]) == ("NODE_FAILURE", "SUCCEEDED")
+    assert node["description"] in said and node["message"] in said
+    assert result["failures_detected"] == len(result["failures"])
+    assert result["failures_detected"] >= result["failures_resolved"] >= 2
+
+
+@pytest.mark.long
+def test_the_smallest_demo_kills_both_in_mid_work(headwater_kafka: Kafka, tmp_path: Path) -> None:
+    """Nor does it take the options of the user's services, with which these would not start."""
+    own = {"HEADWATER_WEBHOOK": "no url", "HEADWATER_SLACK_WEBHOOK": "no url"}
+    status, result, said = finish(headwater_kafka, tmp_path, "--agents=1", "--steps=10", **own)
+    assert status == 0, said
+    assert [kill["agents"] for kill in result["kills"]] == [["auditor-1"], []]
+    assert result["recovery_ms"] > 0 and result["compactor"]["resumed_ms"] > 0
+
+
+@pytest.mark.long
+def test_only_the_strategy_moves_agents(headwater_kafka: Kafka, tmp_path: Path) -> None:
+    """If it gives up, the demo fails with its reason."""
+    before = demo_topics(headwater_kafka)
+    with demo(headwater_kafka, tmp_path, **mutated("demo-strategy-idle")) as process:
+        _, said = process.communicate(timeout=240)
+    assert process.returncode == 1
+    assert "ESCALATED for node:worker-2: moves nothing" in said
+    assert "continues with step" not in said
+    assert demo_topics(headwater_kafka) == before
 
 
 @pytest.mark.long
@@ -96,11 +129,14 @@ def test_sabotage_is_detected(headwater_kafka: Kafka, tmp_path: Path) -> None:
 
 
 def await_work(process: subprocess.Popen[str]) -> list[int]:
-    """Wait until compactor and workers are ready; their process ids."""
+    """Wait until the agents work; the process ids of the nodes and services."""
     assert process.stderr is not None
+    pids: list[int] = []
     for line in process.stderr:
-        if found := re.match(r"the compactor \(process (\d+)\) and the workers \((.*)\)", line):
-            return [int(found[1]), *map(int, found[2].split(","))]
+        pids += map(int, re.findall(r"\(pid (\d+)\)", line))
+        if "nodes -> events" in line:
+            assert len(pids) == 5
+            return pids
     raise AssertionError("the demo ended before it began")
 
 
@@ -114,11 +150,14 @@ def gone(pid: int) -> bool:
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="looks for processes in /proc")
-@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
+@pytest.mark.parametrize(
+    ("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 1), (signal.SIGKILL, -9)]
+)
 def test_no_process_outlives_the_demo(
     headwater_kafka: Kafka, tmp_path: Path, number: int, status: int
 ) -> None:
-    """Ctrl-C ends the demo in order, SIGKILL at once: none of its processes stays behind."""
+    """None of its processes stays behind; unless it is killed, no topic either."""
+    before = demo_topics(headwater_kafka)
     with demo(headwater_kafka, tmp_path) as process:
         pids = await_work(process)
         assert process.stderr is not None
@@ -129,3 +168,15 @@ def test_no_process_outlives_the_demo(
         while not all(map(gone, pids)):
             assert time.monotonic() < deadline, f"still there: {[p for p in pids if not gone(p)]}"
             time.sleep(0.05)
+    assert number == signal.SIGKILL or demo_topics(headwater_kafka) == before
+
+
+@pytest.mark.long
+def test_a_process_that_ends_by_itself_ends_the_demo(
+    headwater_kafka: Kafka, tmp_path: Path
+) -> None:
+    with demo(headwater_kafka, tmp_path) as process:
+        os.kill(await_work(process)[0], signal.SIGKILL)
+        _, said = process.communicate(timeout=120)
+    assert process.returncode == 1
+    assert "worker-1 ended by itself, with status -9" in said

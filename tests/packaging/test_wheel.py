@@ -181,3 +181,4 @@ def test_demo_runs_from_the_wheel(installed: Path, tmp_path: Path, options: list
     assert result["lost"] == 0
     assert result["repeated"] == 0
     assert result["hash_equal"] is True
+    assert result["failures_detected"] >= result["failures_resolved"] >= 2

@@ -13,11 +13,14 @@ from tests.simulation import steps
 from tests.simulation.mutations import MUTATIONS, Mutation
 
 _SPOILED_STEP = """
-                spoil = self.spoil if number == 2 else ""
-                if spoil == "alter":
-                    finding = {**finding, "problems": ["altered"]}
-                for _ in range({"drop": 0, "double": 2}.get(spoil, 1)):
-                    self._commit(agent, number, finding)
+        spoil = (int(agent.agent_id.rpartition("-")[2]) - 1) % 3 if number == 2 else None
+        if spoil == 2:
+            finding = {**finding, "problems": ["altered"]}
+        with agent.change() as state:
+            state.step = number + 1
+            for _ in range({0: 0, 1: 2}.get(spoil, 1)):
+                audit.apply(state, plan, number, finding)
+            state.session_id = audit.SESSION
 """
 
 _OUTSIDE_THE_SIMULATOR = (
@@ -40,13 +43,21 @@ _OUTSIDE_THE_SIMULATOR = (
     Mutation(
         name="demo-steps-spoiled",
         # One step of each agent is, in turn, only acknowledged, made twice, or made wrongly.
-        module="headwater.demo.worker",
+        module="headwater.demo.auditor",
         replace={
-            "\n                self._commit(agent, number, finding)\n": _SPOILED_STEP,
-            "thread.start()": (
-                "auditor.spoil = ('drop', 'double', 'alter')[list(plans).index(agent_id) % 3]; "
-                "thread.start()"
-            ),
+            "\n        with agent.change() as state:\n"
+            "            state.session_id = audit.SESSION\n"
+            "            audit.apply(state, plan, number, finding)\n": _SPOILED_STEP
+        },
+    ),
+    Mutation(
+        name="demo-strategy-idle",
+        # The strategy for node failures gives up, and moves no agent.
+        module="consumers.strategies.node_failure",
+        replace={
+            "return self._recover_node(failure, context)": (
+                "return StrategyResult(success=False, error='moves nothing', again=False)"
+            )
         },
     ),
 )

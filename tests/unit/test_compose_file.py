@@ -16,6 +16,8 @@ import yaml
 from headwater.cli import COMMANDS
 from headwater.cli.services import compact, heal
 from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.demo.auditor import Auditor
+from headwater.node.hosted import load_kinds
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVICES: dict[str, dict[str, Any]] = yaml.safe_load((ROOT / "compose/compose.yaml").read_text())[
@@ -38,6 +40,15 @@ def test_a_service(name: str) -> None:
     assert service["cap_drop"] == ["ALL"]
     assert service["restart"] == ("on-failure" if name == "demo" else "unless-stopped")
     assert name == "demo" or service["healthcheck"]["test"][1] == "healthy"
+
+
+def test_nodes_host_the_agent_of_the_demo() -> None:
+    """There is one such agent, and the demo has no worker or scheduler of its own."""
+    for name in ("node-1", "node-2", "node-3"):
+        command = SERVICES[name]["command"]
+        assert load_kinds([command[command.index("run") + 1]])["Auditor"].cls is Auditor
+    for module in ("worker", "direct", "stage", "record"):
+        assert not (ROOT / f"src/headwater/demo/{module}.py").exists()
 
 
 def test_the_brokers() -> None:

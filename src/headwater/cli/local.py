@@ -6,6 +6,7 @@ import os
 import shlex
 import signal
 import sys
+import textwrap
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -464,7 +465,7 @@ def _warn_if_unused(shown: list[Status]) -> None:
     default=8,
     help="Number of agents; fewer if there is not enough work.",
 )
-@click.option("--workers", type=click.IntRange(2, 16), default=3, help="Number of processes.")
+@click.option("--workers", type=click.IntRange(2, 16), default=3, help="Number of nodes.")
 @click.option("--steps", type=click.IntRange(10, 2000), default=60, help="Approx. steps per agent.")
 @json_option
 def demo(agents: int, workers: int, steps: int, as_json: bool) -> Exit:
@@ -472,15 +473,18 @@ def demo(agents: int, workers: int, steps: int, as_json: bool) -> Exit:
 
     The agents audit the Python distributions that are installed here, step by step: are all files
     unmodified, are the dependencies installed, what is the licence? Each step is one change of an
-    agent's state. While they work, the demo kills a worker process and the compactor with SIGKILL.
-    At the end it compares each agent's recovered state with the workers' own record, and with an
-    uninterrupted run. Exits with 1 if anything is lost, repeated or different.
+    agent's state. They run on nodes, with a compactor, a detector and the recovery strategies. The
+    demo kills a node and the compactor with SIGKILL, and prints what the detector reported and the
+    strategies did. At the end it replays the events, and compares each agent's recovered state
+    with the nodes' own record, and with an uninterrupted run. Exits with 1 if anything is lost,
+    repeated or different.
     """
     from headwater.demo.run import Settings, run
 
     os.environ.update(environment())  # for the child processes
+    silence_client_logs()
     settings = Settings(agents=agents, workers=workers, steps=steps)
-    with _Narrator() as narrator:
+    with stop_signals(Exit.FAILED), _Narrator() as narrator:
         result = run(settings, narrator)
     if as_json:
         emit_json(result.to_json())
@@ -505,50 +509,70 @@ def _print_demo(result: Result) -> None:
         for each in result.verdicts
     ]
     headings = ["AGENT", "STEPS", "RESTARTED", "REPEATED", "LOST", "RECOVERY", "STATE"]
+    say()
     emit_table(headings, rows, "STEPS RESTARTED REPEATED LOST RECOVERY")
     found = result.to_json()
     audit = found["audit"]
     states = "equal" if found["hash_equal"] else "DIFFERENT"
     emit_text(
         f"\n{found['steps']} steps in {found['seconds']:.1f} s: {found['restarted']} restarted, "
-        f"{found['repeated']} repeated, {found['lost']} lost; states {states}. The audit verified "
-        f"{audit['verified']} of {audit['files']} files in {audit['distributions']} distributions, "
-        f"and found {counted(audit['problems'], 'problem')} in them."
+        f"{found['repeated']} repeated, {found['lost']} lost; states {states}.\n"
+        f"{counted(found['failures_detected'], 'failure')} detected, "
+        f"{found['failures_resolved']} resolved.\n"
+        f"The agents' own work: {audit['verified']} of {audit['files']} files verified in "
+        f"{audit['distributions']} distributions, {counted(audit['problems'], 'finding')}."
     )
 
 
 class _Narrator:
-    """Prints the demo's progress on stderr, with a progress bar on a terminal."""
+    """Prints the demo's progress on stderr; on a terminal with wrapped lines and a progress bar."""
 
     def __init__(self) -> None:
         self._bar: Progress | None = None
+        self._began_s = time.monotonic()
+        self._headings = 0
 
     def __enter__(self) -> _Narrator:
         if sys.stderr.isatty():
             from rich.console import Console
-            from rich.progress import Progress
+            from rich.progress import BarColumn, MofNCompleteColumn, Progress
 
-            self._bar = Progress(console=Console(stderr=True), transient=True)
-            self._bar.start()
+            columns = ("   steps", BarColumn(), MofNCompleteColumn())
+            self._bar = Progress(*columns, console=Console(stderr=True), transient=True)
         return self
 
     def __exit__(self, *error: Any) -> None:
         if self._bar is not None:
             self._bar.stop()
 
-    def say(self, text: str) -> None:
-        """Print a message."""
-        if self._bar is None:
-            say(text)
-        else:
-            self._bar.console.print(printable(text), markup=False, highlight=False)
+    def heading(self, text: str) -> None:
+        """Print the next numbered heading."""
+        if self._headings:
+            self._print("")
+        self._headings += 1
+        self._print(f"{self._headings}. {text}", "bold")
 
-    def steps(self, total: int) -> None:
-        """Start the progress bar."""
+    def say(self, source: str, text: str) -> None:
+        """Print a message with its time and source."""
+        lead = f"{time.monotonic() - self._began_s:5.1f} s  {source:<22}  "
+        lines = [lead + printable(text)]
         if self._bar is not None:
-            self._bar.add_task("steps", total=total)
+            width = self._bar.console.width
+            indent = " " * (len(lead) if width >= 2 * len(lead) else 9)
+            lines = textwrap.wrap(lines[0], width, subsequent_indent=indent, break_on_hyphens=False)
+        for line in lines:
+            self._print(line, "red" if source == "SIGKILL" else None)
 
-    def advance(self, count: int) -> None:
-        """Advance the progress bar."""
-        if self._bar is not None and self._bar.task_ids:
-            self._bar.advance(self._bar.task_ids[0], count)
+    def steps(self, done: int, total: int) -> None:
+        """Show the progress bar, from the first step on."""
+        if self._bar is not None and done:
+            if not self._bar.task_ids:
+                self._bar.add_task("", total=total)
+                self._bar.start()
+            self._bar.update(self._bar.task_ids[0], completed=done)
+
+    def _print(self, line: str, style: str | None = None) -> None:
+        if self._bar is None:
+            say(line)
+        else:
+            self._bar.console.print(line, style=style, markup=False, highlight=False, emoji=False)

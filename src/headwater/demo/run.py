@@ -8,12 +8,12 @@ import tempfile
 import time
 import warnings
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import confluent_kafka
 import msgspec
@@ -22,42 +22,27 @@ from headwater.client import Client
 from headwater.client.connection import connect
 from headwater.config import Config
 from headwater.demo.audit import uninterrupted
-from headwater.demo.direct import DemoFailed, DemoLedger, Director
-from headwater.demo.gauge import Gauge
 from headwater.demo.plan import Plan, installed_packages, make_plan
-from headwater.demo.replay import replay
-from headwater.demo.stage import Stage
-from headwater.demo.verdict import Verdict, judge
+from headwater.demo.scenario import FIRST_COMPACTOR, SECOND_COMPACTOR, Scenario, scenario
+from headwater.demo.timeline import Narrator
+from headwater.demo.verdict import Kill, Verdict, judge
 from headwater.errors import AgentNotFound
+from headwater.fleet.records import FailureType
 from headwater.kafka import clients
-from headwater.kafka.topics import ALL
+from headwater.kafka.topics import ALL, FLEET
 from headwater.local import VERSION, ExistingKafka, LocalKafka, kafka_or_existing
-from headwater.recovery import Recovered
+from headwater.recovery import Failed, Recovered
+from headwater.recovery.verify import Verified, verify
 from headwater.state.model import AgentState
+from headwater.text import counted
 
 PARTITIONS = 4
-_READY_S = 30.0
-# A group with Kafka's default settings gives a dead member's partitions away after 45 s.
-_SETTLED_S = 60.0
-_POLL_S = 0.1
-
-
-class Narrator(Protocol):
-    """Who tells people what happens."""
-
-    def say(self, text: str) -> None:
-        """Tell one thing."""
-
-    def steps(self, total: int) -> None:
-        """Begin to count steps, to ``total``."""
-
-    def advance(self, count: int) -> None:
-        """So many more steps were acknowledged."""
+_WRONG_STATES = (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """How large the demo is: agents, worker processes, and about how many steps an agent has."""
+    """How large the demo is: agents, nodes, and about how many steps an agent has."""
 
     agents: int = 8
     workers: int = 3
@@ -101,38 +86,42 @@ def run(settings: Settings, narrator: Narrator) -> Result:
     Raises a :class:`HeadwaterError` if it cannot be played; what went wrong in it is in the result.
     """
     began = time.monotonic()
+    narrator.heading("Start Kafka, the nodes and the services")
     plan = make_plan(installed_packages(), settings.agents, settings.steps)
-    with kafka_or_existing() as kafka, _folder() as folder, _topics(kafka) as config:
-        narrator.say(_opening(kafka, plan, settings, time.monotonic() - began))
-        path = folder / "plan.json"
-        plan.write(path)
-        with ThreadPoolExecutor(1) as pool:
-            stage = Stage(config, folder, path)
-            ledger, calm, compaction = _play(config, plan, settings, stage, narrator, pool)
-            narrator.say("a new client recovers each agent, and replays the log")
+    with (
+        _calmly(plan) as calm,
+        kafka_or_existing() as kafka,
+        _folder() as folder,
+        _topics(kafka) as config,
+    ):
+        how = "started" if isinstance(kafka, LocalKafka) else "found"
+        narrator.say("Kafka", f"{how} at {kafka.bootstrap_servers}; topics {config.prefix}*")
+        with scenario(config, plan, folder, narrator) as demo:
+            demo.start_processes(settings.workers)
+            narrator.heading("Run agents: each step is an event, which the compactor folds")
+            demo.start_agents()
+            node, compactor = demo.kill_node(), demo.kill_compactor()
+            demo.await_end()
+            narrator.heading("Prove that nothing was lost or done twice")
             with connect(config) as client:
-                recovered = _recover(client, plan)
-                replayed = replay(config, client.partitions)
-            verdicts = tuple(
-                judge(each, ledger, recovered.get(each.agent_id), state)
-                for each, state in zip(plan.agents, calm.result(), strict=True)
-            )
-    problems = [*_problems(verdicts, ledger, compaction), *_doubts(plan, recovered, replayed)]
-    details = _details(kafka, plan, settings, ledger, recovered)
-    details |= {"compactor": compaction, "seconds": round(time.monotonic() - began, 2)}
+                recovered, compaction = _recover(client, plan, demo, compactor, narrator)
+                replayed = _replay(client, plan, narrator)
+        verdicts = tuple(
+            judge(each, demo.timeline.notes, node, recovered.get(each.agent_id), state)
+            for each, state in zip(plan.agents, calm, strict=True)
+        )
+    equal = f"{sum(each.hash_equal for each in verdicts)} of {len(verdicts)}"
+    narrator.say("comparison", f"{equal} states equal those of a run without Kafka and kills")
+    failures = demo.timeline.failures()
+    problems = [*_problems(verdicts, failures), *_doubts(plan, recovered, replayed)]
+    details = _details(kafka, plan, settings, demo, recovered) | {
+        "compactor": compaction,
+        "failures_detected": len(failures),
+        "failures_resolved": sum(each["resolved"] for each in failures),
+        "failures": failures,
+        "seconds": round(time.monotonic() - began, 2),
+    }
     return Result(verdicts=verdicts, problems=tuple(problems), details=details)
-
-
-def _opening(
-    kafka: LocalKafka | ExistingKafka, plan: Plan, settings: Settings, seconds: float
-) -> str:
-    steps = sum(len(each.steps) for each in plan.agents)
-    started = "started" if isinstance(kafka, LocalKafka) else "found"
-    return (
-        f"Kafka {started} at {kafka.bootstrap_servers} ({seconds:.1f} s); "
-        f"{len(plan.agents)} agents in {settings.workers} processes audit "
-        f"{len(plan.installed)} distributions in {steps} steps"
-    )
 
 
 @contextmanager
@@ -157,94 +146,67 @@ def _topics(kafka: LocalKafka | ExistingKafka) -> Iterator[Config]:
     finally:
         if isinstance(kafka, ExistingKafka):
             admin = clients.admin(config)
-            for future in admin.delete_topics([config.topic(spec.name) for spec in ALL]).values():
+            names = [config.topic(spec.name) for spec in ALL + FLEET]
+            for future in admin.delete_topics(names).values():
                 future.exception()
 
 
-def _play(
-    config: Config,
-    plan: Plan,
-    settings: Settings,
-    stage: Stage,
-    narrator: Narrator,
-    pool: ThreadPoolExecutor,
-) -> tuple[DemoLedger, Future[list[AgentState]], dict[str, Any]]:
-    """From the first process until the work is done and the second compactor has caught up.
-
-    Meanwhile ``pool`` begins to do the same steps without any interruption.
-    """
-    with connect(config) as client, stage, Gauge(config, client.partitions) as gauge:
-        compactor = stage.start_compactor()
-        pids = {number: stage.start_worker(number) for number in range(1, settings.workers + 1)}
-        _await_compactor(stage, gauge)
-        narrator.say(
-            f"the compactor (process {compactor}) and the workers "
-            f"({', '.join(str(pid) for pid in pids.values())}) are ready"
-        )
-        narrator.steps(sum(len(each.steps) for each in plan.agents))
-        director = Director(stage, gauge, plan, pids, narrator.say, narrator.advance)
-        director.compactor_pid = compactor
-        ledger = director.play()
-        narrator.say("all steps are done; now a run without interruptions, for comparison")
-        calm = pool.submit(_calmly, plan)
-        return ledger, calm, _settle(client, plan, ledger, gauge, narrator)
-
-
-def _calmly(plan: Plan) -> list[AgentState]:
+@contextmanager
+def _calmly(plan: Plan) -> Iterator[Iterator[AgentState]]:
+    """The states of a run without interruptions, which a thread computes meanwhile."""
+    pool = ThreadPoolExecutor(1)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SyntaxWarning)  # in the code that is audited
-        return [uninterrupted(each, plan.installed) for each in plan.agents]
+        try:
+            yield pool.map(lambda each: uninterrupted(each, plan.installed), plan.agents)
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
-def _await_compactor(stage: Stage, gauge: Gauge) -> None:
-    deadline = time.monotonic() + _READY_S
-    while not gauge.owns_all("compactor-1"):
-        if stage.compactor_ended or time.monotonic() > deadline:
-            words = stage.log_tail("compactor-1") or "it says nothing"
-            raise DemoFailed(f"the compactor is not ready: {words}")
-        time.sleep(_POLL_S)
+def _recover(
+    client: Client, plan: Plan, demo: Scenario, kill: Kill, narrator: Narrator
+) -> tuple[dict[str, Recovered], dict[str, Any]]:
+    """The agents, once snapshots hold all of their events; and the compactors' figures."""
+    found: dict[str, Recovered] = {}
 
+    def is_compacted(agent_id: str) -> bool:
+        if agent_id not in found:
+            try:
+                agent = client.recover(agent_id)
+            except AgentNotFound:
+                return True  # its steps are counted as lost
+            if agent.snapshots > 0 and agent.tail_records == 0:
+                found[agent_id] = agent
+        return agent_id in found
 
-def _settle(
-    client: Client, plan: Plan, ledger: DemoLedger, gauge: Gauge, narrator: Narrator
-) -> dict[str, Any]:
-    """Wait until snapshots hold everything; tells when the second compactor was at work again."""
-    kill = ledger.kill_of("compactor-1")
-    began = time.monotonic()
-    caught_up = False
-    while kill is not None and not caught_up and time.monotonic() < began + _SETTLED_S:
-        time.sleep(_POLL_S)
-        caught_up = gauge.first_commit_s("compactor-2") is not None and all(
-            _is_compacted(client.recover(each.agent_id)) for each in plan.agents
-        )
-    first_s = gauge.first_commit_s("compactor-2")
-    resumed_ms = None if kill is None or first_s is None else (first_s - kill.at_s) * 1000
-    if resumed_ms is not None:
-        narrator.say(f"the second compactor first committed {resumed_ms:.0f} ms after the kill")
-    return {
-        "resumed_ms": None if resumed_ms is None else round(resumed_ms, 1),
-        "commits": gauge.commits("compactor-1") + gauge.commits("compactor-2"),
-        "caught_up": caught_up,
+    ids = [each.agent_id for each in plan.agents]
+    demo.wait_for(lambda: all(map(is_compacted, ids)), "the new compactor to catch up")
+    snapshots = sum(agent.snapshots for agent in found.values())
+    narrator.say(
+        "snapshots -> client",
+        f"recovers {counted(len(found), 'agent')} from {counted(snapshots, 'snapshot')}",
+    )
+    first_s = demo.gauge.first_commit_s(SECOND_COMPACTOR)
+    return found, {
+        "resumed_ms": first_s and round((first_s - kill.at_s) * 1000, 1),
+        "commits": sum(map(demo.gauge.commits, (FIRST_COMPACTOR, SECOND_COMPACTOR))),
+        "caught_up": len(found) == len(ids),
     }
 
 
-def _is_compacted(recovered: Recovered) -> bool:
-    return recovered.snapshots > 0 and recovered.tail_records == 0
+def _replay(client: Client, plan: Plan, narrator: Narrator) -> dict[str, Verified | Failed]:
+    """What ``headwater verify`` finds, by agent."""
+    found = list(verify(client._recovery, [each.agent_id for each in plan.agents]))
+    verified = [each for each in found if isinstance(each, Verified)]
+    narrator.say(
+        "events -> verify",
+        f"replays {sum(each.replayed for each in verified)} events: {sum(e.ok for e in verified)} "
+        f"of {len(found)} hash chains and states match the snapshots",
+    )
+    return {each.agent_id: each for each in found}
 
 
-def _recover(client: Client, plan: Plan) -> dict[str, Recovered]:
-    found = {}
-    for each in plan.agents:
-        try:
-            found[each.agent_id] = client.recover(each.agent_id)
-        except AgentNotFound:
-            continue  # its steps are counted as lost
-    return found
-
-
-def _problems(
-    verdicts: tuple[Verdict, ...], ledger: DemoLedger, compaction: dict[str, Any]
-) -> Iterator[str]:
+def _problems(verdicts: tuple[Verdict, ...], failures: list[dict[str, Any]]) -> Iterator[str]:
     for each in verdicts:
         if each.lost:
             yield f"{each.id}: {each.lost} acknowledged steps are missing"
@@ -254,24 +216,26 @@ def _problems(
             yield f"{each.id}: its state is not that of an uninterrupted run"
         if each.steps != each.planned:
             yield f"{each.id}: {each.steps} of {each.planned} steps are done"
-    if not any(kill.agents for kill in ledger.kills):
-        yield "no worker was killed in the middle of its work"
-    if ledger.kill_of("compactor-1") is None:
-        yield "no compactor was killed: the work was done before it had begun its own"
-    elif not compaction["caught_up"]:
-        yield f"the second compactor had not caught up after {_SETTLED_S:g} s"
+    for failure in failures:
+        if failure["type"] in _WRONG_STATES:
+            yield f"the detector reported {failure['type']}: {failure['description']}"
 
 
 def _doubts(
-    plan: Plan, recovered: dict[str, Recovered], replayed: dict[str, bytes]
+    plan: Plan, recovered: dict[str, Recovered], replayed: dict[str, Verified | Failed]
 ) -> Iterator[str]:
     """What the log itself says against the recovered states."""
     for each in plan.agents:
         agent = recovered.get(each.agent_id)
         if agent is None:
             continue
-        if agent.state_hash != replayed.get(each.agent_id):
+        replay = replayed[each.agent_id]
+        if isinstance(replay, Failed):
+            yield f"{each.agent_id}: its events cannot be replayed: {replay.error}"
+        elif replay.from_version or replay.state_hash != agent.state_hash:
             yield f"{each.agent_id}: its events, replayed, give another state than its snapshots"
+        else:
+            yield from (f"{each.agent_id}: {problem}" for problem in replay.problems)
         if agent.version != len(each.steps):
             yield f"{each.agent_id}: {agent.version} changes count, for {len(each.steps)} steps"
         if agent.inapplicable:
@@ -283,11 +247,11 @@ def _details(
     kafka: LocalKafka | ExistingKafka,
     plan: Plan,
     settings: Settings,
-    ledger: DemoLedger,
+    demo: Scenario,
     recovered: dict[str, Recovered],
 ) -> dict[str, Any]:
     totals = [agent.state.data.get("totals", {}) for agent in recovered.values()]
-    began_s = ledger.seen[0].at_s
+    began_s = demo.timeline.notes[0].at_s
     return {
         "kills": [
             {
@@ -297,7 +261,7 @@ def _details(
                 "agents": list(kill.agents),
                 "open_steps": list(kill.open_steps),
             }
-            for kill in ledger.kills
+            for kill in demo.kills
         ],
         "audit": {
             "distributions": len(plan.installed),

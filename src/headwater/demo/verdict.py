@@ -1,20 +1,33 @@
-"""What became of each agent: recovered state against the workers' own record and a calm run.
+"""Each agent's result: its recovered state against the nodes' step log and an uninterrupted run.
 
-Nothing here trusts the fold: ``lost`` and ``repeated`` compare what workers were told with what the
-state lists, and the hash to compare with comes from doing the steps without Kafka.
+Nothing here trusts the fold: ``lost`` and ``repeated`` compare what was acknowledged to the nodes
+with what the state lists, and the hash to compare with comes from doing the steps without Kafka.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from headwater.demo.direct import DemoLedger, Kill
 from headwater.demo.plan import AgentPlan
-from headwater.demo.record import Seen
+from headwater.drill.step_log import BEGUN, StepRecord, losses, resumed_s
 from headwater.recovery import Recovered
 from headwater.state.model import AgentState, state_hash
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Kill:
+    """A SIGKILL: of which process, at which time.monotonic(), and in the middle of what.
+
+    ``agents`` are those that it owned and had not finished, ``open_steps`` the steps ("agent step")
+    that were begun and not acknowledged.
+    """
+
+    who: str
+    pid: int
+    at_s: float
+    agents: tuple[str, ...] = ()
+    open_steps: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,9 +35,9 @@ class Verdict:
     """One agent's result.
 
     ``steps`` are those that its state lists, each counted once, of ``planned``; ``restarted`` were
-    begun by the killed worker and again by another one, ``repeated`` committed more than once,
-    ``lost`` acknowledged to a worker and are not in the state. ``recovery_ms`` is the time from the
-    SIGKILL to the first step that was committed elsewhere, None for agents of other workers.
+    begun on the killed node and again on another one, ``repeated`` committed more than once,
+    ``lost`` acknowledged to a node and are not in the state. ``recovery_ms`` is the time from the
+    SIGKILL to the first step that was committed elsewhere, None for agents of other nodes.
     """
 
     id: str
@@ -44,28 +57,30 @@ class Verdict:
 
 
 def judge(
-    plan: AgentPlan, ledger: DemoLedger, recovered: Recovered | None, calm: AgentState
+    plan: AgentPlan,
+    notes: Sequence[StepRecord],
+    kill: Kill,
+    recovered: Recovered | None,
+    calm: AgentState,
 ) -> Verdict:
-    """Compare an agent's recovered state (None: there is none) with the record and a calm run."""
-    own = [seen for seen in ledger.seen if seen.event.agent == plan.agent_id]
-    kill = next((each for each in ledger.kills if plan.agent_id in each.agents), None)
-    history = _history(recovered.state) if recovered else []
-    committed = Counter(history)
-    acknowledged = {seen.event.step for seen in own if seen.event.kind == "ack"}
+    """Compare an agent's recovered state (None: there is none) with the step log and a calm run."""
+    own = [note for note in notes if note.agent_id == plan.agent_id]
+    numbers = {step.id: number for number, step in enumerate(plan.steps)}
+    history = recovered.state.execution_history if recovered else []
+    committed = [numbers[entry["step"]] for entry in history]
+    counted = losses(own, {plan.agent_id: committed})
+    moved = plan.agent_id in kill.agents
+    at_s = resumed_s(own, [plan.agent_id], kill.at_s, not_on=kill.who) if moved else None
     return Verdict(
         id=plan.agent_id,
-        steps=len(committed),
+        steps=len(set(committed)),
         planned=len(plan.steps),
-        restarted=len(_begun_again(own, kill)) if kill else 0,
-        repeated=len(history) - len(committed),
-        lost=len(acknowledged - committed.keys()),
-        recovery_ms=_recovery_ms(own, kill) if kill else None,
+        restarted=len(_begun_again(own, kill)),
+        repeated=counted.doubled,
+        lost=counted.lost,
+        recovery_ms=None if at_s is None else round((at_s - kill.at_s) * 1000, 1),
         hash_equal=recovered is not None and recovered.state_hash == hash_of(calm),
     )
-
-
-def _history(state: AgentState) -> list[str]:
-    return [entry["step"] for entry in state.execution_history]
 
 
 def hash_of(state: AgentState) -> bytes:
@@ -73,14 +88,7 @@ def hash_of(state: AgentState) -> bytes:
     return state_hash(state.agent_id, state.to_document())
 
 
-def _begun_again(own: Sequence[Seen], kill: Kill) -> set[str]:
-    begun = [seen for seen in own if seen.event.kind == "begin"]
-    by_victim = {seen.event.step for seen in begun if seen.worker == kill.worker}
-    return by_victim & {seen.event.step for seen in begun if seen.worker != kill.worker}
-
-
-def _recovery_ms(own: Sequence[Seen], kill: Kill) -> float | None:
-    for seen in own:
-        if seen.event.kind == "ack" and seen.worker != kill.worker and seen.at_s > kill.at_s:
-            return round((seen.at_s - kill.at_s) * 1000, 1)
-    return None
+def _begun_again(own: Sequence[StepRecord], kill: Kill) -> set[int]:
+    begun = [note for note in own if note.what == BEGUN]
+    by_victim = {note.number for note in begun if note.node_id == kill.who}
+    return by_victim & {n.number for n in begun if n.node_id != kill.who and n.at_s > kill.at_s}

@@ -1,4 +1,4 @@
-"""Observes the fleet during a drill: failures, recoveries, routes and heartbeats."""
+"""Observes the fleet during a drill or the demo: failures, recoveries, routes and heartbeats."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from headwater.fleet.records import (
     FailureEvent,
     FailureType,
     NodeMode,
+    ProcessRole,
     RecoveryResult,
     RecoveryStatus,
     StepState,
@@ -32,6 +33,7 @@ class FleetObserver:
         self.routes = Routes(config)
         self.routes.wait()
         self._failures: list[tuple[float, FailureEvent]] = []
+        self._cleared: set[str] = set()
         self._results: dict[str, RecoveryResult] = {}
         self._ended_s: dict[str, float] = {}
         self._handlers: dict[str, list[str]] = {}
@@ -41,7 +43,11 @@ class FleetObserver:
         self._pulse.read(_STEP_S)
         self.routes.read(0)
         for message in self._recovery.read(0):
-            if (event := decoded(FailureEvent, message)) is not None and not event.resolved:
+            if (event := decoded(FailureEvent, message)) is None:
+                continue
+            if event.resolved:
+                self._cleared.add(event.failure_id)
+            else:
                 self._failures.append((time.monotonic(), event))
         for message in self._outcomes.read(0):
             if (result := decoded(RecoveryResult, message)) is not None:
@@ -78,6 +84,18 @@ class FleetObserver:
         """Whether a node is running and supports a kind."""
         node = self.node(node_id)
         return node is not None and node.mode is NodeMode.RUNNING and kind in node.kinds
+
+    def serves(self, role: ProcessRole) -> bool:
+        """Whether an instance of a service has sent a heartbeat."""
+        return any(process.beat.role is role for process in self._pulse.others.values())
+
+    def failures(self) -> list[FailureEvent]:
+        """The reported failures in order, each once."""
+        return list({event.failure_id: event for _, event in self._failures}.values())
+
+    def has_cleared(self, event: FailureEvent) -> bool:
+        """Whether a detector has reported the end of a failure."""
+        return event.failure_id in self._cleared
 
     def failure(self, type_: FailureType, component: str) -> tuple[float, FailureEvent] | None:
         """The first failure of this type and component, and when it was read."""

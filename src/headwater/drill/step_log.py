@@ -1,4 +1,4 @@
-"""The log of the shadows' steps, from which lost and repeated changes are counted."""
+"""A log of agents' steps outside of Kafka, from which lost and repeated changes are counted."""
 
 from __future__ import annotations
 
@@ -42,13 +42,28 @@ class StepLog:
         os.write(self._file, line.encode() + b"\n")
 
 
+class StepLogReader:
+    """Follows the logs of all processes."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._read_bytes: Counter[Path] = Counter()
+
+    def read(self) -> list[StepRecord]:
+        """The lines since the last call, sorted by time."""
+        notes = []
+        for path in self._directory.glob("*.notes"):
+            with path.open("rb") as file:
+                file.seek(self._read_bytes[path])
+                whole, end, _ = file.read().rpartition(b"\n")  # the last line may be incomplete
+            self._read_bytes[path] += len(whole + end)
+            notes += [StepRecord(*json.loads(line)) for line in whole.splitlines()]
+        return sorted(notes, key=lambda note: note.at_s)
+
+
 def read_step_log(directory: Path) -> list[StepRecord]:
     """The lines of all processes, sorted by time."""
-    notes = []
-    for path in directory.glob("*.notes"):
-        whole = path.read_bytes().rpartition(b"\n")[0]  # the last line may be incomplete
-        notes += [StepRecord(*json.loads(line)) for line in whole.splitlines()]
-    return sorted(notes, key=lambda note: note.at_s)
+    return StepLogReader(directory).read()
 
 
 def resumed_s(

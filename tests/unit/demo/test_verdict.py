@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
-from headwater.demo.direct import DemoLedger, Kill
 from headwater.demo.plan import AgentPlan, Step
-from headwater.demo.record import Kind, Seen, WorkerEvent, read
-from headwater.demo.verdict import judge
+from headwater.demo.verdict import Kill, judge
+from headwater.drill.step_log import BEGUN, DONE, StepRecord
 from headwater.log.fold import Agent, genesis
 from headwater.recovery import Recovered
 from headwater.state.model import AgentState
@@ -19,7 +17,7 @@ PLAN = AgentPlan(
     agent_id="a",
     steps=tuple(Step(id=s, kind="files", distribution="d", folder="/") for s in "xyz"),
 )
-KILL = Kill(who="worker-2", worker=2, pid=1, at_s=10.0, agents=("a",))
+KILL = Kill(who="worker-2", pid=1, at_s=10.0, agents=("a",))
 
 
 def state(*history: str, **changes: Any) -> AgentState:
@@ -42,28 +40,23 @@ def recovered(given: AgentState) -> Recovered:
     )
 
 
-def seen(worker: int, at_s: float, kind: Kind, step: str, agent: str = "a") -> Seen:
-    """An event."""
-    return Seen(worker=worker, at_s=at_s, event=WorkerEvent(kind=kind, agent=agent, step=step))
-
-
 STORY = [
-    seen(2, 1.0, "begin", "x"),
-    seen(2, 2.0, "ack", "x"),
-    seen(2, 3.0, "begin", "y"),
-    seen(1, 10.5, "begin", "q", agent="b"),
-    seen(1, 10.6, "ack", "q", agent="b"),
-    seen(1, 10.7, "begin", "y"),
-    seen(1, 10.75, "ack", "y"),
-    seen(1, 10.8, "begin", "z"),
-    seen(1, 10.9, "ack", "z"),
+    StepRecord(BEGUN, "a", "worker-2", 0, 1.0),
+    StepRecord(DONE, "a", "worker-2", 0, 2.0),
+    StepRecord(BEGUN, "a", "worker-2", 1, 3.0),
+    StepRecord(BEGUN, "b", "worker-1", 7, 10.5),
+    StepRecord(DONE, "b", "worker-1", 7, 10.6),
+    StepRecord(BEGUN, "a", "worker-1", 1, 10.7),
+    StepRecord(DONE, "a", "worker-1", 1, 10.75),
+    StepRecord(BEGUN, "a", "worker-1", 2, 10.8),
+    StepRecord(DONE, "a", "worker-1", 2, 10.9),
 ]
 CALM = state("x", "y", "z")
 
 
 def test_a_good_story() -> None:
     """An agent that was killed and went on: one step begun again, 750 ms, nothing wrong."""
-    verdict = judge(PLAN, DemoLedger(seen=STORY, kills=[KILL]), recovered(CALM), CALM)
+    verdict = judge(PLAN, STORY, KILL, recovered(CALM), CALM)
     assert verdict.good
     assert (verdict.steps, verdict.planned, verdict.restarted) == (3, 3, 1)
     assert verdict.recovery_ms == 750.0
@@ -71,7 +64,7 @@ def test_a_good_story() -> None:
 
 def test_others_have_no_recovery() -> None:
     """An agent that was not killed has no recovery time, and nothing that was begun again."""
-    verdict = judge(PLAN, DemoLedger(seen=STORY, kills=[]), recovered(CALM), CALM)
+    verdict = judge(PLAN, STORY, Kill(who="worker-3", pid=1, at_s=10.0), recovered(CALM), CALM)
     assert (verdict.recovery_ms, verdict.restarted) == (None, 0)
 
 
@@ -88,23 +81,21 @@ def test_others_have_no_recovery() -> None:
 def test_counters(found: AgentState | None, lost: int, repeated: int, equal: bool) -> None:
     """A missing, a doubled and an altered step are each seen by the counter that is for them."""
     given = recovered(found) if found is not None else None
-    verdict = judge(PLAN, DemoLedger(seen=STORY, kills=[KILL]), given, CALM)
+    verdict = judge(PLAN, STORY, KILL, given, CALM)
     assert (verdict.lost, verdict.repeated, verdict.hash_equal) == (lost, repeated, equal)
     assert verdict.good is equal
 
 
 def test_unacknowledged_steps_may_be_missing() -> None:
     """A step whose change was never acknowledged is not lost, though the agent is not finished."""
-    verdict = judge(PLAN, DemoLedger(seen=STORY[:3], kills=[KILL]), recovered(state("x")), CALM)
+    verdict = judge(PLAN, STORY[:3], KILL, recovered(state("x")), CALM)
     assert (verdict.lost, verdict.recovery_ms) == (0, None)
     assert not verdict.good
 
 
-def test_events_are_short_lines() -> None:
-    """What a worker says fits into one atomic write, and is read as it was meant."""
-    event = WorkerEvent(
-        kind="ack", agent="auditor-64", step="a-rather-long-name/files-999#12", version=9
-    )
-    line = msgspec.json.encode(event) + b"\n"
-    assert len(line) < 512
-    assert read(line) == event
+def test_a_step_that_a_fenced_node_begins_again_is_no_loss() -> None:
+    """Under load a node loses its lease; a change may then count without its acknowledgement."""
+    again = [StepRecord(BEGUN, "a", "worker-2", 0, 0.5), *STORY[:-1]]
+    verdict = judge(PLAN, again, KILL, recovered(CALM), CALM)
+    assert verdict.good
+    assert verdict.restarted == 1

@@ -8,6 +8,7 @@ from headwater.drill.step_log import (
     BEGUN,
     DONE,
     StepLog,
+    StepLogReader,
     StepRecord,
     losses,
     read_step_log,
@@ -60,3 +61,14 @@ def test_an_incomplete_last_line_is_ignored(tmp_path: Path) -> None:
         (DONE, "b", "n2"),
     ]
     assert notes[0].at_s <= notes[1].at_s
+
+
+def test_a_reader_returns_each_line_once_when_it_is_complete(tmp_path: Path) -> None:
+    reader = StepLogReader(tmp_path)
+    StepLog(tmp_path, "n1").note(BEGUN, "a", 1)
+    with (tmp_path / "n1.notes").open("ab", buffering=0) as file:
+        file.write(b'["done", "a"')
+        assert [note.what for note in reader.read()] == [BEGUN]
+        assert reader.read() == []
+        file.write(b', "n1", 1, 2.0]\n')
+    assert reader.read() == [StepRecord(DONE, "a", "n1", 1, 2.0)]
