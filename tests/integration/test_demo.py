@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -132,12 +131,14 @@ def await_work(process: subprocess.Popen[str]) -> list[int]:
     """Wait until the agents work; the process ids of the nodes and services."""
     assert process.stderr is not None
     pids: list[int] = []
+    said = ""
     for line in process.stderr:
+        said += line
         pids += map(int, re.findall(r"\(pid (\d+)\)", line))
         if "nodes -> events" in line:
             assert len(pids) == 5
             return pids
-    raise AssertionError("the demo ended before it began")
+    raise AssertionError(f"the demo ended before it began:\n{said}")
 
 
 def gone(pid: int) -> bool:
@@ -160,10 +161,9 @@ def test_no_process_outlives_the_demo(
     before = demo_topics(headwater_kafka)
     with demo(headwater_kafka, tmp_path) as process:
         pids = await_work(process)
-        assert process.stderr is not None
-        threading.Thread(target=process.stderr.read, daemon=True).start()
         os.kill(process.pid, number)
-        assert process.wait(timeout=60) == status
+        _, said = process.communicate(timeout=120)
+        assert process.returncode == status, said
         deadline = time.monotonic() + 15
         while not all(map(gone, pids)):
             assert time.monotonic() < deadline, f"still there: {[p for p in pids if not gone(p)]}"

@@ -56,7 +56,7 @@ _OUTSIDE_THE_SIMULATOR = (
         module="consumers.strategies.node_failure",
         replace={
             "return self._recover_node(failure, context)": (
-                "return StrategyResult(success=False, error='moves nothing', again=False)"
+                "return StrategyResult(success=False, message='moves nothing', again=False)"
             )
         },
     ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import secrets
 import tempfile
@@ -37,6 +38,8 @@ from headwater.state.model import AgentState
 from headwater.text import counted
 
 PARTITIONS = 4
+_PROBE_S = 0.2
+_LONGEST_STRETCH = 20
 _WRONG_STATES = (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY)
 
 
@@ -88,14 +91,18 @@ def run(settings: Settings, narrator: Narrator) -> Result:
     began = time.monotonic()
     narrator.heading("Start Kafka, the nodes and the services")
     plan = make_plan(installed_packages(), settings.agents, settings.steps)
+    stretch = stretch_for(_slowdown(), settings.workers, os.cpu_count() or 1)
     with (
         _calmly(plan) as calm,
-        kafka_or_existing() as kafka,
+        kafka_or_existing(properties=_broker_properties(stretch)) as kafka,
         _folder() as folder,
-        _topics(kafka) as config,
+        _topics(kafka, stretch) as config,
     ):
         how = "started" if isinstance(kafka, LocalKafka) else "found"
         narrator.say("Kafka", f"{how} at {kafka.bootstrap_servers}; topics {config.prefix}*")
+        why = "; the machine is busy" if stretch > 1 else ""
+        lease = f"a process loses its agents {config.timing.lease_ms / 1000:g} s after its last one"
+        narrator.say("heartbeats", lease + why)
         with scenario(config, plan, folder, narrator) as demo:
             demo.start_processes(settings.workers)
             narrator.heading("Run agents: each step is an event, which the compactor folds")
@@ -124,6 +131,27 @@ def run(settings: Settings, narrator: Narrator) -> Result:
     return Result(verdicts=verdicts, problems=tuple(problems), details=details)
 
 
+def _slowdown() -> float:
+    """How many times as long a computation takes now as with a core of its own."""
+    began_s, used_s = time.monotonic(), time.thread_time()
+    while time.thread_time() < used_s + _PROBE_S:
+        pass
+    return (time.monotonic() - began_s) / _PROBE_S
+
+
+def stretch_for(slowdown: float, nodes: int, cores: int) -> int:
+    """The factor for the time limits of the profile ``fast``, which assume a free core."""
+    return min(_LONGEST_STRETCH, round(slowdown * max(1, nodes / (2 * cores))))
+
+
+def _broker_properties(stretch: int) -> dict[str, str]:
+    """The demo kills no broker, so its own need not be declared dead quickly."""
+    return {
+        "broker.session.timeout.ms": "60000",
+        "group.consumer.session.timeout.ms": str(1500 * stretch),
+    }
+
+
 @contextmanager
 def _folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="headwater-demo-") as folder:
@@ -131,7 +159,7 @@ def _folder() -> Iterator[Path]:
 
 
 @contextmanager
-def _topics(kafka: LocalKafka | ExistingKafka) -> Iterator[Config]:
+def _topics(kafka: LocalKafka | ExistingKafka, stretch: int) -> Iterator[Config]:
     """A configuration with topics of the demo's own; in a cluster that stays they are deleted."""
     config = Config.load(
         bootstrap_servers=kafka.bootstrap_servers,
@@ -141,6 +169,9 @@ def _topics(kafka: LocalKafka | ExistingKafka) -> Iterator[Config]:
         partitions=PARTITIONS,
         create_topics=True,
     )
+    if config.heartbeat is None and config.lease is None:
+        fast = config.timing
+        config = config.with_(heartbeat=fast.heartbeat * stretch, lease=fast.lease * stretch)
     try:
         yield config
     finally:
