@@ -134,7 +134,7 @@ def await_work(process: subprocess.Popen[str]) -> list[int]:
     said = ""
     for line in process.stderr:
         said += line
-        pids += map(int, re.findall(r"\(pid (\d+)\)", line))
+        pids += map(int, re.findall(r"\[(\d+)\]", line))
         if "nodes -> events" in line:
             assert len(pids) == 5
             return pids

@@ -324,6 +324,11 @@ def stop_signals(status: Exit = Exit.OK) -> Iterator[None]:
         signal.signal(signal.SIGHUP, leave)
     try:
         yield
+    except SystemError as error:
+        # The signal came while a Kafka client was freed, whose destructor leaves the exception set.
+        if isinstance(error.__cause__, KeyboardInterrupt | SystemExit):
+            raise error.__cause__ from None
+        raise
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

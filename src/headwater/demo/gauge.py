@@ -17,8 +17,6 @@ from headwater.wire import codec
 
 log = logging.getLogger("headwater.demo.gauge")
 
-_EVERY_S = 0.1
-
 
 class Gauge:
     """Follows the index in a thread of its own: who took which partition over, and who commits."""
@@ -61,7 +59,7 @@ class Gauge:
         reader = Reader(self._config, clients.SCANS)
         starts: list[int | None] = [None] * self._partitions
         try:
-            while not self._stop.wait(_EVERY_S):
+            while not self._stop.wait(self._config.timing.heartbeat.total_seconds() / 2):
                 for partition in range(self._partitions):
                     try:
                         starts[partition] = self._look(reader, partition, starts[partition])

@@ -39,6 +39,7 @@ from headwater.text import counted
 
 PARTITIONS = 4
 _PROBE_S = 0.2
+_BUSY = 1.4
 _LONGEST_STRETCH = 20
 _WRONG_STATES = (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY)
 
@@ -101,8 +102,8 @@ def run(settings: Settings, narrator: Narrator) -> Result:
         how = "started" if isinstance(kafka, LocalKafka) else "found"
         narrator.say("Kafka", f"{how} at {kafka.bootstrap_servers}; topics {config.prefix}*")
         why = "; the machine is busy" if stretch > 1 else ""
-        lease = f"a process loses its agents {config.timing.lease_ms / 1000:g} s after its last one"
-        narrator.say("heartbeats", lease + why)
+        lease_s = config.timing.lease_ms / 1000
+        narrator.say("lease", f"a node loses its agents after {lease_s:g} s of silence{why}")
         with scenario(config, plan, folder, narrator) as demo:
             demo.start_processes(settings.workers)
             narrator.heading("Run agents: each step is an event, which the compactor folds")
@@ -140,8 +141,11 @@ def _slowdown() -> float:
 
 
 def stretch_for(slowdown: float, nodes: int, cores: int) -> int:
-    """The factor for the time limits of the profile ``fast``, which assume a free core."""
-    return min(_LONGEST_STRETCH, round(slowdown * max(1, nodes / (2 * cores))))
+    """The factor for the time limits of the profile ``fast``, which assume free cores. On a busy
+    machine, all of the demo's processes may have to share the time that one computation gets.
+    """
+    crowding = slowdown * max(1, nodes / (2 * cores))
+    return 1 if crowding < _BUSY else min(_LONGEST_STRETCH, round(3 * crowding))
 
 
 def _broker_properties(stretch: int) -> dict[str, str]:

@@ -40,9 +40,10 @@ from headwater.text import counted
 FIRST_COMPACTOR, SECOND_COMPACTOR = "compactor-1", "compactor-2"
 
 _STALLED_S = 90.0
-"""The demo gives up after so long without a step. A group with Kafka's default settings gives a
-dead member's partitions away after 45 s.
+"""The demo gives up after so long without a step, or after ``_STALLED_LEASES``. A group with
+Kafka's default settings gives a dead member's partitions away after 45 s.
 """
+_STALLED_LEASES = 50
 
 _KIND = Auditor.__name__
 _VICTIM = "worker-2"
@@ -50,7 +51,7 @@ _KILL_AT = 0.3
 """The share of its agents' steps after which the node is killed."""
 _START_AGAIN_S = 5.0
 _OTHER_RECOVERIES_S = 10.0
-_TICK_S = 0.03
+_LOOKS_A_HEARTBEAT = 6
 
 
 class DemoFailed(TerminalError):
@@ -111,7 +112,7 @@ class Scenario:
         }
         # -P: modules of the current folder do not shadow installed ones.
         command = [sys.executable, "-P", "-m", "headwater", *words]
-        return f"{name} (pid {self._processes.spawn(name, command, environment).pid})"
+        return f"{name} [{self._processes.spawn(name, command, environment).pid}]"
 
     def _ready(self) -> bool:
         return (
@@ -252,15 +253,17 @@ class Scenario:
     def wait_for(self, true: Callable[[], bool], what: str) -> None:
         """Report what happens until a condition is true."""
         steps, since_s = 0, time.monotonic()
+        timing = self._config.timing
+        limit_s = max(_STALLED_S, _STALLED_LEASES * timing.lease.total_seconds())
         while not true():
-            time.sleep(_TICK_S)
+            time.sleep(timing.heartbeat.total_seconds() / _LOOKS_A_HEARTBEAT)
             self.timeline.update()
             self._check_alive()
             if (done := sum(self.timeline.done.values())) > steps:
                 steps, since_s = done, time.monotonic()
-            if time.monotonic() > since_s + _STALLED_S:
+            if time.monotonic() > since_s + limit_s:
                 logs = self._processes.tails(3)
-                raise DemoFailed(f"gave up after waiting {_STALLED_S:g} s for {what}\n{logs}")
+                raise DemoFailed(f"gave up after waiting {limit_s:g} s for {what}\n{logs}")
 
     def _check_alive(self) -> None:
         killed = {kill.who for kill in self.kills}
