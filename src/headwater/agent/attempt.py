@@ -176,6 +176,16 @@ class StepAttempt:
             for each in self._nested.pop(key, ()):
                 self.use(each)
 
+    def refuse(self, effect: RecordedEffect) -> bool:
+        """The program has asked for a call with other inputs; whether that is an open one."""
+        with self._lock:
+            if is_open := effect.key in self._used:
+                self._used.discard(effect.key)
+                self._seen.discard(effect.key)
+                self._unused.add(effect.key)
+                self._edit(effect.key, unused=((effect.key, effect.name),))
+            return is_open
+
     def see(self, key: str) -> bool:
         """The program knows of a call without having asked for it; whether it is open."""
         with self._lock:

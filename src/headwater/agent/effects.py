@@ -75,6 +75,10 @@ _cleanups: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly."""
 
 
+class _OtherInputs(EffectUnknown, ChangeRejected):
+    """A repeated step asks for a call of its interrupted attempt with other inputs."""
+
+
 class EffectBlock:
     """One ``agent.effect(...)``: all decisions. :class:`Effect` and :class:`AsyncEffect` do the
     waiting, and make the call.
@@ -322,11 +326,17 @@ class EffectBlock:
             self._inputs = CallInputs(call, lambda: session.state, note.idempotent)
             if note.inputs is not None and note.inputs != self._inputs.digest(note.outputs):
                 if not (self._idempotent and note.idempotent):
-                    raise self._made_already(", with other inputs")
+                    raise self._refused_inputs()
                 self._new_attempt(self._effect)
         if not self.finished:
             _check_arguments(call)
         return not self.finished
+
+    def _refused_inputs(self) -> ChangeRejected:
+        if not self._attempt.refuse(self._effect):
+            return self._made_already(", with other inputs")
+        effect = self._ledger._loaded(replace(self._effect, unused=((self.key, self._name),)))
+        return _OtherInputs(str(unknown_effects(self._session.agent_id, [effect])), [effect])
 
     def _recorded_result(self) -> Any:
         if (lost := self._effect.lost) is not None:
@@ -640,9 +650,9 @@ class EffectLedger(FormerLedger):
         """
         self._writer.attempt()
         return [
-            effect
+            self._loaded(effect)
             for effect in self._entries().effects(with_result=False)
-            if not (effect.finished or self._is_local(effect))
+            if (effect.unused or not (effect.finished or self._is_local(effect)))
             and self._entries().get(effect.key) == effect  # another thread may have finished it
         ]
 
@@ -664,6 +674,8 @@ class EffectLedger(FormerLedger):
 
     def _confirm(self, key: IdLike, result: Any, entries: LedgerEntries, _: StateView) -> None:
         effect, attempt = self._undecided(key, entries), self._writer.attempt()
+        if effect.finished and effect.unused and result is None:
+            result = self._loaded(effect).result
         # It stands for one of the unused calls; a further new call may stand for another.
         unused = [e for e in attempt.unused(entries) if (e.key, e.name) in effect.unused]
         unused.sort(key=lambda each: self._loaded(each).result != result)

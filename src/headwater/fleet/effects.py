@@ -18,7 +18,7 @@ UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
 
 def effect_status(effect: RecordedEffect, head: Head) -> str:
     """FINISHED; STARTED while the owner that began it may be making the call; else UNKNOWN."""
-    if effect.finished:
+    if not effect.undecided:
         return FINISHED
     return STARTED if head.owned and head.epoch == effect.epoch and not effect.unused else UNKNOWN
 

@@ -67,7 +67,8 @@ class RecordedEffect:
     """Why the result of a call that returned was not stored."""
     unused: tuple[tuple[str, str], ...] = ()
     """If this call was not made because its step has diverged: key and name of each call that the
-    interrupted attempt made, and the repeated step did not ask for."""
+    interrupted attempt made, and the repeated step did not ask for. A finished effect names itself
+    if the step asked for it with other inputs."""
 
     @property
     def token(self) -> Token:
@@ -78,6 +79,11 @@ class RecordedEffect:
     def finished(self) -> bool:
         """Whether its call is known to have been made."""
         return self.ended_at is not None
+
+    @property
+    def undecided(self) -> bool:
+        """Whether its agent waits for a decision on it, unless its call is still running."""
+        return not self.finished or bool(self.unused)
 
     @property
     def decidable(self) -> bool:
@@ -190,7 +196,7 @@ class LedgerEntries:
 
     def _effect(self, key: str, entry: Any) -> RecordedEffect:
         effect = RecordedEffect.of(key, entry)
-        note = None if effect.finished else self.attempt_note(key)
+        note = self.attempt_note(key)
         if note is None or not note.unused or note.token != effect.token:
             return effect
         return replace(effect, unused=note.unused)
@@ -200,8 +206,13 @@ class LedgerEntries:
         return (item for item in entries.items() if _checked(*item)[_NAME] != NOTE)
 
     def effects(self, *, with_result: bool = True) -> list[RecordedEffect]:
-        """All effects, oldest first; or only those that have no result."""
-        found = (item for item in self._scan() if with_result or item[1][_ENDED_AT] is None)
+        """All effects, oldest first; or only those that have no result, or have stopped a step."""
+        stopped = () if with_result else {key for key, note in self.attempt_notes() if note.unused}
+        found = (
+            (key, entry)
+            for key, entry in self._scan()
+            if with_result or entry[_ENDED_AT] is None or key in stopped
+        )
         return [self._effect(*item) for item in found]
 
     def keyless(self) -> list[RecordedEffect]:
@@ -306,11 +317,11 @@ class LedgerEntries:
 def recorded_effects(
     tool_contexts: Mapping[str, Any], *, finished: bool = True
 ) -> Iterator[RecordedEffect]:
-    """The effects in a document's ``tool_contexts``, oldest first; without the ``finished`` ones,
-    if that is False.
+    """The effects in a document's ``tool_contexts``, oldest first; only the undecided ones, if
+    ``finished`` is False.
     """
     for effect in LedgerEntries(tool_contexts).effects(with_result=finished):
-        if finished or not effect.finished:
+        if finished or effect.undecided:
             yield replace(effect, result=NO_TYPES.load(effect.result))
 
 
@@ -397,6 +408,11 @@ def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectU
 
 def divergence_of(effect: RecordedEffect) -> str:
     """Why a call with ``unused`` ones was not made."""
+    if effect.finished:
+        return (
+            f"the repeated step has diverged: {effect.name} ({effect.key!r}) was already made by "
+            "its interrupted attempt, with other inputs, and was not made again"
+        )
     named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
     if (more := len(effect.unused) - _MOST_NAMED) > 0:
         named += f" and {more} more"

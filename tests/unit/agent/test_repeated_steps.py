@@ -453,3 +453,26 @@ def test_an_sdks_error_is_rebuilt_without_its_request():
     assert (missing.errno, str(missing)) == (2, str(group.exceptions[1]))
     assert repr(rebuilt.__cause__) == "KeyError('why')"
     assert load_error(text.replace("RateLimitError", "Renamed")) is None
+
+
+@pytest.mark.parametrize(("decision", "made"), [("confirm", [0]), ("withdraw", [0, 2])])
+def test_the_same_call_with_other_inputs_stops_for_a_decision(tool, decision, made):
+    amounts = count()
+
+    class Pays(headwater.HostedAgent):
+        def step(self, agent):
+            receipt = make(agent, tool, next(amounts))
+            if not harness.errors:
+                raise OSError
+            return headwater.Done(receipt)
+
+    with Harness(Pays, retry=True) as harness:
+        harness.start("a", kind=Pays)
+        harness.advance("1h")
+        (_, stop) = harness.errors
+        assert isinstance(stop, EffectUnknown) and isinstance(stop, headwater.ChangeRejected)
+        (pending,) = harness.call("a", lambda agent: agent.effect.pending())
+        assert stop.effects == (pending,) and "other inputs" in str(stop)
+        harness.call("a", lambda agent: getattr(agent.effect, decision)(pending.key))
+        harness.advance(0)
+        assert (harness.result("a"), tool.calls) == (["receipt", made[-1]], made)
