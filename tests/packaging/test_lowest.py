@@ -2,9 +2,11 @@
 
 import re
 import tomllib
+from importlib import metadata
 from itertools import chain
 
 import pytest
+from packaging.requirements import Requirement
 from packaging.version import Version
 
 from tests.packaging.test_wheel import ROOT, run
@@ -45,3 +47,14 @@ def test_on_the_lowest_versions(marked, tests):
     python = run(ROOT / "dev", "env", "lowest", cwd=ROOT, timeout_s=400).strip()
     command = (python, "-m", "pytest", "-q", "-m", marked, f"tests/integration/{tests}")
     assert " passed" in run(*command, cwd=ROOT, timeout_s=400)
+
+
+def test_all_leaves_out_what_has_no_build_for_python_315():
+    """By the built metadata, in which Hatchling has expanded the extras."""
+
+    def needed(version):
+        where = {"extra": "all", "python_version": version}
+        listed = map(Requirement, metadata.requires("headwater"))
+        return {each.name for each in listed if not each.marker or each.marker.evaluate(where)}
+
+    assert needed("3.14") - needed("3.15") >= {"aiokafka", "faust-streaming", "lz4", "rocksdict"}
