@@ -3,6 +3,7 @@ import contextvars
 import operator
 import runpy
 import threading
+from contextlib import contextmanager
 from functools import reduce
 from typing import Annotated
 
@@ -17,10 +18,11 @@ from pydantic import BaseModel
 
 import headwater
 from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
-from headwater.node.hosted import load_kinds
+from headwater.node.hosted import kind_of, load_kinds
 from headwater.node.node import Node, NodeSettings
 from tests.support.clusters import fresh_config
 from tests.support.graphs import CHANNELS, chat, on, said
+from tests.support.hosting import hosting, line
 from tests.support.nodes import nodes_on
 from tests.support.processes import ROOT, environment, eventually
 
@@ -243,3 +245,30 @@ def test_killed_in_a_tool_call_it_continues_on_another_node(headwater_kafka, tmp
         assert contents(hw.result("payer", timeout=200))[-1] == "3 invoices are paid."
         assert sum(node.running for node in nodes) == 1
     assert calls.read_text().split() == ["model", "1", "model", "2", "model", "3", "model"]
+
+
+@pytest.mark.long
+def test_a_rollback_continues_a_graph_whose_node_was_renamed(headwater_kafka):
+    config = fresh_config(headwater_kafka, profile="default", lease="30s", partitions=1)
+
+    @contextmanager
+    def release(name):
+        kind = kind_of(hosting(line(**{name: lambda _: {"said": interrupt("ok?")}})))
+        node = Node(config.with_(node_id="node"), {kind.name: kind}, NodeSettings(replicas=0))
+        node.start()
+        try:
+            yield
+        finally:
+            node.drain("a deploy")
+
+    with headwater.connect(config) as hw:
+        hw.start("order", kind="Desk", task={"number": 17})
+        with release("ask"):
+            await_data(hw, "order", asks("ok?"))
+        with release("ask_manager"):
+            hw.send("order", "yes")
+            with pytest.raises(headwater.AgentFailed, match=r"paused: .*no node 'ask'"):
+                hw.result("order", timeout=100)
+        with release("ask"):
+            eventually(lambda: hw.get("order").state.status == "done", 100, "it continues", 0.1)
+            assert hw.result("order", timeout=100) == {"said": "yes"}

@@ -121,7 +121,6 @@ def assert_paused_until_the_rollback(harness, kind, old):
     with pytest.raises(AgentFailed, match=r"paused: .*does not fit its thread: .*(ask|pay)"):
         harness.result(ID)
     kind.graph = old
-    harness._slots.clear()
     harness.crash()
     harness.advance(0)
 

@@ -294,11 +294,10 @@ def leave_as_the_last_release(harness, kind, given, answers, taken=None, *, is_g
     graph = outside(harness, kind)
 
     async def program(agent):
-        (asked,) = (await graph.ainvoke(given, THREAD))["__interrupt__"]
+        asked = (await graph.ainvoke(given, THREAD))["__interrupt__"][-1]
         for each in answers:
-            (asked,) = (await graph.ainvoke(Command(resume={asked.id: each}), THREAD))[
-                "__interrupt__"
-            ]
+            output = await graph.ainvoke(Command(resume={asked.id: each}), THREAD)
+            asked = output["__interrupt__"][-1]
         if is_given:
             await graph.ainvoke(Command(resume={asked.id: taken}), THREAD)
         async with agent.change() as state:
@@ -324,6 +323,24 @@ def test_agents_of_the_last_release_continue(shape, stage):
         for each in "ac" if stage == "shown" else "c":
             answer(harness, "next?", each)
         assert (harness.result(ID), unused(harness)) == ({"said": [*"baac"]}, [])
+
+
+def test_both_releases_take_turns_in_a_rolling_upgrade():
+    kind = hosting(line(ask=form("a?", "b?", "c?")))
+
+    async def answer_as_the_last_release(agent):
+        resume = Command(resume={shown(harness)["b?"]: 2})
+        asked = (await outside(harness, kind).ainvoke(resume, THREAD))["__interrupt__"][-1]
+        async with agent.change() as state:
+            state.data["interrupts"] = [{"id": asked.id, "value": asked.value}]
+            state.then(Wait(["", asked.id]))
+
+    with Harness(kind) as harness:
+        harness.start(ID, kind=kind, task={"n": 1})
+        answer(harness, "a?", 1)
+        harness.call(ID, answer_as_the_last_release)
+        answer(harness, "c?", 3)
+        assert harness.result(ID) == {"said": {"a?": 1, "b?": 2, "c?": 3}}
 
 
 @pytest.mark.parametrize("answers", [[], [True]])

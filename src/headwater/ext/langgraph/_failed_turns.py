@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
 from typing import Any
 
 from langchain_core.messages import AIMessage, ToolMessage
@@ -23,6 +22,7 @@ from headwater import (
     TooLarge,
     UnsupportedValue,
 )
+from headwater.agent.call_errors import causes_of
 from headwater.ext.langgraph._checkpoints import place_of
 from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._saver import HeadwaterSaver
@@ -38,17 +38,8 @@ _UNFINISHED = "The turn failed before this call returned a result."
 
 def is_turn_error(error: BaseException) -> bool:
     """False for an outage, an unknown effect, a lost claim or a wrong setup, however wrapped."""
-    ours = (each for each in _causes(error, set()) if isinstance(each, HeadwaterError))
-    return all(isinstance(each, _CAUSED_BY_A_TURN) for each in ours)
-
-
-def _causes(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
-    if error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        grouped = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        for each in (*grouped, error.__cause__, error.__context__):
-            yield from _causes(each, seen)
+    causes = (*causes_of(error), *causes_of(error.__context__ or error))
+    return all(isinstance(e, _CAUSED_BY_A_TURN) for e in causes if isinstance(e, HeadwaterError))
 
 
 async def close_turn(

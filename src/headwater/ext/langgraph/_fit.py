@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from langgraph.channels import BaseChannel
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.graph import START
@@ -20,7 +19,7 @@ def mismatches(
     saved: CheckpointTuple,
     writes: Collection[TaskWrite],
     nodes: Mapping[str, Any],
-    channels: Mapping[str, BaseChannel[Any]],
+    channels: Mapping[str, Any],
 ) -> list[str]:
     """What would be skipped; ``writes`` are the stored form of the checkpoint's pending writes."""
     pending = [(name, value) for _, name, value in saved.pending_writes or ()]
@@ -57,7 +56,7 @@ def _late_joins(
     saved: CheckpointTuple,
     writes: Collection[TaskWrite],
     nodes: Mapping[str, Any],
-    channels: Mapping[str, BaseChannel[Any]],
+    channels: Mapping[str, Any],
 ) -> Iterator[str]:
     """New joins that would wait for a node that has finished."""
     checkpoint, began = saved.checkpoint, _beginning(saved)

@@ -24,6 +24,7 @@ from pydantic import BaseModel, ValidationError
 
 from headwater import (
     AsyncSession,
+    CodeMismatch,
     ConfigError,
     Done,
     Failed,
@@ -50,10 +51,6 @@ _TERMINAL_ATTEMPTS = 3
 _BEFORE_DEADLINE_S = 5.0
 _LONGEST_ERROR = 2000
 _default_saver = HeadwaterSaver()
-
-
-class CodeMismatch(ConfigError):
-    """The stored progress does not fit the code."""
 
 
 class _InputRefused(Exception):
@@ -152,13 +149,9 @@ class HostedGraph(HostedAgent):
         shown = {each["id"]: plain(each["value"]) for each in state.data["interrupts"]}
         for message in state.inbox.take("", *_ids(state, is_open=True), limit=1):
             id_ = message.topic or next(iter(shown))
-            questions = Questionnaire(plain(state.data), self.identify)
-            if id_ in shown:  # by an older release, or with another identify()
-                content, known = questions.content(shown[id_]), questions.find(id_)
-                if known is None:
-                    questions.questions.append(Question(id=id_, content=content))
-                else:
-                    known.content = content
+            if id_ in shown:
+                questions = Questionnaire(plain(state.data), self.identify)
+                questions.note_shown(id_, shown[id_])
                 _store_questions(state, questions)
             state.data.update(answer=[id_, message.payload], interrupts=[])
             state.data.pop("refused", None)
@@ -264,8 +257,7 @@ async def _add_answer(
     question = questions.find(id_)
     if id_ not in questions.closed and (question is None or question.task is None):
         if found := await saver._call(saver.adopt, id_, answer):
-            found.content = (question or found).content
-            questions.questions = [*(q for q in questions.questions if q is not question), found]
+            questions.adopt(found)
             async with agent.change() as state:  # the run may overwrite it in the thread
                 _store_questions(state, questions)
         question = found or question

@@ -25,6 +25,7 @@ from pydantic_core import to_jsonable_python
 from headwater.ext._common import incompatible
 
 _ANY = TypeAdapter[Any](Any)
+_OLDER_RELEASE = "an older release has continued the graph"
 _NO_ANSWER: Any = object()
 
 
@@ -119,6 +120,26 @@ class Questionnaire:
     def of_task(self, task: AskingTask) -> list[Question]:
         """A task's questions."""
         return [each for each in self.questions if each.task and each.task.id == task.id]
+
+    def note_shown(self, id_: str, value: Any) -> None:
+        """A question is open. An older release may have shown it, or another ``identify``."""
+        if (known := self.find(id_)) and known.is_open:
+            known.content = self.content(value)
+            return
+        if known:
+            self.give_up(known, _OLDER_RELEASE)
+        self.closed = [each for each in self.closed if each != id_]
+        self.questions.append(Question(id=id_, content=self.content(value)))
+
+    def adopt(self, question: Question) -> None:
+        """Add the question of an older release, which has outdated the others of its task."""
+        assert question.task is not None
+        for each in self.of_task(question.task):
+            self.give_up(each, _OLDER_RELEASE)
+        if shown := self.find(question.id):
+            question.content = shown.content
+            self.questions.remove(shown)
+        self.questions.append(question)
 
     def answers_for(self, task: AskingTask, stored: Sequence[Any]) -> TaskAnswers:
         """What replaces ``stored``, the thread's list of answers for a task."""

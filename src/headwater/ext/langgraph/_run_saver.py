@@ -57,7 +57,7 @@ class RunSaver(HeadwaterSaver):
     def of(saver: HeadwaterSaver, thread_id: str, questions: Questionnaire) -> RunSaver:
         """A copy of ``saver``, which may be of a subclass."""
         run: Any = copy.copy(saver)
-        run.__class__ = _derived(type(saver))
+        run.__class__ = _derived(run.__class__)
         run.thread_id, run.questions, run.loops, run.problems = thread_id, questions, [], []
         return run  # type: ignore[no-any-return]
 
@@ -118,7 +118,7 @@ class RunSaver(HeadwaterSaver):
             self._store.thread(thread_id).read(select, fresh=False) if saved.pending_writes else []
         )
 
-    def _putting(self, config: RunnableConfig, checkpoint: Any, *more: Any) -> Any:  # type: ignore[override]
+    def _putting(self, config: RunnableConfig, checkpoint: Any, *more: Any) -> Any:
         self._check()
         if is_in_run(config) and self._is_own(config) and not place_of(config)[1]:
             self.questions.root = checkpoint["id"]
