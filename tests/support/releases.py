@@ -38,7 +38,9 @@ class AsyncRefund(HostedAgent):
 
 
 class RolledBack(Repayment):
-    former_kinds = ("Refund",)
+    """Has no migrations, as most first releases."""
+
+    former_kinds, migrations = ("Refund",), None
     kind = "Repayment"
 
 

@@ -44,9 +44,24 @@ def test_old_states_are_upgraded_once_and_new_ones_never():
     assert crash_at_every_point(scenario, Repayment) > 20
 
 
-def test_a_state_that_is_too_new_is_not_run():
-    with Harness(Refund) as harness:
-        harness.start("a", kind=Refund, task=4900)
+def test_a_kind_without_migrations_runs_a_state_whose_version_a_program_set():
+    def program(agent):
+        with agent.change() as state:
+            state.metadata[STATE_VERSION] = 7
+
+    with Harness(RolledBack) as harness:
+        harness.call("a", program)
+        harness.start("a", kind=RolledBack, task=49)
+        approve(harness, "a")
+        assert list(harness.result("a")) == [49, True]
+
+
+@pytest.mark.parametrize("first", [Repayment, Refund])
+def test_a_state_that_is_too_new_is_not_run(first):
+    with Harness(first) as harness:
+        harness.start("a", kind=first, task=4900)
+        harness.deploy(Refund)
+        harness.wake("a")
         harness.deploy(RolledBack)
         with pytest.raises(StateTooNew):
             approve(harness, "a")

@@ -21,6 +21,7 @@ from headwater.state.life import (
     OUTBOX,
     REPORTED,
     START,
+    STRICT,
     Done,
     Failed,
     NextStep,
@@ -116,7 +117,7 @@ class StepCycle:
     says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
 
     With ``failure``, the agent takes no step, and fails for this reason. ``upgrade`` brings a state
-    of another version to the code's, in place of the first step that is due.
+    to the code's version and marks it `STRICT`, in place of the first step that is due.
     """
 
     __slots__ = (
@@ -174,12 +175,13 @@ class StepCycle:
         ids = tuple(self._session._unread_ids(self._wait.topics or ()))
         return ids and (self._wait.topics, ids)
 
-    async def prepare(self) -> None:
-        """Before an asynchronous step: wait until it can use its inbox without I/O."""
+    def has_inbox(self) -> bool:
+        """Whether a step can use its inbox without I/O. If not, a notification follows, as for a
+        message.
+        """
         session = self._session
-        if not (session.ended or (feed := session._inbox.feed).is_ready()):
-            await session._inbox.wait_async(lambda: session.ended or feed.is_ready(), math.inf)
         session._inbox.is_expected = False
+        return session.ended or session._inbox.feed.is_ready()
 
     def begin(self) -> bool:
         """Whether to call the agent's step; else an earlier one has only to be completed."""
@@ -197,7 +199,10 @@ class StepCycle:
 
     def _is_outdated(self) -> bool:
         session = self._session
-        return self._upgrade is not None and session._state_version != session._code_version
+        if self._upgrade is None:
+            return False
+        is_marked = session._code_version == 1 or STRICT in runtime_of(session._document)
+        return session._state_version != session._code_version or not is_marked
 
     def end(self, result: Any) -> timedelta | DoneType:
         """Store what the step returned; :data:`DONE`, or a pause that the caller keeps."""

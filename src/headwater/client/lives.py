@@ -42,6 +42,7 @@ from headwater.state.life import (
     NODES_VERSION,
     REPORTED,
     START,
+    STRICT,
     AgentOutcome,
     StartRecord,
     needs_redelivery,
@@ -141,6 +142,7 @@ class AgentLives:
         with session.change() as state:
             if is_new and version:
                 session._expect_version(version)
+                set_runtime(state._recorder, STRICT, version > 1 or None)
             elif is_new and version == NODES_VERSION and session._code_version is None:
                 set_runtime(state._recorder, FRESH, session.version + 1)
             if task is not None:

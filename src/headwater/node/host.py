@@ -273,7 +273,7 @@ class AgentHost:
         handle = AsyncSession(session) if slot.kind.is_async else session
         self._count_blocks(slot, session)
         cycle = slot.kind.cycle(session, slot.failure)
-        if _is_too_new(slot, session) and not slot.paused and slot.ending is None:
+        if _is_too_new(session) and not slot.paused and slot.ending is None:
             return self._leave_to_newer(slot, session)
         if needs_redelivery(session._document):
             session._update_mark()  # a crash or an older release may have left it out
@@ -523,7 +523,7 @@ class AgentHost:
         if isinstance(cause, EffectUnknown):
             self._stop_undecided(slot, cause)
             return
-        if isinstance(cause, StateTooNew) and _is_too_new(slot, run.session):
+        if isinstance(cause, StateTooNew) and _is_too_new(run.session):
             return  # it was paused when it was claimed; the next claim leaves it to newer nodes
         log.warning("agent %s: its step failed: %s", slot.agent_id, text, exc_info=problem)
         self._restart_or_pause(slot, text, terminal=isinstance(cause, TerminalError))
@@ -578,8 +578,8 @@ class AgentHost:
         log.warning("agent %s is paused: %s", slot.agent_id, reason)
 
 
-def _is_too_new(slot: AgentSlot, session: Session) -> bool:
-    return slot.kind.migrations is not None and not slot.kind.knows(session._state_version or 0)
+def _is_too_new(session: Session) -> bool:
+    return (session._state_version or 0) > (session._code_version or 0)
 
 
 def _terminal_cause(problem: BaseException) -> TerminalError | None:

@@ -18,12 +18,14 @@ from headwater.agent.steps import DONE as DONE
 from headwater.agent.steps import DoneType as DoneType
 from headwater.agent.steps import StepCycle
 from headwater.client import Client
-from headwater.client.migrations import Migrations, upgrade_session
+from headwater.client.migrations import Migrations, is_fresh, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration
+from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.state.ledger import RecordedEffect
-from headwater.state.life import former_names, kind_name
+from headwater.state.life import STRICT, former_names, kind_name
+from headwater.state.runtime import runtime_of, set_runtime
 from headwater.text import clean_text, error_text
 
 LONGEST_PAUSE_S: Final = 365_000 * 86_400.0
@@ -131,17 +133,25 @@ class AgentKind:
         """The version of its states; None without migrations."""
         return None if self.migrations is None else self.migrations.current
 
-    def knows(self, state_version: int) -> bool:
-        """Whether it can run a state of this version. Without migrations, versions are ignored."""
-        return state_version <= (self.state_version or state_version)
-
     def cycle(self, session: Session, failure: str) -> StepCycle:
-        """The steps of a new session, whose changes get this kind's state version."""
-        if self.migrations is None:
+        """The steps of a new session, whose changes get this kind's state version.
+
+        Without migrations it ignores a version that only programs have given the state.
+        """
+        if self.migrations is None and STRICT not in runtime_of(session._document):
             return StepCycle(session, self.pause_s, failure)
-        session._use_code_version(self.migrations.current)
-        upgrade = partial(upgrade_session, migrations=self.migrations)
-        return StepCycle(session, self.pause_s, failure, upgrade)
+        migrations = self.migrations or Migrations()
+        session._use_code_version(migrations.current)
+        return StepCycle(session, self.pause_s, failure, partial(_upgrade, migrations))
+
+
+def _upgrade(migrations: Migrations, session: Session) -> None:
+    if migrations.current > 1 and STRICT not in runtime_of(session._document):
+        with session.change(level=EVENTUAL) as state:
+            if is_fresh(session._document, session.version):
+                session._expect_version(migrations.current)
+            set_runtime(state._recorder, STRICT, True)
+    upgrade_session(session, migrations)
 
 
 def kind_of(cls: type[HostedAgent]) -> AgentKind:

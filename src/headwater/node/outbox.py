@@ -60,7 +60,7 @@ class Outbox:
         """Publish a route without a node for an agent whose state is too new; returns why."""
         reason = (
             f"its state has version {state_version}, and node {self._node_id!r} knows versions "
-            f"up to {slot.kind.state_version}"
+            f"up to {slot.kind.state_version or 1}"
         )
         route = route_without_node(
             slot.agent_id, slot.kind.name, RouteStatus.RUNNING, epoch, reason

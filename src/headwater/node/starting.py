@@ -61,7 +61,7 @@ class PendingStarts:
         self._known = {}
         for route in self._fleet.pending_routes():
             kind = self._host.kinds_by_name.get(route.kind)
-            if kind is not None and kind.knows(route.needed_version):
+            if kind is not None and route.needed_version <= (kind.state_version or 1):
                 known = before.get(route.agent_id)
                 fresh = known is None or known.route is not route
                 self._known[route.agent_id] = (

@@ -202,7 +202,7 @@ class StepLoop:
         if run.timer is not None:
             run.timer.cancel()
             run.timer = None
-        wait_s = slot.begin_step(run)
+        wait_s = slot.begin_step(run) if run.cycle.has_inbox() else NEVER
         if wait_s == 0:
             run.task = self._loop.create_task(self._step(slot, run))
             self._runs[run.task] = run
@@ -215,7 +215,6 @@ class StepLoop:
         on_node_loop.set(True)
         try:
             with span("step", agent_id=slot.agent_id, kind=slot.kind.name):
-                await run.cycle.prepare()
                 result = await run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit must not end the loop either
             problem = error

@@ -8,6 +8,7 @@ outbox     the children that may not have been started yet: their start and task
 versions   the state version of those among them that have one, by id
 reported   True once the parent has the outcome
 fresh      the version of the start, if that left the state version to the node
+strict     True once a kind with upgrades has had it: no kind ignores its state version
 blocks     how many steps in a row have cost a node its event loop
 ========== ===========================================================================
 """
@@ -32,7 +33,7 @@ from headwater.state.runtime import (
 )
 
 START, CHILDREN, OUTBOX, REPORTED = "start", "children", "outbox", "reported"
-VERSIONS, FRESH, BLOCKS = "versions", "fresh", "blocks"
+VERSIONS, FRESH, STRICT, BLOCKS = "versions", "fresh", "strict", "blocks"
 
 NODES_VERSION = 0
 """As the state version of a new agent: that of the node that takes its first step."""

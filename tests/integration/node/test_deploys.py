@@ -216,6 +216,11 @@ class Reading(HostedAgent):
             peeked = len(other.state.inbox)
         async with hw.transaction() as transaction:
             taken = len((await transaction.change("mailbox")).inbox.take())
+        async with agent.effect("call") as effect:
+            await effect.run(asyncio.to_thread, int)
+        await hw.shared("board").write(seen=True)
+        async for _ in hw.watch("mailbox", after=0, timeout=0.1):
+            pass
         return Done([own, peeked, taken])
 
 

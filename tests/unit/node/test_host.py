@@ -42,7 +42,7 @@ class FakeSession:
     version, size_bytes = 1, 10
     recovered = None
     _document = new_document()
-    _blocked = None
+    _blocked = _state_version = _code_version = None
     _inbox = SimpleNamespace(feed=SimpleNamespace(arrived=list, is_ready=lambda: True))
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 

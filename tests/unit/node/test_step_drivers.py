@@ -38,7 +38,7 @@ class Log:
 
 NO_WAITS = SimpleNamespace(
     due_in_s=float,
-    prepare=lambda: asyncio.sleep(0),
+    has_inbox=lambda: True,
     begin=lambda: True,
     end=lambda r: r,
     end_async=lambda r: asyncio.sleep(0, r),
