@@ -111,7 +111,7 @@ def redeliver(
     missing: AgentNotFound | None = None
     with connected() as client:
         names = client._directory.set_aside() if of_all else list(dict.fromkeys(agent_ids))
-        what = f"deliver the messages again that {counted(len(names), 'agent')} set aside"
+        what = f"redeliver what is set aside for {counted(len(names), 'agent')}"
         if names and not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
             return
         for name in names:

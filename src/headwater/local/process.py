@@ -149,21 +149,19 @@ def spawn(
     environment: Mapping[str, str],
     group: int | None,
     name: str = "",
-    pipes: bool = False,
     pass_fds: Sequence[int] = (),
 ) -> Child:
     """Starts a process with its output appended to ``log``; None: where this process writes.
 
     In the process group ``group``, or, for None, in a session of its own that outlives us. Either
-    way Ctrl-C at the terminal reaches us alone, who then stop it in order. With ``pipes`` its
-    standard input and output are connected to this process, and only errors go to the log.
+    way Ctrl-C at the terminal reaches us alone, who then stop it in order.
     """
     with contextlib.ExitStack() as stack:
         output = None if log is None else stack.enter_context(log.open("ab"))
         popen = subprocess.Popen(
             command,
-            stdin=subprocess.PIPE if pipes else subprocess.DEVNULL,
-            stdout=subprocess.PIPE if pipes else output,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
             stderr=output,
             env=environment,
             start_new_session=group is None,

@@ -84,7 +84,6 @@ class ChildProcesses:
         command: Sequence[str],
         environment: Mapping[str, str],
         *,
-        pipes: bool = False,
         pass_fds: Sequence[int] = (),
     ) -> Child:
         """Start a process; a name that was used before appends to the same log."""
@@ -95,7 +94,6 @@ class ChildProcesses:
             environment=environment,
             group=self._watchdog.group,
             name=name,
-            pipes=pipes,
             pass_fds=pass_fds,
         )
         self._children = [c for c in self._children if c.name != name or c.running] + [child]
