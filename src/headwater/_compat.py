@@ -35,7 +35,7 @@ MODULES = {
     "compression": ("wire.compression",),
     "connection": ("client.connection",),
     "durations": ("config.durations",),
-    "effects": ("agent.effects", "agent.ledger_writer", "state.ledger"),
+    "effects": ("agent.effects", "agent.effect_blocks", "agent.ledger_writer", "state.ledger"),
     "kafka.transactions": ("kafka.outcomes",),
     "levels": ("config.levels",),
     "lifetime": ("client.lifetime",),

@@ -59,7 +59,6 @@ class StepAttempt:
         self.is_scoped = False
         """Whether a block or a hosted step says when the attempt ends, and not the release."""
         self._position: StepPosition | None = None
-        self._epoch = 0
         self._notes: dict[str, AttemptNote | None] = {}
         self._unwritten: set[str] = set()
         self._unused: set[str] = set()
@@ -294,29 +293,31 @@ class StepAttempt:
         """Whether :meth:`follow` may have anything to do."""
         return bool(self._notes or self._failures)
 
-    def follow(self, entries: LedgerEntries, epoch: int) -> None:
+    def follow(self, entries: LedgerEntries) -> None:
         """Within a change of the program, which a later attempt may begin from."""
         with self._lock:
             self.close(self._seen)
             self._forget_failures(each for each in self._failures if each.explicit)
-            self.write(entries, epoch)
+            self.write(entries)
 
-    def write(self, entries: LedgerEntries, epoch: int) -> None:
+    def write(self, entries: LedgerEntries) -> None:
         """Put the notes that the ledger lacks into a draft."""
         with self._lock:
-            for key in self._differences(entries, epoch):
+            for key in self._differences(entries):
                 entries.put_attempt_note(key, self._notes[key])
 
-    def is_written(self, entries: LedgerEntries, epoch: int) -> bool:
+    def is_written(self, entries: LedgerEntries) -> bool:
         """With the turn: whether the ledger has all notes."""
         with self._lock:
-            return not any(self._differences(entries, epoch))
+            return not any(self._differences(entries))
 
-    def _differences(self, entries: LedgerEntries, epoch: int) -> Iterator[str]:
-        """A key stays unwritten until a later draft finds its note: this one may be taken back."""
-        if epoch != self._epoch:  # changes may have been dropped
+    def doubt_written(self) -> None:
+        """After a new claim: changes with notes may have been dropped."""
+        with self._lock:
             self._unwritten.update(self._notes)
-            self._epoch = epoch
+
+    def _differences(self, entries: LedgerEntries) -> Iterator[str]:
+        """A key stays unwritten until a later draft finds its note: this one may be taken back."""
         for key in sorted(self._unwritten):
             if entries.attempt_note(key) != self._notes[key]:
                 yield key

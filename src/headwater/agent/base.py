@@ -16,6 +16,7 @@ from headwater.agent.before import Rewind, StateReader, before_draft
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.large import in_one_record
+from headwater.agent.ledger_writer import SessionEffects
 from headwater.agent.notes import send_policy
 from headwater.agent.operations import BegunOperation
 from headwater.agent.receiving import SessionInbox
@@ -91,6 +92,9 @@ class SessionBase(FormerSession):
         "_who",
         "recovered",
     )  # fmt: skip
+
+    _effects: SessionEffects | None = None
+    """Of a session with a claim."""
 
     def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
         self._context = context
@@ -431,6 +435,8 @@ class SessionBase(FormerSession):
 
     def _follow_calls(self, tool_contexts: MapView | dict[str, Any]) -> None:
         """Note in a change of the program that it follows the calls whose results it has had."""
+        if self._effects is not None and self._effects.attempt.awaits_change:
+            self._effects.attempt.follow(LedgerEntries(tool_contexts))
 
     def _peek_ledger(self) -> tuple[LedgerEntries, int]:
         """The ledger and the state's step, without a wait or a copy."""

@@ -7,6 +7,7 @@ that are not sent yet, so none depends on the caller that made the call.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -185,10 +186,17 @@ class SessionEffects:
         with self._lock:
             return self._turns.setdefault(key, KeyTurn(f"effect {key!r} is being made"))
 
-    def pauses_until_idle(self) -> Iterator[float]:
+    def restart(self) -> None:
+        """Forget what the program has had in this step."""
+        self.returned.clear()
+        self.attempt.reset()
+
+    def pauses_before_release(self) -> Iterator[float]:
         """How long to sleep each time, until the blocks that other callers have open have ended.
         Gives up after a while: their effects are then unknown.
         """
+        if not self.attempt.is_scoped:
+            self.attempt.end(sys.exception())  # that of a release in `finally`
         with self._lock:
             held = [(turn, turn.first()) for turn in self._turns.values()]
         deadline_s = suspended_clock() + _LONGEST_DRAIN_S
@@ -218,6 +226,25 @@ class LedgerWriter:
         self.mine.attempt.locate(*self.session._peek_ledger())
         return self.mine.attempt
 
+    def lacks_notes(self) -> bool:
+        """Whether the ledger lacks anything that the next attempt at this step needs to know."""
+        attempt = self.mine.attempt
+        return attempt.awaits_change and not attempt.is_written(self.entries())
+
+    def entries(self) -> LedgerEntries:
+        """The ledger, to be read."""
+        return self.session._peek_ledger()[0]
+
+    @property
+    def token(self) -> Token:
+        """The fencing token of the next change."""
+        return self.session.epoch, self.session.version + 1
+
+    def is_local(self, effect: RecordedEffect) -> bool:
+        """Whether this process is making the call, or knows its outcome."""
+        running = self.mine.is_running(effect.key, effect.token)
+        return running or self.local.get(self.id_of(effect)) is not None
+
     def id_of(self, effect: RecordedEffect) -> OutcomeId:
         """What identifies the outcome of an effect in this process."""
         return self.session.agent_id, effect.key, effect.token
@@ -246,7 +273,7 @@ class LedgerWriter:
         if edit is not None:
             self._expire(entries, state.step)
             edit(entries, state)
-        self.mine.attempt.write(entries, self.session.epoch)
+        self.mine.attempt.write(entries)
         return sent
 
     def note_sent(self, ids: list[OutcomeId], pending: Pending | None) -> None:

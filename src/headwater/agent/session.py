@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -54,12 +53,11 @@ from headwater.log.notes import CheckpointType, encode_note
 from headwater.recovery.checkpoints import RESTORES
 from headwater.recovery.travel import Moment, PastState, travel
 from headwater.state.draft import StateView
-from headwater.state.ledger import LedgerEntries, restore_ledger
+from headwater.state.ledger import restore_ledger
 from headwater.state.model import AgentState, Document, state_hash
 from headwater.state.patch import whole_patch
 from headwater.state.runtime import restore_runtime
 from headwater.state.values import copy_value, pack
-from headwater.state.views import MapView
 from headwater.threads import Caller, current_caller, in_session_thread
 
 log = logging.getLogger("headwater.session")
@@ -88,7 +86,7 @@ class Session(WritingSession):
         self._tried: list[ClaimAttempt] = []
         self._transaction: ref[Any] = ref(type(self))
         """The transaction that joined last."""
-        self._effects = SessionEffects(who.agent_id)
+        self._effects: SessionEffects = SessionEffects(who.agent_id)
         self._adopt(claim)
         self._flight = Flight(context.lease, claim.generation)
         self._ended = False
@@ -101,6 +99,7 @@ class Session(WritingSession):
         """Continue from an admitted claim."""
         head = claim.recovered.head
         self._claim = claim
+        self._effects.attempt.doubt_written()
         self._hash, self._sequence, self._version = head.hash, head.sequence, head.version
         self._encoder = self._context.claimer.encoder(self._who, claim.epoch, claim.nonce)
         if self._heads is not None:
@@ -129,7 +128,7 @@ class Session(WritingSession):
 
     def _send_outcomes(self) -> None:
         """With the turn: send the outcomes of effects that this process knows and the log lacks."""
-        if self._context.outcomes.of_agent(self.agent_id) or not self._has_noted_calls():
+        if self._context.outcomes.of_agent(self.agent_id) or self._ledger_writer().lacks_notes():
             self._settle_all()
             writer = self._ledger_writer()
             try:
@@ -142,19 +141,8 @@ class Session(WritingSession):
     async def _send_outcomes_async(self) -> None:
         await self._in_turn_async(self._send_outcomes)
 
-    def _has_noted_calls(self) -> bool:
-        """Whether the ledger has all that the next attempt at this step needs to know."""
-        attempt = self._effects.attempt
-        return not attempt.awaits_change or attempt.is_written(self._peek_ledger()[0], self.epoch)
-
-    def _follow_calls(self, tool_contexts: MapView | dict[str, Any]) -> None:
-        if self._effects.attempt.awaits_change:
-            self._effects.attempt.follow(LedgerEntries(tool_contexts), self.epoch)
-
     def _pauses_before_release(self) -> Iterator[float]:
-        if not self._effects.attempt.is_scoped:  # a release in `finally` sees the exception
-            self._effects.attempt.end(sys.exception())
-        return self._effects.pauses_until_idle()
+        return self._effects.pauses_before_release()
 
     def check_ownership(self) -> None:
         """Raise unless this session certainly owns the agent at this moment."""
@@ -266,8 +254,7 @@ class Session(WritingSession):
         patch = whole_patch(document)
         pending = self._dispatch("RESTORE", patch, block=True, document=document)
         self._settle(pending, EVENTUAL)
-        self._effects.returned.clear()  # the program repeats these steps, as after a restart
-        self._effects.attempt.reset()
+        self._effects.restart()  # the program repeats these steps, as after a restart
         return len(patch)
 
     # The protocol of Change.

@@ -129,7 +129,7 @@ class AgentTabs:
     def effects(self) -> PageData:
         """The ledger: undecided effects first, then the newest."""
         found = LedgerEntries(self._shown.agent.document["tool_contexts"]).effects()
-        found.sort(key=lambda effect: (effect.finished, -effect.began_at))
+        found.sort(key=lambda effect: (not effect.undecided, -effect.began_at))
         rows = self._rows([(effect, self._status(effect)) for effect in found])
         return rows | {"divergence_of": divergence_of}
 

@@ -112,7 +112,8 @@ class AgentRun:
         return [] if self.cycle.is_deleted else self.session.effect._returned_in_step()
 
     def _has_notes(self) -> bool:
-        return not (self.cycle.is_deleted or self.session.ended or self.session._has_noted_calls())
+        is_over = self.cycle.is_deleted or self.session.ended
+        return not is_over and self.session._ledger_writer().lacks_notes()
 
     def _call_step(self) -> Any:
         if self._agent is None:

@@ -476,3 +476,20 @@ def test_the_same_call_with_other_inputs_stops_for_a_decision(tool, decision, ma
         harness.call("a", lambda agent: getattr(agent.effect, decision)(pending.key))
         harness.advance(0)
         assert (harness.result("a"), tool.calls) == (["receipt", made[-1]], made)
+
+
+def test_a_call_is_followed_by_the_change_that_replaces_dropped_ones(process, tool):
+    with killed(process) as session:
+        make(session, tool, "a", name="a")
+        session.flush()
+        process.log.losing = True
+        with suppress(headwater.ChangesDropped):
+            for _ in range(2):
+                with session.change(wait=False) as state:
+                    state.messages.append("lost")
+            session.flush()
+        process.log.losing = False
+        append(session, "a is done")
+    with attempt(process) as session:
+        make(session, tool, "b", name="b")
+    assert tool.calls == ["a", "b"]
