@@ -99,9 +99,8 @@ def test_a_deploy_adds_and_reorders_questions(shape):
         assert "refused" not in data(harness)
 
 
-@pytest.mark.parametrize(
-    "shape", ["node", *(pytest.param(each, marks=pytest.mark.long) for each in [*SHAPES][1:])]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("shape", SHAPES)
 def test_equal_questions_get_an_answer_each_wherever_the_node_dies(shape):
     kind = hosting(SHAPES[shape](lambda _: {"said": [interrupt("next?") for _ in range(3)]}))
 
