@@ -291,7 +291,7 @@ _ALL = (
         replace={"if self._refresh() and": "if False and"},
         seeds=5,
         only=("decisions",),
-        machine="shared",
+        machine="unowned",
     ),
     Mutation(
         name="attempts-equal",

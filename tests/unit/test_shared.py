@@ -383,7 +383,8 @@ def test_a_write_whose_outcome_the_log_no_longer_tells_is_not_made_again(
 
 
 @pytest.mark.parametrize("versions", [True, False])
-def test_calls_that_change_nothing_in_an_old_copy_see_the_log(board, versions):
+def test_calls_that_change_nothing_in_an_old_copy_see_the_log(board, process, versions):
+    process.log.following = False  # or the copy would catch up by itself
     ann, bob = board("ann", versions=versions), board("bob", versions=versions)
     ann.write(stop=True, jobs=[])
     for again in (partial(ann.write, stop=True), lambda: ann.update(lambda d: d.update(stop=True))):
