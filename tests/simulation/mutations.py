@@ -116,7 +116,7 @@ _ALL = (
     Mutation(
         name="intent-not-awaited",
         # A call with effects outside begins before the log has its intent.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={"WEAK if idempotent else EVENTUAL": "WEAK"},
         seeds=90,
         only=("effects", "kills", "crashes"),
@@ -304,7 +304,7 @@ _ALL = (
     Mutation(
         name="key-runs-twice",
         # Callers of one key do not wait for each other.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={"self._held = self._turn()": "self._held = type(self._turn)('')()"},
         seeds=10,
         only=("effects",),
@@ -313,7 +313,7 @@ _ALL = (
     Mutation(
         name="anothers-result",
         # An effect returns the result that another one has recorded under its key.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={"found.name != self._name or ": ""},
         seeds=10,
         only=("effects",),
@@ -322,7 +322,7 @@ _ALL = (
     Mutation(
         name="keyless-stale",
         # After a restart, an effect without a key returns the result for other arguments.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={"note.inputs is not None and": "False and"},
         seeds=10,
         only=("effects",),
@@ -331,7 +331,7 @@ _ALL = (
     Mutation(
         name="restore-repeats",
         # After a restore, an effect without a key is made again.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={"if forgotten:": "if False:"},
         seeds=10,
         only=("effects",),
@@ -340,7 +340,7 @@ _ALL = (
     Mutation(
         name="stuck-after-lapse",
         # After a lease has expired, an effect fails instead of claiming the agent again.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={
             "ensure_ownership()\n            self._writer": (
                 "check_ownership()\n            self._writer"
@@ -353,7 +353,7 @@ _ALL = (
     Mutation(
         name="result-lost",
         # A call whose result cannot be stored is not recorded as made.
-        module="headwater.agent.effects",
+        module="headwater.agent.effect_blocks",
         replace={"except Exception as error:  # noqa": "except () as error:  # noqa"},
         seeds=10,
         only=("effects",),
