@@ -106,9 +106,10 @@ async def _continue_from(
 
 def _missing_results(values: Any) -> list[ToolMessage]:
     """Providers refuse a history in which a tool call has no result."""
-    messages = values.get("messages") if isinstance(values, dict) else None
-    returned = set()
-    for message in reversed(messages if isinstance(messages, list) else ()):
+    found = values.get("messages") if isinstance(values, dict) else None
+    messages: list[object] = found if isinstance(found, list) else []
+    returned: set[str] = set()
+    for message in reversed(messages):
         if not isinstance(message, ToolMessage):
             calls = message.tool_calls if isinstance(message, AIMessage) else ()
             return [
