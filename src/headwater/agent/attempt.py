@@ -40,8 +40,6 @@ class _Failure:
     error: BaseException
     number: int
     """Its place among the attempt's failures."""
-    explicit: bool
-    """Whether the program chose the key."""
     replayed: bool
     recorded: bool
 
@@ -65,7 +63,6 @@ class StepAttempt:
         self._nested: dict[str, list[str]] = {}
         """By key: the unused calls that were made inside of that one."""
         self._used: set[str] = set()
-        self._seen: set[str] = set()
         """The open calls that the program's next change follows."""
         self._to_replay: dict[str, list[FailedCall]] = {}
         self._failures: list[_Failure] = []
@@ -73,7 +70,7 @@ class StepAttempt:
         self.failure_count = 0
         self._relied_on = 0
         """How many failures preceded the last call that must not be repeated."""
-        self.raised: dict[str, tuple[FailedCall, BaseException, bool] | None] = {}
+        self.raised: dict[str, tuple[FailedCall, BaseException] | None] = {}
         """By key: a failure that counts if the program withdraws its effect. None if replayed."""
 
     # The attempt.
@@ -120,7 +117,7 @@ class StepAttempt:
             self._forget_all()
 
     def _forget_all(self) -> None:
-        self._unused, self._used, self._seen = set(), set(), set()
+        self._unused, self._used = set(), set()
         self._nested, self._to_replay, self.raised, self._failures = {}, {}, {}, []
         self._reported = False
 
@@ -151,7 +148,6 @@ class StepAttempt:
         with self._lock:
             self._unused.discard(effect.key)
             self._used.discard(effect.key)
-            self._seen.discard(effect.key)
             self._edit(
                 effect.key,
                 token=effect.token,
@@ -164,7 +160,7 @@ class StepAttempt:
         """The program has a call's outcome, and so those of the calls inside of it."""
         with self._lock:
             self.use_nested(key)
-            if self.see(key):
+            if (note := self._notes.get(key)) is not None and note.token is not None:
                 self._unused.discard(key)
                 self._used.add(key)
                 self._relied_on = self.failure_count
@@ -180,17 +176,8 @@ class StepAttempt:
         with self._lock:
             if is_open := effect.key in self._used:
                 self._used.discard(effect.key)
-                self._seen.discard(effect.key)
                 self._unused.add(effect.key)
                 self._edit(effect.key, unused=((effect.key, effect.name),))
-            return is_open
-
-    def see(self, key: str) -> bool:
-        """The program knows of a call without having asked for it; whether it is open."""
-        with self._lock:
-            note = self._notes.get(key)
-            if is_open := note is not None and note.token is not None:
-                self._seen.add(key)
             return is_open
 
     def close(self, keys: Iterable[str]) -> None:
@@ -198,14 +185,17 @@ class StepAttempt:
         with self._lock:
             for key in list(keys):
                 self._edit(key, token=None, in_branch=False, within=(), unused=())
-                for group in (self._unused, self._used, self._seen):
-                    group.discard(key)
+                self._unused.discard(key)
+                self._used.discard(key)
 
     def unused(self, entries: LedgerEntries) -> list[RecordedEffect]:
-        """The finished calls of an interrupted attempt that this one lacks, oldest first."""
+        """The calls of an interrupted attempt that this one lacks, oldest first: finished ones, and
+        those that may have been made.
+        """
         with self._lock:
             notes = [(entries.get(key), self._notes.get(key)) for key in self._unused]
-        found = (e for e, note in notes if e and note and e.finished and e.token == note.token)
+        begun = (e for e, note in notes if e and note and e.token == note.token)
+        found = (each for each in begun if each.finished or not each.unused)
         return sorted(found, key=lambda effect: (effect.token, effect.key))
 
     def may_be_reached(self, unused: Iterable[RecordedEffect]) -> bool:
@@ -218,7 +208,8 @@ class StepAttempt:
         if self._unused and not self._reported:
             self._reported = True
             # A framework's own record may have the result of a call with a key.
-            if keys := [each.key for each in self.unused(entries) if each.step is not None]:
+            unused = self.unused(entries)
+            if keys := [each.key for each in unused if each.finished and each.step is not None]:
                 text = "agent %s: a repeated step did not use %s, made by its interrupted attempt"
                 log.warning(text, self._agent_id, ", ".join(map(repr, keys)))
 
@@ -233,17 +224,15 @@ class StepAttempt:
         with self._lock:
             return self._to_replay[key].pop(0) if self._to_replay.get(key) else None
 
-    def failed(
-        self, key: str, call: FailedCall, error: BaseException, explicit: bool, *, replayed: bool
-    ) -> None:
+    def failed(self, key: str, call: FailedCall, error: BaseException, *, replayed: bool) -> None:
         """A call has raised, and may be made again."""
         with self._lock:
             if len(self._failures) >= _MOST_FAILURES:
-                return
+                self._forget_failures(self._failures[:1])
             self._failures.append(
                 _Failure(
-                    key=key, call=call, error=error, number=self.failure_count, explicit=explicit,
-                    replayed=replayed, recorded=replayed,
+                    key=key, call=call, error=error, number=self.failure_count, replayed=replayed,
+                    recorded=replayed,
                 )
             )  # fmt: skip
             self.failure_count += 1
@@ -291,13 +280,12 @@ class StepAttempt:
     @property
     def awaits_change(self) -> bool:
         """Whether :meth:`follow` may have anything to do."""
-        return bool(self._notes or self._failures)
+        return bool(self._notes)
 
     def follow(self, entries: LedgerEntries) -> None:
         """Within a change of the program, which a later attempt may begin from."""
         with self._lock:
-            self.close(self._seen)
-            self._forget_failures(each for each in self._failures if each.explicit)
+            self.close(self._used)
             self.write(entries)
 
     def write(self, entries: LedgerEntries) -> None:

@@ -179,7 +179,8 @@ class EffectBlock:
             return []
         found = entries.get(self._key)
         is_unknown = found and not (found.finished or self._writer.is_local(found))
-        return [] if is_unknown else self._attempt.unused(entries)
+        unused = [] if is_unknown else self._attempt.unused(entries)
+        return [each for each in unused if each.finished or not self._writer.is_local(each)]
 
     def _take_outcome(self, entries: LedgerEntries) -> bool:
         found = entries.get(self._key)
@@ -233,14 +234,18 @@ class EffectBlock:
         if found is not None and found.finished:  # in another round
             entries.expire(found)
         elif found is not None and not self._idempotent:
+            if not found.unused:
+                self._attempt.use(self._key)
             raise unknown_effects(agent_id, [found])
+        unused = self._unused(entries)
+        if unknown := [each for each in unused if not each.finished]:
+            raise unknown_effects(agent_id, unknown)
         _check_rules(agent_id, state)
         self._writer.check_room(self._name)
         effect = self._new_attempt(found)
         if self._idempotent:
             return
         forgotten = self._position and entries.may_have_expired(self._key, self._position)
-        unused = self._unused(entries)
         entries.put(effect, self._note)
         self._attempt.record_failures(self._failures_before)
         if not self._explicit:
@@ -305,7 +310,7 @@ class EffectBlock:
         while (failure := self._attempt.take_failure(self._key)) is not None:
             is_same = failure.inputs is None or failure.inputs == inputs.digest(failure.outputs)
             if is_same and (error := load_error(failure.error)) is not None:
-                self._attempt.failed(self._key, failure, error, self._explicit, replayed=True)
+                self._attempt.failed(self._key, failure, error, replayed=True)
                 self._attempt.use_nested(self._key)
                 if not self._idempotent:
                     self._attempt.raised[self._key] = None
@@ -369,6 +374,7 @@ class EffectBlock:
             raise
         finally:
             _enclosing.set(outer)
+            self._attempt.use(self._key)
 
     def _note_failure(self, error: Exception) -> None:
         """Headwater's own errors are about the attempt, and not about the call."""
@@ -377,9 +383,9 @@ class EffectBlock:
             return
         failure = FailedCall(*self.token, *self._digest(), text)
         if self._idempotent:
-            self._attempt.failed(self._key, failure, error, self._explicit, replayed=False)
+            self._attempt.failed(self._key, failure, error, replayed=False)
         else:
-            self._attempt.raised[self._key] = failure, error, self._explicit
+            self._attempt.raised[self._key] = failure, error
 
     def _digest(self) -> tuple[bytes | None, tuple[str, ...]]:
         """After the call: the digest of its inputs, and the values that it has changed."""
@@ -398,7 +404,6 @@ class EffectBlock:
         if self._explicit:
             self._attempt.forget_failures_of(self._key)
         self._attempt.record_failures(self._failures_before)
-        self._attempt.use(self._key)
         outcome = CallOutcome(
             effect=made,
             call=self._note,

@@ -77,11 +77,7 @@ class EffectLedger(FormerLedger):
     def find(self, key: IdLike) -> RecordedEffect | None:
         """The effect of this key, as the state has it."""
         found = self._entries().get(effect_text(key, "an effect's key"))
-        if found is None:
-            return None
-        if found.finished:
-            self._writer.attempt().see(found.key)
-        return self._loaded(found)
+        return found and self._loaded(found)
 
     def _loaded(self, effect: RecordedEffect) -> RecordedEffect:
         return replace(effect, result=self._types.load(effect.result))
@@ -90,7 +86,8 @@ class EffectLedger(FormerLedger):
         """The calls that an interrupted attempt at this step has made, and that this attempt has
         not asked for yet; but for idempotent ones and those with an explicit key.
         """
-        return list(map(self._loaded, self._writer.attempt().unused(self._entries())))
+        unused = self._writer.attempt().unused(self._entries())
+        return [self._loaded(each) for each in unused if each.finished]
 
     def mark_used(self, key: IdLike) -> None:
         """Say that the program has the result of an :meth:`unused` call from elsewhere, such as a
@@ -128,7 +125,6 @@ class EffectLedger(FormerLedger):
         unused = [e for e in attempt.unused(entries) if (e.key, e.name) in effect.unused]
         unused.sort(key=lambda each: self._loaded(each).result != result)
         attempt.close([effect.key] if effect.finished else [each.key for each in unused[:1]])
-        attempt.see(effect.key)
         attempt.raised.pop(effect.key, None)
         self._record(replace(effect, ended_at=wall_ms(), result=result, lost=None), entries)
 

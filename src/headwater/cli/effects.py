@@ -197,6 +197,7 @@ def _owned(client: Client, agent_id: str) -> Iterator[Session]:
             yield session
     except AgentOwned as error:
         advice = f"end its session, or run `headwater stop {agent_id}`, then try again"
+        advice += "; if the process has died, wait until its lease has expired"
         raise AgentOwned(f"{error}; {advice}", error.epoch) from error
 
 

@@ -109,15 +109,28 @@ def test_a_confirmed_call_stands_for_one_unused_call(process, tool):
     assert tool.calls == ["a", "b"]
 
 
-def test_a_call_that_was_confirmed_after_a_kill_counts_as_made(process, tool):
+def test_a_call_that_was_cut_off_stops_others_before_and_after_it_is_confirmed(process, tool):
     def dies():
         raise Killed
 
     with killed(process) as session:
         make(session, dies, name="a")
-    with attempt(process) as session:
+    with pytest.raises(EffectUnknown, match="whether 'a@0'"), attempt(process) as session:
+        make(session, tool, name="b")
+    with pytest.raises(EffectUnknown, match="has diverged"), attempt(process) as session:
         session.effect.confirm("a@0", "found")
-    diverge(process, tool, "b")
+        append(session, "started")
+        make(session, tool, name="b")
+    assert tool.calls == []
+
+
+def test_an_unknown_call_that_the_program_got_past_stops_no_other(process, tool):
+    for name in "ab":
+        with attempt(process) as session, suppress(ValueError):
+            make(session, int, "no answer", name=name)
+    with attempt(process) as session:
+        make(session, tool, "c", name="c")
+    assert tool.calls == ["c"]
 
 
 def test_an_exception_interrupts_an_attempt_and_a_reader_does_not_end_it(process, tool):
@@ -347,6 +360,7 @@ def test_a_declined_and_withdrawn_call_is_declined_again(process, options):
                         break
                     except Overloaded:
                         session.effect.withdraw(effect.key)
+            append(session, "charged")
     assert cards.calls == ["first", "second"]
 
 
@@ -485,7 +499,7 @@ def test_a_call_is_followed_by_the_change_that_replaces_dropped_ones(process, to
         process.log.losing = True
         with suppress(headwater.ChangesDropped):
             for _ in range(2):
-                with session.change(wait=False) as state:
+                with session.change(level=headwater.WEAK) as state:
                     state.messages.append("lost")
             session.flush()
         process.log.losing = False
