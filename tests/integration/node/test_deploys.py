@@ -20,6 +20,7 @@ from headwater.kafka.reader import ReaderPool
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
+from headwater.recovery import Recovery
 from headwater.state.life import wait_of
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
@@ -235,7 +236,12 @@ def test_no_call_waits_for_the_brokers_on_the_agents_event_loop(hw, monkeypatch)
 
         monkeypatch.setattr(cls, name, call)
 
-    for each in ((ReaderPool, "lend"), (Subscription, "wait"), (Publisher, "wait")):
+    for each in (
+        (Recovery, "look"),
+        (ReaderPool, "lend"),
+        (Subscription, "wait"),
+        (Publisher, "wait"),
+    ):
         spy(*each)
     with hw.agent("mailbox") as agent, agent.change() as state:
         state.status = "ready"
