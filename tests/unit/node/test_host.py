@@ -43,7 +43,8 @@ class FakeSession:
     recovered = None
     _document = new_document()
     _blocked = _state_version = _code_version = None
-    _inbox = SimpleNamespace(feed=SimpleNamespace(arrived=list, is_ready=lambda: True))
+    # It is never loaded, so that no real step runs beside those whose end a test reports.
+    _inbox = SimpleNamespace(feed=SimpleNamespace(arrived=list, is_ready=lambda: False))
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
     def __init__(self, agent_id: str, epoch: int) -> None:
@@ -55,9 +56,6 @@ class FakeSession:
 
     def _invalidate(self, error: HeadwaterError) -> None:
         self.ended = True
-
-    def _has_noted_calls(self):
-        return True
 
     def _on_message(self, notify):
         """None arrives."""
