@@ -238,8 +238,8 @@ class EffectBlock:
                 self._attempt.use(self._key)
             raise unknown_effects(agent_id, [found])
         unused = self._unused(entries)
-        if unknown := [each for each in unused if not each.finished]:
-            raise unknown_effects(agent_id, unknown)
+        if cut_off := [each for each in unused if not each.finished]:
+            raise unknown_effects(agent_id, cut_off)
         _check_rules(agent_id, state)
         self._writer.check_room(self._name)
         effect = self._new_attempt(found)

@@ -479,7 +479,7 @@ class Client:
         return self._lives.start(check_agent_id(agent_id), start, task, version, former)
 
     def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
-        """Have the step of waiting agents called, by id or all of a ``kind``. Returns those that
+        """Have the step of waiting agents called, by id or all of a ``kind``. Returns the ids that
         have not finished, once the wakes are in the log: each takes a step that begins after this
         call, as soon as it runs on a node.
 
