@@ -34,6 +34,10 @@ def mismatches(
             missing.add(name.partition(", ")[0])
     found = [f"it has no node {name!r}" for name in sorted(missing)]
     found += [f"it has no {_join(name)}" for name in sorted(triggers) if name.startswith(_JOIN)]
+    ran = {name for name in saved.checkpoint["versions_seen"] if not name.startswith("__")}
+    is_other = saved.metadata.get("parents") and ran and ran.isdisjoint(nodes)
+    if is_other and not found and not any(_triggers(saved)):
+        found.append(f"a graph with the nodes {sorted(ran)} has finished this call")
     return found + list(_late_joins(saved, writes, nodes, channels))
 
 

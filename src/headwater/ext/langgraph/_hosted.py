@@ -35,6 +35,7 @@ from headwater import (
     plain,
 )
 from headwater.config.convert import as_duration
+from headwater.ext.langgraph._calls import Calls
 from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
 from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
@@ -97,6 +98,12 @@ class HostedGraph(HostedAgent):
         all. Leave out what differs each time the node runs, such as a timestamp.
         """
         return question
+
+    def identify_call(self, name: str, given: Any) -> Any:
+        """The part of a subgraph's input, or of a ``@task``'s ``(args, kwargs)``, by which a
+        repeated call finds its progress; by default all. Leave out what is random.
+        """
+        return given
 
     async def step(self, agent: AsyncSession) -> Any:
         """Run the graph. What it is given is first stored, so a step can be repeated."""
@@ -161,7 +168,8 @@ class HostedGraph(HostedAgent):
         self, agent: AsyncSession, questions: Questionnaire, is_repeated: bool, ends_s: float
     ) -> Any:
         given = _check(type(self).__name__, getattr(self, "graph", None))
-        saver = RunSaver.of(given._with_default(self.hw), agent.agent_id, questions)
+        calls = Calls(self.identify_call)
+        saver = RunSaver.of(given._with_default(self.hw), agent.agent_id, questions, calls)
         graph, data = self.graph.copy({"checkpointer": saver}), plain(agent.state.data)
         token = await saver._call(saver._store.thread(agent.agent_id).fence, current_agent())
         thread, run = {"thread_id": agent.agent_id, FENCE: token}, {"run_id": data["run_id"]}
@@ -296,7 +304,8 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
     elif answered and answered.has_unused_answer and answered in questions.questions:
         state.data["refused"] = (
             f"the graph has not asked {answered.id} again, so its answer is kept until it does; if "
-            "a question differs each time, define identify()"
+            "a question differs each time, define identify(); if a call's input does, "
+            "identify_call()"
         )
     _take_late_answers(state)
 

@@ -4,22 +4,34 @@ from __future__ import annotations
 
 import copy
 import sys
+import uuid
 from collections.abc import Sequence
+from concurrent.futures import Future
 from functools import cache
 from types import FrameType
 from typing import Any
+from weakref import WeakValueDictionary, ref
 
 from langchain_core.runnables import RunnableConfig
-from langgraph._internal._constants import CONFIG_KEY_RESUMING, ERROR_SOURCE_NODE
+from langgraph._internal._config import patch_configurable
+from langgraph._internal._constants import (
+    CONFIG_KEY_RESUMING,
+    CONFIG_KEY_SCRATCHPAD,
+    CONFIG_KEY_TASK_ID,
+    ERROR_SOURCE_NODE,
+)
 from langgraph.checkpoint.base import WRITES_IDX_MAP, CheckpointTuple
 from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
 from langgraph.errors import GraphBubbleUp
+from langgraph.pregel import Pregel
+from langgraph.pregel._call import get_runnable_for_task
 from langgraph.pregel._loop import PregelLoop
 from langgraph.types import Command, Interrupt
 
 from headwater.ext._common import incompatible
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import TaskWrite
+from headwater.ext.langgraph._calls import CALL, Calls
 from headwater.ext.langgraph._checkpoints import config_of, is_in_run, place_of
 from headwater.ext.langgraph._fit import mismatches
 from headwater.ext.langgraph._questions import (
@@ -52,23 +64,31 @@ class RunSaver(HeadwaterSaver):
     """The runs of the root graph. LangGraph's copies of this saver share the lists."""
     problems: list[str]
     """Why the graph cannot continue. Nothing is stored from then on, whoever catches the error."""
+    calls: Calls
+    callers: WeakValueDictionary[str, PregelLoop]
+    """The runs of all graphs, by namespace."""
+    errors: list[BaseException]
+    """Why a call's number was not stored."""
 
     @staticmethod
-    def of(saver: HeadwaterSaver, thread_id: str, questions: Questionnaire) -> RunSaver:
+    def of(
+        saver: HeadwaterSaver, thread_id: str, questions: Questionnaire, calls: Calls
+    ) -> RunSaver:
         """A copy of ``saver``, which may be of a subclass."""
         run: Any = copy.copy(saver)
         run.__class__ = _derived(run.__class__)
         run.thread_id, run.questions, run.loops, run.problems = thread_id, questions, [], []
+        run.calls, run.callers, run.errors = calls, WeakValueDictionary(), []
         return run  # type: ignore[no-any-return]
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """As stored, unless a graph is about to run from it."""
-        loop = _loading_loop(config) if self._is_own(config) else None
+        loop, config = self._entering(config)
         return self._prepared(super().get_tuple(config), loop)
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """See :meth:`get_tuple`."""
-        loop = _loading_loop(config) if self._is_own(config) else None
+        loop, config = self._entering(config)
         saved = await super().aget_tuple(config)
         if loop is not None and saved is not None and saved.pending_writes:
             return await self._call(self._prepared, saved, loop)
@@ -77,10 +97,69 @@ class RunSaver(HeadwaterSaver):
     def _check(self) -> None:
         if self.problems:
             raise RunStopped(self.problems[0])
+        if self.errors:
+            raise self.errors[0]
 
     def _is_own(self, config: RunnableConfig) -> bool:
         """A node may run a graph on another thread."""
         return place_of(config)[0] == self.thread_id
+
+    def _entering(self, config: RunnableConfig) -> tuple[PregelLoop | None, RunnableConfig]:
+        """The run that asks for its checkpoint, if any, and where that is."""
+        loop, name = _loading_loop(config) if self._is_own(config) else (None, "")
+        if loop is None:
+            return None, config
+        if loop.is_nested:
+            self._number_subgraph(loop, name)
+        self._number_tasks(loop)
+        self.callers[place_of(loop.config)[1]] = loop
+        return loop, loop.checkpoint_config
+
+    def _number_subgraph(self, loop: Any, name: str) -> None:
+        given = loop.config["configurable"]
+        id_, callers = given[CONFIG_KEY_TASK_ID], map(self.callers.get, given["checkpoint_map"])
+        caller = next((each for each in callers if id_ in getattr(each, "tasks", ())), None)
+        if caller is None:
+            return
+        if isinstance(getattr(caller.nodes.get(caller.tasks[id_].name), "bound", None), Pregel):
+            return  # the subgraph is the node, and so its only call
+        parts = list(loop.checkpoint_ns)
+        position = int(parts.pop()) if len(parts) > 1 and parts[-1].isdigit() else 0
+        digests = self.calls.digests(name, loop.input, loop.nodes)
+        attempt = given[CONFIG_KEY_SCRATCHPAD].subgraph_counter
+        number = self._number(caller, f"graphs of {id_}", attempt, position, digests)
+        loop.checkpoint_ns = (*parts, str(number)) if number else tuple(parts)
+        place = {"checkpoint_ns": "|".join(loop.checkpoint_ns)}
+        loop.config = patch_configurable(loop.config, place)
+        loop.checkpoint_config = patch_configurable(loop.checkpoint_config, place)
+
+    def _number_tasks(self, loop: Any) -> None:
+        method = "aaccept_push" if hasattr(loop, "aaccept_push") else "accept_push"
+        accept, run = getattr(type(loop), method), ref(loop)
+
+        def numbered(task: Any, position: int, call: Any) -> Any:
+            digests = self.calls.digests(get_runnable_for_task(call.func).name, call.input)
+            attempt = task.config["configurable"][CONFIG_KEY_SCRATCHPAD].call_counter
+            number = self._number(run(), f"tasks of {task.id}", attempt, position, digests)
+            return accept(run(), task, number, call)
+
+        setattr(loop, method, numbered)
+
+    def _number(
+        self, loop: Any, caller: str, attempt: object, position: int, digests: list[str]
+    ) -> int:
+        """A thread's writes are stored in order, so a new number precedes the call's progress."""
+        number, is_new = self.calls.number(caller, attempt, position, digests)
+        if is_new:
+            config = patch_configurable(loop.config, {"checkpoint_id": loop.checkpoint["id"]})
+            writes = [(CALL, [caller, number, digests])]
+            thread, write = self._putting_writes(config, writes, str(uuid.uuid4()), "")
+            thread.write_soon(write).add_done_callback(self._note_error)
+        return number
+
+    def _note_error(self, stored: Future[Any]) -> None:
+        if error := stored.exception():
+            self.errors.append(error)
 
     def _prepared(self, saved: CheckpointTuple | None, loop: Any) -> CheckpointTuple | None:
         if loop is not None and not loop.is_nested:
@@ -90,6 +169,9 @@ class RunSaver(HeadwaterSaver):
         _, ns, id_ = place_of(saved.config)
         if not ns:
             self.questions.root = id_ or ""
+        for _, name, value in saved.pending_writes or ():
+            if name == CALL:
+                self.calls.add(*value)
         has_no_input = loop.input is None or isinstance(loop.input, Command)
         if not loop.config["configurable"].get(CONFIG_KEY_RESUMING, has_no_input):
             return saved
@@ -194,18 +276,19 @@ def _derived(cls: type[HeadwaterSaver]) -> type[RunSaver]:
     return RunSaver if cls is HeadwaterSaver else type(cls.__name__, (RunSaver, cls), {})
 
 
-def _loading_loop(config: RunnableConfig) -> PregelLoop | None:
-    """The run of a graph that asks for its checkpoint. It is the only way to the nodes of a
-    subgraph that a tool calls.
+def _loading_loop(config: RunnableConfig) -> tuple[PregelLoop | None, str]:
+    """The run of a graph that asks for its checkpoint, and the graph's name. It is the only way
+    to the nodes of a subgraph that a tool calls.
     """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         if frame.f_code.co_name in ("__enter__", "__aenter__"):
             loop = frame.f_locals.get("self")
             if isinstance(loop, PregelLoop) and loop.checkpoint_config is config:
-                return loop
+                graph = frame.f_back and frame.f_back.f_locals.get("self")
+                return loop, getattr(graph, "name", "")
         frame = frame.f_back
-    return None
+    return None, ""
 
 
 def _asking_tasks(
