@@ -169,6 +169,7 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
         except InDoubt as error:
             raise error.__cause__ or Unavailable("the brokers did not acknowledge it") from None
         crash_point("inbox.after_ack")
+        self._inbox.read_arrived()  # the records that lost after this one count as contention
         if is_admitted is None:
             raise Unavailable("the log no longer tells which record came first")
         if is_admitted and self._creates:
