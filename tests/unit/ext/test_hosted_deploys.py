@@ -9,7 +9,7 @@ from langchain.agents import create_agent
 from langchain_core.messages import HumanMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
-from langgraph.types import Send, interrupt
+from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel
 
 from examples.mock_chat_model import MockChatModel
@@ -76,6 +76,20 @@ def deferred(name, stop):
     return graph_of(*edges, stop=stop, deferred=[last])
 
 
+def newly_deferred(name, stop):
+    return graph_of((START, "ask"), stop=stop, deferred=["ask"] * (name != "ask"))
+
+
+def no_longer_deferred(name, stop):
+    edges = (START, "b"), ("b", "c"), ("c", "ask"), ("b", "pay")
+    return graph_of(*edges, stop=stop, deferred=["pay"] * (name == "ask"), pay=lambda _: {})
+
+
+def deferred_join(name, stop):
+    edges = (START, "b"), (START, "c"), ("c", "ask"), (["b", "ask"], "pay")
+    return graph_of(*edges, stop=stop, deferred=["pay"] * (name != "ask"))
+
+
 def other_join(name, stop):
     edges = (START, "b"), (START, "c"), ("c", "ask"), (["b", "ask"], f"pay-{name}")
     return graph_of(*edges, stop=stop)
@@ -106,6 +120,9 @@ DEPLOYS = [
     in_caught_subgraph,
     sent,
     deferred,
+    newly_deferred,
+    no_longer_deferred,
+    deferred_join,
     other_join,
     new_join,
     functional,
@@ -189,16 +206,64 @@ def test_update_state_moves_a_thread_to_the_new_node():
         )
 
 
-def test_a_lost_thread_pauses_its_agent():
+@pytest.mark.parametrize("is_woken", [False, True])
+def test_a_lost_thread_pauses_its_agent(is_woken):
     kind = hosting(line(ask=lambda _: interrupt("ok?")))
     with Harness(kind, retry=True) as harness:
         harness.start(ID, kind=kind, task={"n": 1})
         harness.hw.delete(f"langgraph/{ID}")
-        harness.send(ID, "yes")
+        if is_woken:
+            harness.wake(ID)
+        else:
+            harness.send(ID, "yes")
         harness.advance("1h")
         with pytest.raises(AgentFailed, match=r"paused: .*has lost the checkpoint"):
             harness.result(ID)
-        assert data(harness)["answer"][1] == "yes"
+        assert data(harness)["interrupts"] if is_woken else data(harness)["answer"][1] == "yes"
+
+
+def reached_by_goto():
+    builder = StateGraph(Trail).add_node("route", lambda _: Command(goto="ask"))
+    builder.add_node("ask", lambda _: {"ran": [interrupt("ok?")]})
+    return builder.add_edge(START, "route").compile()
+
+
+@pytest.mark.parametrize("updates", [1, 2])
+def test_a_question_that_update_state_has_dropped_is_no_success(updates):
+    kind = hosting(reached_by_goto())
+    with Harness(kind, retry=True) as harness:
+        harness.start(ID, kind=kind, task={"ran": []})
+        for _ in range(updates):
+            outside(harness, kind).update_state(THREAD, {"ran": []})
+        harness.send(ID, "yes")
+        harness.advance("1h")
+        with pytest.raises(AgentFailed, match=r"paused: .*has dropped 'ask'"):
+            harness.result(ID)
+        outside(harness, kind).update_state(THREAD, Command(goto="ask"), as_node="route")
+        harness.crash()
+        harness.advance(0)
+        assert harness.result(ID) == {"ran": ["yes"]}
+
+
+def test_a_dropped_question_fails_its_turn():
+    kind = hosting(reached_by_goto(), follow_up=True)
+    with Harness(kind) as harness:
+        harness.start(ID, kind=kind, task={"ran": []})
+        outside(harness, kind).update_state(THREAD, {"ran": []})
+        harness.wake(ID)
+        assert "has dropped 'ask'" in data(harness)["failed"]
+        harness.send(ID, {"ran": []}, topic="input")
+        harness.send(ID, "yes")
+        assert data(harness)["output"] == {"ran": ["yes"]}
+
+
+def test_an_update_as_the_waiting_node_finishes_the_graph():
+    kind = hosting(reached_by_goto())
+    with Harness(kind) as harness:
+        harness.start(ID, kind=kind, task={"ran": []})
+        outside(harness, kind).update_state(THREAD, {"ran": ["by hand"]}, as_node="ask")
+        harness.wake(ID)
+        assert harness.result(ID) == {"ran": ["by hand"]}
 
 
 def test_a_graph_that_stops_without_a_question_is_not_done():
@@ -305,6 +370,20 @@ def test_a_failed_turn_keeps_its_finished_work_and_the_next_one_runs(bad):
         assert data(harness)["failed"]
         harness.send(ID, {"word": "on"}, topic="input")
         assert data(harness)["output"] == {"word": "on", "ran": [bad, "on"]}
+
+
+@pytest.mark.parametrize(("bad", "error"), [(0, "ZeroDivisionError"), (None, "UnsupportedValue")])
+def test_an_error_in_result_fails_the_turn(bad, error):
+    def result(self, output):
+        return object() if output["n"] is None else 1 / output["n"]
+
+    kind = hosting(line(echo=lambda state: state), follow_up=True, result=result)
+    with Harness(kind, retry=True) as harness:
+        harness.start(ID, kind=kind, task={"n": bad})
+        harness.advance("1h")
+        assert data(harness)["failed"].startswith(error)
+        harness.send(ID, {"n": 2}, topic="input")
+        assert data(harness)["output"] == 0.5
 
 
 def test_a_turn_that_hangs_fails():

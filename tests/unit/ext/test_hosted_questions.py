@@ -183,6 +183,31 @@ def test_an_answer_does_not_follow_update_state_to_another_question():
         assert ([*shown(harness)], unused(harness)) == (["Refund 9000?"], [True])
 
 
+@pytest.mark.parametrize("is_swept", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_wake_makes_it_look_at_its_thread(is_swept):
+    kind = hosting(order_graph())
+
+    def scenario(harness):
+        harness.start(ID, kind=kind, task={"amount": 20})
+        graph, before = outside(harness, kind), shown(harness)
+        harness.wake(ID)
+        graph.update_state(THREAD, {"note": "urgent"}, as_node=START)
+        harness.wake(ID)
+        assert shown(harness) == before
+        graph.update_state(THREAD, {"amount": 9000}, as_node=START)
+        harness.wake(ID)
+        assert [*shown(harness)] == ["Refund 9000?"]
+        graph.invoke(Command(resume=True), THREAD)
+        harness.wake(ID)
+        assert harness.result(ID)["paid"] == [9000]
+
+    if is_swept:
+        crash_at_every_point(scenario, kind)
+    else:
+        with Harness(kind) as harness:
+            scenario(harness)
+
+
 def test_equal_questions_of_parallel_tasks_stay_apart():
     def ask(amount):
         return {"paid": [(amount, interrupt("Refund?"))]}
@@ -314,11 +339,14 @@ def leave_as_the_last_release(harness, kind, given, answers, taken=None, *, is_g
 
 @pytest.mark.parametrize("shape", ["node", "subgraph", "task"])
 @pytest.mark.parametrize("stage", ["shown", "taken", "given"])
-def test_agents_of_the_last_release_continue(shape, stage):
+@pytest.mark.parametrize("is_woken", [False, True])
+def test_agents_of_the_last_release_continue(shape, stage, is_woken):
     kind = hosting(SHAPES[shape](lambda _: {"said": [interrupt("next?") for _ in range(4)]}))
     with Harness(kind) as harness:
         taken = None if stage == "shown" else "a"
         leave_as_the_last_release(harness, kind, {"n": 1}, "ba", taken, is_given=stage == "given")
+        if is_woken:
+            harness.wake(ID)
         for each in "ac" if stage == "shown" else "c":
             answer(harness, "next?", each)
         assert (harness.result(ID), unused(harness)) == ({"said": [*"baac"]}, [])

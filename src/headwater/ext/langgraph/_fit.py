@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from langgraph.channels import LastValueAfterFinish, NamedBarrierValueAfterFinish
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.serde.types import TASKS
 from langgraph.graph import START
@@ -38,7 +39,18 @@ def mismatches(
     is_other = saved.metadata.get("parents") and ran and ran.isdisjoint(nodes)
     if is_other and not found and not any(_triggers(saved)):
         found.append(f"a graph with the nodes {sorted(ran)} has finished this call")
-    return found + list(_late_joins(saved, writes, nodes, channels))
+    return [*found, *_deferrals(saved, channels), *_late_joins(saved, writes, nodes, channels)]
+
+
+def _deferrals(saved: CheckpointTuple, channels: Mapping[str, Any]) -> Iterator[str]:
+    """A deferred node's channel stores a pair: its value, and whether the node is due."""
+    for name, value in saved.checkpoint["channel_values"].items():
+        if name.startswith((_BRANCH, _JOIN)) and name in channels:
+            defers = isinstance(channels[name], LastValueAfterFinish | NamedBarrierValueAfterFinish)
+            is_pair = isinstance(value, list | tuple)
+            is_due = is_pair and name.startswith(_BRANCH) and value[1]
+            if defers != is_pair and not is_due:
+                yield f"defer has changed for its node {name.rpartition(':')[2]!r}"
 
 
 def _triggers(saved: CheckpointTuple) -> Iterator[str]:

@@ -58,6 +58,10 @@ class _InputRefused(Exception):
     """The graph's state cannot take the run's input, however often the step is repeated."""
 
 
+class _QuestionDropped(Exception):
+    """``update_state`` has left a chat's turn nothing to run, although a task was waiting."""
+
+
 class HostedGraph(HostedAgent):
     """Runs ``graph`` on the thread with the agent's id; the agent's task is the graph's input.
 
@@ -111,12 +115,16 @@ class HostedGraph(HostedAgent):
         is_repeated = agent.state.status == "running"
         if not is_repeated:
             async with agent.change() as state:
-                self._take_work(state)
-            if agent.state.status != "running":
+                has_work = self._take_work(state)
+            if not has_work:
                 return _wait(agent.state)
         questions = Questionnaire(plain(agent.state.data), self.identify)
         try:
             output = await self._run(agent, questions, is_repeated, ends_s)
+            result = None if questions.shown else self.result(output.value)
+            async with agent.change() as state:
+                _show_questions(state, questions)
+                self._conclude(state, result)
         except Exception as error:
             if not self._gives_up(agent, error):
                 raise
@@ -126,10 +134,6 @@ class HostedGraph(HostedAgent):
             async with agent.change() as state:
                 _show_questions(state, questions)
                 self._fail(state, error)
-        else:
-            async with agent.change() as state:
-                _show_questions(state, questions)
-                self._conclude(state, output)
         return None
 
     def _turn_limit_s(self) -> float:
@@ -137,11 +141,12 @@ class HostedGraph(HostedAgent):
         deadline_s = as_duration(self.deadline, "deadline").total_seconds()
         return deadline_s - min(_BEFORE_DEADLINE_S, deadline_s / 10)
 
-    def _take_work(self, state: Any) -> None:
-        _take_late_answers(state)
+    def _take_work(self, state: Any) -> bool:
+        """Whether to run the graph. After a wake, an interrupted one runs without an answer."""
+        is_late = _take_late_answers(state)
         if state.status == "interrupted":
             self._take_answer(state)
-            return
+            return state.status == "running" or not is_late
         if self.follow_up and (state.status == "idle" or state.task is None):
             inputs = [message.payload for message in state.inbox.take(_INPUT, limit=1)]
         else:
@@ -151,6 +156,7 @@ class HostedGraph(HostedAgent):
             state.data.update(input=given, run_id=str(uuid.uuid4()))
             state.data.pop("refused", None)
             state.data.pop("failed", None)
+        return bool(inputs)
 
     def _take_answer(self, state: Any) -> None:
         shown = {each["id"]: plain(each["value"]) for each in state.data["interrupts"]}
@@ -190,8 +196,13 @@ class HostedGraph(HostedAgent):
 
         try:
             if "input" not in data:
-                await _add_answer(agent, saver, config, *data["answer"])
-                return await invoke(None)
+                if "answer" in data:
+                    await _add_answer(agent, saver, config, *data["answer"])
+                await _check_kept(saver, config)
+                output = await invoke(None)
+                if not questions.shown and (reason := await _dropped(graph, saver, config)):
+                    raise _QuestionDropped(reason) if self.follow_up else CodeMismatch(reason)
+                return output
             began = is_repeated and [c async for c in saver.alist(config, filter=run, limit=1)]
             if not began and isinstance(graph, CompiledStateGraph):
                 if "failed_run" in data:
@@ -211,7 +222,9 @@ class HostedGraph(HostedAgent):
             questions.has_ended = True
 
     def _gives_up(self, agent: AsyncSession, error: Exception) -> bool:
-        if isinstance(error, EmptyInputError | GraphRecursionError | _InputRefused):
+        if isinstance(
+            error, EmptyInputError | GraphRecursionError | _InputRefused | _QuestionDropped
+        ):
             return True
         if not (self.follow_up and is_turn_error(error)):
             return False
@@ -238,17 +251,17 @@ class HostedGraph(HostedAgent):
         state.status = "idle"
         state.then(_wait(state))
 
-    def _conclude(self, state: Any, output: Any) -> None:
+    def _conclude(self, state: Any, result: Any) -> None:
         for name in ("input", "answer", "failed_run"):
             state.data.pop(name, None)
         state.step += 1
         if state.data["interrupts"]:
             state.status = "interrupted"
         elif self.follow_up:
-            state.status, state.data["output"] = "idle", self.result(output.value)
+            state.status, state.data["output"] = "idle", result
         else:
             state.status = "done"
-        state.then(Done(self.result(output.value)) if state.status == "done" else _wait(state))
+        state.then(Done(result) if state.status == "done" else _wait(state))
 
 
 @lru_cache(maxsize=10_000)
@@ -269,14 +282,33 @@ async def _add_answer(
             async with agent.change() as state:  # the run may overwrite it in the thread
                 _store_questions(state, questions)
         question = found or question
-    last = await saver.aget(config)
-    if last is None or (question is not None and last["id"] < question.root):
-        raise CodeMismatch(
-            f"thread {agent.agent_id!r} has lost the checkpoint of the question that was answered; "
-            "restore the thread and resume the agent, or delete the agent"
-        )
     if question is not None:  # otherwise it was reported, or an older release has used it
         question.answers = [answer]
+
+
+async def _check_kept(saver: RunSaver, config: RunnableConfig) -> None:
+    last = await saver.aget(config)
+    if last is None or any(last["id"] < each.root for each in saver.questions.questions):
+        raise CodeMismatch(
+            f"thread {saver.thread_id!r} has lost the checkpoint of its question; "
+            "restore the thread and resume the agent, or delete the agent"
+        )
+
+
+async def _dropped(
+    graph: Pregel[Any, Any, Any, Any], saver: RunSaver, config: RunnableConfig
+) -> str:
+    """Why a thread that ends with updates is unfinished: they must stand for its due tasks."""
+    saved = await saver.aget_tuple(config)
+    while saved and saved.parent_config and saved.metadata.get("source") == "update":
+        tasks = (await graph.aget_state(saved.parent_config)).tasks
+        if dropped := [task.name for task in tasks if task.result is None]:
+            return (
+                f"update_state has dropped {dropped[0]!r}, and nothing is left to run; schedule it "
+                f"with update_state(config, Command(goto={dropped[0]!r}), as_node=...)"
+            )
+        saved = None if tasks else await saver.aget_tuple(saved.parent_config)
+    return ""
 
 
 def _store_questions(state: Any, questions: Questionnaire) -> None:
@@ -310,11 +342,12 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
     _take_late_answers(state)
 
 
-def _take_late_answers(state: Any) -> None:
-    if ids := _ids(state, is_open=False):
-        for message in state.inbox.take(*ids):
-            reason = "the question was answered before, or is no longer asked"
-            _report_unused(state, message.topic, message.payload, reason)
+def _take_late_answers(state: Any) -> bool:
+    late = state.inbox.take(*ids) if (ids := _ids(state, is_open=False)) else ()
+    for message in late:
+        reason = "the question was answered before, or is no longer asked"
+        _report_unused(state, message.topic, message.payload, reason)
+    return bool(late)
 
 
 def _report_unused(state: Any, id_: str, answer: Any, reason: str) -> None:
