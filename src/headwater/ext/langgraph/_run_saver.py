@@ -138,7 +138,7 @@ class RunSaver(HeadwaterSaver):
         accept, run = getattr(type(loop), method), ref(loop)
 
         def numbered(task: Any, position: int, call: Any) -> Any:
-            digests = self.calls.digests(get_runnable_for_task(call.func).name, call.input)
+            digests = self.calls.digests(str(get_runnable_for_task(call.func).name), call.input)
             attempt = task.config["configurable"][CONFIG_KEY_SCRATCHPAD].call_counter
             number = self._number(run(), f"tasks of {task.id}", attempt, position, digests)
             return accept(run(), task, number, call)
