@@ -352,7 +352,9 @@ class EffectBlock:
     def _begin_call(self) -> None:
         # In this order: once the process has lost the agent, another session in it may decide by
         # the note that the call was never begun.
-        local, id_ = self._writer.local, self._writer.id_of(self._effect)
+        # From then on an exception leaves the effect unknown, so all else is looked up before.
+        self._begun, self._id = self._effect, self._writer.id_of(self._effect)
+        local, id_ = self._writer.local, self._id
         local.forget(id_)
         try:
             self._session.check_ownership()  # the process may have been suspended since the intent
@@ -361,20 +363,27 @@ class EffectBlock:
             raise
 
     @contextmanager
-    def _calling(self) -> Iterator[None]:
-        """A call that raises is unknown at once, so that its own block can decide it."""
-        agent_id, outer = self._session.agent_id, _enclosing.get()
+    def _enclosing_others(self) -> Iterator[None]:
+        """Entered apart from `_calling`, in which an exception from a signal leaves it unknown."""
+        outer = _enclosing.get()
         try:
-            _enclosing.set((*outer, (agent_id, self._key)))
-            with span("effect", agent_id=agent_id, effect=self._name):
-                yield
-        except Exception as error:
-            self._turn.token = None
-            self._note_failure(error)
-            raise
+            _enclosing.set((*outer, (self._session.agent_id, self._key)))
+            yield
         finally:
             _enclosing.set(outer)
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        """A call that raises is unknown at once, so that its own block can decide it."""
+        try:
+            with span("effect", agent_id=self._id[0], effect=self._name):
+                yield
+        except BaseException as error:
+            if isinstance(error, Exception):
+                self._turn.token = None
+                self._note_failure(error)
             self._attempt.use(self._key)
+            raise
 
     def _note_failure(self, error: Exception) -> None:
         """Headwater's own errors are about the attempt, and not about the call."""
@@ -397,13 +406,10 @@ class EffectBlock:
     def _end_call(self, result: Any) -> None:
         """Note that the call was made, with its result if that can be stored."""
         crash_point("effect.called")
-        made, size_bytes = self._with_result(replace(self._effect, ended_at=wall_ms()), result)
+        made, size_bytes = self._with_result(replace(self._begun, ended_at=wall_ms()), result)
         if self._note is not None:
             inputs, outputs = self._digest()
             self._note = self._note._replace(inputs=inputs, outputs=outputs)
-        if self._explicit:
-            self._attempt.forget_failures_of(self._key)
-        self._attempt.record_failures(self._failures_before)
         outcome = CallOutcome(
             effect=made,
             call=self._note,
@@ -411,8 +417,12 @@ class EffectBlock:
             idempotent=self._idempotent,
             replaces=self._replaces,
         )
-        self._writer.local.put(self._writer.id_of(made), outcome)
-        self._mine.unsent.add(self._writer.id_of(made))
+        self._writer.local.put(self._id, outcome)
+        if self._explicit:
+            self._attempt.forget_failures_of(self._key)
+        self._attempt.record_failures(self._failures_before)  # in the outcome's record
+        self._attempt.use(self._key)
+        self._mine.unsent.add(self._id)
         self._recorded = made
 
     def _with_result(self, made: RecordedEffect, result: Any) -> tuple[RecordedEffect, int]:
@@ -499,10 +509,11 @@ class Effect(EffectBlock):
             return cast("T", self._recorded_result())
         self._writer.write()  # raises where the outcome could not be written, as inside a change
         self._session.ensure_ownership()
-        self._begin_call()
-        with self._calling():
-            result: T = bound()
-        self._end_call(result)
+        with self._enclosing_others():
+            self._begin_call()
+            with self._calling():
+                result: T = bound()
+            self._end_call(result)
         self._writer.write()
         self._after_recording()
         return result
@@ -556,17 +567,18 @@ class AsyncEffect(EffectBlock):
             return cast("T", self._recorded_result())
         await self._writer.write_async()
         await self._session._ensure_ownership_async()
-        self._begin_call()
         # A thread outlasts a cancelled task. An idempotent call may have been repeated by then.
         ends_itself = in_thread and not self._idempotent
-        with self._calling():
-            if in_thread:
-                work = partial(self._call_and_end, bound) if ends_itself else bound
-                result: Any = await asyncio.to_thread(work)
-            elif inspect.isawaitable(result := bound()):  # else the call was made already
-                result = await result
-        if not ends_itself:
-            self._end_call(result)
+        with self._enclosing_others():
+            self._begin_call()
+            with self._calling():
+                if in_thread:
+                    work = partial(self._call_and_end, bound) if ends_itself else bound
+                    result: Any = await asyncio.to_thread(work)
+                elif inspect.isawaitable(result := bound()):  # else the call was made already
+                    result = await result
+            if not ends_itself:
+                self._end_call(result)
         await self._writer.write_async()
         self._after_recording()
         return cast("T", result)
