@@ -4,6 +4,7 @@ import asyncio
 import time
 import uuid
 from datetime import UTC, datetime
+from itertools import count
 
 import pytest
 from langchain_core.messages import HumanMessage
@@ -113,8 +114,36 @@ def test_equal_calls_run_once_each(callee):
         assert harness.result(ID) == {"said": [1, 2, "yes"]}
 
 
-def test_a_random_input_needs_identify_call():
-    kind = hosting(refunds(line(ask=approve).invoke, [10], lambda: {"key": uuid.uuid4()}))
+@callees
+def test_a_finished_call_with_a_new_random_id_is_not_repeated(callee):
+    paid = []
+    pay = callee(lambda given: {"receipt": paid.append(given) or "paid"})
+    kind = hosting(line(all=lambda _: pay({"key": uuid.uuid4()}) | {"said": interrupt("Send?")}))
+    with Harness(kind) as harness:
+        harness.start(ID, kind=kind, task={"n": 1})
+        harness.send(ID, "yes")
+        assert (harness.result(ID)["receipt"], len(paid)) == ("paid", 1)
+
+
+@callees
+def test_an_id_from_the_state_tells_calls_apart(callee):
+    orders, call = [str(uuid.uuid4()) for _ in range(2)], callee(approve)
+
+    def graph(first):
+        return line(all=lambda s: {n: call({"amount": n})["said"] for n in s["orders"][first:]})
+
+    kind = hosting(graph(1))
+    with Harness(kind) as harness:
+        harness.start(ID, kind=kind, task={"orders": orders})
+        kind.graph = graph(0)
+        answer(harness, f"Refund {orders[1]}?", True)
+        answer(harness, f"Refund {orders[0]}?", False)
+        assert harness.result(ID) == {orders[0]: False, orders[1]: True}
+
+
+def test_another_changing_input_needs_identify_call():
+    keys = count()
+    kind = hosting(refunds(line(ask=approve).invoke, [10], lambda: {"key": next(keys)}))
     with Harness(kind) as harness:
         harness.start(ID, kind=kind, task={"n": 1})
         kind.identify_call = lambda self, name, given: given["amount"]

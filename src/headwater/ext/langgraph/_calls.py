@@ -28,6 +28,7 @@ _RECENT_S = 600
 _TIME = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?|\b\d{10}(\d{3}){0,3}\b(\.\d+)?"
 )
+_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=\d*[a-f])[0-9a-f]{16,}")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -48,10 +49,16 @@ class Calls:
             for digest in digests:
                 self._numbers[caller, digest].add(number)
 
-    def digests(self, name: str, given: Any, nodes: Iterable[str] = ()) -> list[str]:
-        """What a call is known by, the most exact first. A deploy may change a graph's nodes."""
+    def digests(self, name: str, given: Any, stored: Any, nodes: Iterable[str] = ()) -> list[str]:
+        """What a call is known by, the most exact first. A deploy may change a graph's nodes.
+
+        An id that is not in ``stored``, the caller's input and results, may be a new random one.
+        """
         exact = _text(self._identify(name, given))
-        inputs = exact, _TIME.sub(_unless_recent, exact)
+        inputs = [exact, _TIME.sub(_unless_recent, exact)]
+        if _ID.search(exact):
+            known = _text(stored)
+            inputs.append(_ID.sub(lambda id_: id_[0] if id_[0] in known else "id", inputs[-1]))
         texts = [ascii((name, shape, each)) for shape in (sorted(nodes), []) for each in inputs]
         return [hashlib.sha256(text.encode()).hexdigest()[:24] for text in dict.fromkeys(texts)]
 

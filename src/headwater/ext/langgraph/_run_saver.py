@@ -125,7 +125,7 @@ class RunSaver(HeadwaterSaver):
             return  # the subgraph is the node, and so its only call
         parts = list(loop.checkpoint_ns)
         position = int(parts.pop()) if len(parts) > 1 and parts[-1].isdigit() else 0
-        digests = self.calls.digests(name, loop.input, loop.nodes)
+        digests = self.calls.digests(name, loop.input, _stored(caller, id_), loop.nodes)
         attempt = given[CONFIG_KEY_SCRATCHPAD].subgraph_counter
         number = self._number(caller, f"graphs of {id_}", attempt, position, digests)
         loop.checkpoint_ns = (*parts, str(number)) if number else tuple(parts)
@@ -138,7 +138,8 @@ class RunSaver(HeadwaterSaver):
         accept, run = getattr(type(loop), method), ref(loop)
 
         def numbered(task: Any, position: int, call: Any) -> Any:
-            digests = self.calls.digests(str(get_runnable_for_task(call.func).name), call.input)
+            name = str(get_runnable_for_task(call.func).name)
+            digests = self.calls.digests(name, call.input, _stored(run(), task.id))
             attempt = task.config["configurable"][CONFIG_KEY_SCRATCHPAD].call_counter
             number = self._number(run(), f"tasks of {task.id}", attempt, position, digests)
             return accept(run(), task, number, call)
@@ -309,3 +310,9 @@ def _stored_answers(saved: CheckpointTuple, task_id: str) -> list[Any]:
         if (task, name) == (task_id, RESUME):
             return value if isinstance(value, list) else [value]
     return []
+
+
+def _stored(loop: Any, task_id: str) -> Any:
+    """What a task has from its thread: its input, and the results of its calls."""
+    writes = [value for _, channel, value in loop.checkpoint_pending_writes if channel != CALL]
+    return getattr(loop.tasks.get(task_id), "input", None), writes
