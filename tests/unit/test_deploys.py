@@ -5,13 +5,16 @@ from datetime import timedelta
 import pytest
 
 from headwater import (
+    AgentExists,
     AgentFailed,
     AgentNotFound,
+    AgentState,
     ConfigError,
     Done,
     HostedAgent,
     Migrations,
     StateTooNew,
+    UpgradeFailed,
     Wait,
 )
 from headwater.state.version import STATE_VERSION
@@ -30,7 +33,7 @@ from tests.support.releases import (
 def test_old_states_are_upgraded_once_and_new_ones_never():
     def scenario(harness):
         harness.start("waiting", kind=Repayment, task=49)
-        harness.start("pending", kind="Repayment", task=49, run=False)
+        harness.start("pending", kind=Repayment, task=49, run=False)
         harness.deploy(Refund, AsyncRefund, Ticket)
         assert not harness.start("waiting", kind=Refund)
         harness.start("new", kind=Refund, task=4900)
@@ -42,6 +45,33 @@ def test_old_states_are_upgraded_once_and_new_ones_never():
         assert harness.result("ticket") == [4900, 4900]
 
     assert crash_at_every_point(scenario, Repayment) > 20
+
+
+def test_a_start_by_name_has_the_version_of_its_first_step_as_on_kafka():
+    with Harness(Repayment) as harness:
+        harness.start("stepped", kind="Repayment", task=49)
+        harness.start("pending", kind="Repayment", task=49, run=False)
+        harness.deploy(Refund)
+        for name, amount in (("stepped", 4900), ("pending", 49)):
+            approve(harness, name)
+            assert list(harness.result(name)) == [amount, True]
+
+
+def test_only_the_class_knows_that_a_finished_agent_is_of_a_former_kind():
+    with Harness(Repayment) as harness:
+        harness.start("a", kind=Repayment, task=49)
+        approve(harness, "a")
+        harness.deploy(Refund)
+        assert not harness.start("a", kind=Refund)
+        with pytest.raises(AgentExists, match="of kind 'Repayment'"):
+            harness.start("a", kind="Refund")
+
+
+def test_an_upgrade_that_returns_another_agents_state_is_told_what_to_do():
+    migrations = Migrations()
+    migrations.upgrade(from_version=1)(lambda state: AgentState(agent_id="b"))
+    with pytest.raises(UpgradeFailed, match="has the agent_id 'b', not 'a'; change the state"):
+        migrations.apply(AgentState(agent_id="a"), 1)
 
 
 def test_a_kind_without_migrations_runs_a_state_whose_version_a_program_set():

@@ -165,6 +165,8 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
         return Exit.OK
     with headwater.connect(load_config(), follow_index=kind is not None) as client:
         woken = client.wake(*agent_ids, kind=kind)
+        if kind is not None and not woken and not _is_known_kind(client, kind):
+            raise AgentNotFound(f"there is no agent of kind {kind!r}, and no node runs that kind")
         for agent_id in woken:
             audit_request(client, "wake", agent_id, options["reason"])
     if options["as_json"]:
@@ -175,6 +177,12 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
         if finished:
             say(f"already finished: {_names(finished)}")
     return Exit.OK
+
+
+def _is_known_kind(client: Client, kind: str) -> bool:
+    return any(route.kind == kind for route in client.routes()) or any(
+        node.process and kind in node.process.kinds for node in read_nodes(client.config).values()
+    )
 
 
 @click.command()

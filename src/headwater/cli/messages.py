@@ -114,6 +114,8 @@ def redeliver(
         what = f"redeliver what is set aside for {counted(len(names), 'agent')}"
         if names and not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
             return
+        if message_ids and (unknown := set(message_ids) - {m.id for m in client.inbox(names[0])}):
+            missing = AgentNotFound(f"agent {names[0]!r} has no unread message {min(unknown)}")
         for name in names:
             try:
                 delivered[name] = client.redeliver(name, *message_ids)

@@ -177,7 +177,8 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     """Show which node runs an agent.
 
     STATUS is RUNNING, PAUSED, STOPPED or QUARANTINED, or DOWN if the node has stopped sending
-    heartbeats: the agent then resumes on another node once that one takes it over.
+    heartbeats: the agent then resumes on another node once that one takes it over. PENDING says
+    which node an agent without one waits for.
     """
     config = fleet_config()
     with connected(config) as client:
@@ -207,7 +208,11 @@ def _print_location(route: Route, node: ProcessView, as_json: bool) -> None:
         emit_json(record_json(route) | node_json)
         return
     status = route.status.value
-    if not node.is_live and status == "RUNNING":
+    if route.pending:
+        status = f"PENDING: it waits for a node that runs kind {route.kind!r}"
+        if route.needed_version:
+            status += f" and knows version {route.needed_version} of its state"
+    elif not node.is_live and status == "RUNNING":
         status = f"DOWN: node {node.node_id} has sent no heartbeat for a minute or more"
         if node.silent_ms is not None:
             status = f"DOWN: node {node.node_id} sent its last heartbeat {age(node.silent_ms)} ago"

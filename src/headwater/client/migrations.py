@@ -114,7 +114,10 @@ class Migrations:
                     state = _state(result)
                 state.metadata[STATE_VERSION] = step + 1
                 if state.agent_id != agent_id:
-                    raise ValueError(f"the state is agent {state.agent_id!r}'s now")
+                    raise ValueError(
+                        f"its result has the agent_id {state.agent_id!r}, not {agent_id!r}; change "
+                        "the state that it is given, or pass that agent_id to the new one"
+                    )
                 state.to_document()
             except Exception as error:
                 raise UpgradeFailed(agent_id, step, _name(function), error) from error

@@ -28,6 +28,7 @@ NEVER = math.inf
 
 _FIRST_BACK_OFF_S = 0.5
 _LONGEST_BACK_OFF_S = 60.0
+_LONGEST_YIELD_S = 5.0
 _LONGEST_ERROR = 200
 _MISSED_START_S = 1.0
 _LONGEST_TIMER_S = 600.0
@@ -385,6 +386,14 @@ class AgentSlot:
                     self.next_step_s = 0.0
             self._lock.notify_all()
             return ended
+
+    def yield_loop(self, blocked_s: float = _LONGEST_YIELD_S) -> None:
+        """Begin the back-off anew, and let it last as long as the agent has blocked the event loop,
+        within a limit: the steps that it held up come first.
+        """
+        with self._lock:
+            wait_s = max(back_off_s(self.restarts), min(blocked_s, _LONGEST_YIELD_S))
+            self.next_step_s = self._clock() + wait_s
 
     def count_failure(self, *, terminal: bool) -> int | None:
         """Count a failed step; the number of attempts, if that was the last one."""

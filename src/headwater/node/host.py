@@ -317,6 +317,8 @@ class AgentHost:
         slot.restarts, slot.last_error = max(slot.restarts, blocks), slot.last_error or _BLOCKED
         if blocks >= min(slot.kind.max_attempts or _MOST_BLOCKS, _MOST_BLOCKS) and not slot.paused:
             self._give_up(slot, blocks, _BLOCKED, is_child=parent_of(session._document) is not None)
+        elif not slot.paused:
+            slot.yield_loop()
         try:
             with session.change(level=EVENTUAL) as state:
                 set_runtime(state._recorder, BLOCKS, None if slot.paused else blocks)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 
 from headwater.clock import Clock, suspended_clock
@@ -184,13 +185,20 @@ class OrphanClaimer:
         timeout_s: float = _START_S,
     ) -> None:
         wanted, not_running = {}, {}
-        for route in routes:
-            kind = self._host.kinds_by_name.get(route.kind)
-            if kind is None or not route.needs_node:
+        lacking: defaultdict[str, list[str]] = defaultdict(list)
+        for route in (each for each in routes if each.needs_node):
+            if (kind := self._host.kinds_by_name.get(route.kind)) is None:
+                lacking[route.kind].append(route.agent_id)
                 continue
             wanted[route.agent_id] = kind
             if route.status is RouteStatus.PAUSED or route.agent_id in paused:
                 not_running[route.agent_id] = route.reason
+        for name, agent_ids in lacking.items():
+            log.warning(
+                "%d agents are not run, because this node lacks their kind %r: %s; add its class, "
+                "or name it in the former_kinds of another",
+                len(agent_ids), name, ", ".join(agent_ids[:5]),
+            )  # fmt: skip
         for each in self._host.claim(wanted, timeout_s, paused=not_running, reason=reason):
             if each.error:
                 log.info("agent %s was not claimed: %s", each.agent_id, each.error)

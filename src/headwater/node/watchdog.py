@@ -124,6 +124,8 @@ class NodeWatchdog:
         for slot in held_up:
             slot.extend_deadline(min(delay_s, now_s - self._excused_s))
         self._excused_s = now_s
+        if blocker is not None and blocker.run is not run:  # its step was abandoned
+            blocker.yield_loop(delay_s)
         if host.restarting or delay_s <= self._patience_s(blocker, bool(held_up)):
             return
         reason = self._report_block(blocker, "node.restarting", "the node restarts")

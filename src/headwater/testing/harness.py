@@ -102,6 +102,7 @@ class Harness:
         self._slots: dict[str, _HarnessSlot] = {}
         self._process = MemoryProcess(self._cluster, self._dies_at)
         self._outside = MemoryProcess(self._cluster)
+        self._outside.lives.state_versions = {}  # only a node knows the versions of its kinds
         self.hw: Client = MemoryClient(self._outside, self)
         self._node_hw = MemoryClient(self._process, self)
         self._in_step = False

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-import pytest
+from contextlib import nullcontext
+from types import SimpleNamespace as Fake
 
+import pytest
+from click.testing import CliRunner
+
+from headwater import AgentNotFound
+from headwater.cli import control, messages
 from headwater.cli.control import command_results, print_results
 from headwater.cli.errors import Exit
+from headwater.cli.nodes import _print_location
+from headwater.fleet.processes import ProcessView
 from headwater.fleet.records import (
     AgentResult,
     Command,
     CommandAgent,
     CommandKind,
     CommandReply,
+    Route,
 )
 
 
@@ -64,3 +73,33 @@ def test_a_missing_reply_or_result_is_a_failure(
     assert print_results(results, as_json=False) == code
     printed = capsys.readouterr()
     assert said in printed.out + printed.err
+
+
+@pytest.mark.parametrize(
+    ("reason", "ending"),
+    [("", "'K'"), ("its state has version 2, and", "'K' and knows version 2 of its state")],
+)
+def test_locate_says_what_an_agent_without_a_node_waits_for(capsys, reason, ending):
+    route = Route(agent_id="a", kind="K", node_id="", reason=reason)
+    _print_location(route, ProcessView(""), as_json=False)
+    assert f"PENDING: it waits for a node that runs kind {ending}\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("kind", "known"), [("Done", True), ("Unused", True), ("Nope", False)])
+def test_waking_a_kind_without_agents_or_nodes_is_an_error(monkeypatch, kind, known):
+    client = Fake(config=None, wake=lambda kind: [], routes=lambda: [Fake(kind="Done")])
+    monkeypatch.setattr("headwater.connect", lambda *_, **__: nullcontext(client))
+    monkeypatch.setattr(control, "load_config", list)
+    monkeypatch.setattr(
+        control, "read_nodes", lambda _: {"n": Fake(process=Fake(kinds=["Unused"]))}
+    )
+    error = CliRunner().invoke(control.wake, ["--kind", kind, "--yes"]).exception
+    assert error is None if known else isinstance(error, AgentNotFound)
+
+
+@pytest.mark.parametrize("message", ["1", "99"])
+def test_redelivering_a_message_that_does_not_exist_is_an_error(monkeypatch, message):
+    client = Fake(inbox=lambda _: [Fake(id=1)], redeliver=lambda *_: [])
+    monkeypatch.setattr(messages, "connected", lambda: nullcontext(client))
+    error = CliRunner().invoke(messages.redeliver, ["a", "--message", message, "--yes"]).exception
+    assert error is None if message == "1" else isinstance(error, AgentNotFound)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -26,6 +27,7 @@ from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.commands import CommandExecutor
 from headwater.node.host import AgentHost
 from headwater.node.hosted import HostedAgent, kind_of
+from headwater.node.watchdog import NodeWatchdog
 from headwater.state.model import new_document
 
 
@@ -294,3 +296,27 @@ def test_an_agent_without_a_provable_state_can_be_released(
     client.errors["a"] = Unprovable("nothing proves its state")
     host.release(slot, 0.0, RouteStatus.STOPPED, "to repair it")
     assert "a" not in host.slots and FakeSession.given_up == ["a"]
+
+
+def test_the_back_off_of_a_blocking_step_begins_when_the_loop_is_free(host, monkeypatch):
+    now_s = 100.0
+    slot = host.slots["a"] = AgentSlot("a", kind_of(Worker), lambda: now_s)
+    slot.start_run(blocking := AgentRun(FakeSession("a", 1), Worker, None))
+    slot.abandon(error="a step took too long")
+    slot.start_run(again := AgentRun(FakeSession("a", 2), Worker, None))
+    now_s += 8
+    monkeypatch.setattr(host.async_steps.loop, "current_run", lambda: blocking)
+    NodeWatchdog(host, SimpleNamespace(lease_ms=1000), None, ())._keep_event_loop(8, pytest.fail)
+    assert slot.begin_step(again) == 5
+    now_s += 5
+    assert slot.begin_step(again) == 0
+
+
+def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, monkeypatch):
+    slot, session = AgentSlot("a", kind_of(Worker), lambda: 100.0), FakeSession("a", 1)
+    session.change = lambda **_: nullcontext(SimpleNamespace(_recorder=None))
+    monkeypatch.setattr("headwater.node.host.runtime_of", lambda _: {"blocks": 1})
+    monkeypatch.setattr("headwater.node.host.set_runtime", lambda *_: None)
+    host._count_blocks(slot, session)
+    slot.start_run(run := AgentRun(session, Worker, None))
+    assert slot.begin_step(run) == 5

@@ -144,3 +144,10 @@ def test_a_lost_agent_is_claimed_if_it_has_no_owner(owner: str, claimed: list[st
     stage.orphans.claim_lost(slot)
     assert stage.claimed == claimed
     assert stage.paused == set(claimed)
+
+
+def test_a_node_logs_why_it_does_not_run_an_orphan_of_a_kind_that_it_lacks(caplog):
+    stage = Stage()
+    stage.host.kinds_by_name = {}
+    assert stage.after(ORPHANED_AFTER_S + 5) == []
+    assert "this node lacks their kind 'K': a;" in caplog.text
