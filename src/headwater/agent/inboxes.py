@@ -7,15 +7,16 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from headwater.agent.barriers import Barriers
 from headwater.agent.context import Context
 from headwater.agent.inbox_writer import InboxWriter
-from headwater.agent.receiving import Notify
+from headwater.agent.receiving import Notify, call_all
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge
@@ -86,6 +87,7 @@ class Inboxes:
         self._changed = threading.Condition()
         self._writers: OrderedDict[str, InboxWriter] = OrderedDict()
         self._behind: dict[FollowedInbox, None] = {}
+        self._prefetched: WeakValueDictionary[str, FollowedInbox] = WeakValueDictionary()
         self._sweep_s = 0.0
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -102,7 +104,20 @@ class Inboxes:
 
     def open(self, agent_id: str, offset: int, notify: Notify) -> FollowedInbox:
         """See :class:`InboxStore`."""
-        return FollowedInbox(self, agent_id, offset, notify)
+        inbox = self._prefetched.pop(agent_id, None) or FollowedInbox(self, agent_id)
+        inbox.attach(offset, notify)
+        return inbox
+
+    def prefetch(self, agent_ids: Iterable[str]) -> object:
+        """Begin to load inboxes, which :meth:`open` takes while the result is referenced."""
+        inboxes = {agent_id: FollowedInbox(self, agent_id) for agent_id in agent_ids}
+        if inboxes:
+            with self._changed:
+                self._prefetched.update(inboxes)
+                self._behind |= dict.fromkeys(inboxes.values())
+                self._changed.notify()
+                self._start()
+        return inboxes
 
     def send(
         self,
@@ -210,22 +225,30 @@ class Inboxes:
             for found in look_many(self.context.recovery, by_id):
                 if isinstance(found, Recovered):
                     by_id[found.agent_id].adopt(found)
+                    by_id[found.agent_id].catch_up()  # its step need not wait for other partitions
 
 
 class FollowedInbox:
     """Implements :class:`InboxFeed` for one session."""
 
-    def __init__(self, inboxes: Inboxes, agent_id: str, offset: int, notify: Notify) -> None:
-        self.copy = InboxCopy(inboxes.context.recovery, agent_id, notify)
+    def __init__(self, inboxes: Inboxes, agent_id: str) -> None:
+        self._listeners: list[Notify] = []
+        self._notify = partial(call_all, self._listeners)
+        self.copy = InboxCopy(inboxes.context.recovery, agent_id, self._notify)
         self._inboxes = inboxes
         self._agent_id = agent_id
-        self._offset = offset
-        self._notify = notify
+        self._offset = 0
         self._lock = threading.RLock()
         self._read_until = -1
         """``copy.messages`` has at least the records below this offset; -1 until it is loaded."""
         self._broken: HeadwaterError | None = None
         self._is_closed = False
+
+    def attach(self, offset: int, notify: Notify) -> None:
+        """Serve a session, which has to see the records below ``offset``."""
+        with self._lock:
+            self._offset, self._read_until, self._broken = offset, -1, None
+            self._listeners.append(notify)
 
     def messages(self) -> Sequence[StoredMessage]:
         """See :class:`InboxFeed`."""

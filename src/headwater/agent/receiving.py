@@ -99,7 +99,7 @@ class SessionInbox:
         """The followed inbox."""
         with self._lock:
             if self._feed is None:
-                self._feed = self._open(partial(_call_all, self._listeners.values()))
+                self._feed = self._open(partial(call_all, self._listeners.values()))
             return self._feed
 
     def messages(self) -> Sequence[StoredMessage]:
@@ -157,7 +157,7 @@ class SessionInbox:
 
     def wake(self) -> None:
         """Notify the listeners."""
-        _call_all(self._listeners.values())
+        call_all(self._listeners.values())
 
     def close(self) -> None:
         """The session has ended. Takes no lock: a finalizer may call this."""
@@ -167,6 +167,7 @@ class SessionInbox:
         self.wake()
 
 
-def _call_all(listeners: Iterable[Notify]) -> None:
+def call_all(listeners: Iterable[Notify]) -> None:
+    """Notify each, while others may be added or removed."""
     for notify in list(listeners):
         notify()

@@ -219,6 +219,8 @@ class AgentHost:
             return
         left = dict(slots)
         try:
+            receivers = [name for name, slot in slots.items() if self._receives(slot)]
+            _inboxes = self.client._inboxes.prefetch(receivers)  # they load during the claims
             opened = self.client._open_many(
                 list(slots),
                 timeout=timedelta(seconds=timeout_s),
@@ -247,6 +249,9 @@ class AgentHost:
         finally:
             for slot in left.values():  # the caller stopped iterating
                 self._claim_failed(slot, SessionClosed("the claim was cancelled"), again=again)
+
+    def _receives(self, slot: AgentSlot) -> bool:
+        return slot.kind.is_async or slot.kind.name in self._receiving
 
     def _objection(self, head: Head) -> str:
         """Why not to claim an agent without an owner. A program that stops an agent claims it, and
@@ -279,7 +284,7 @@ class AgentHost:
             session._update_mark()  # a crash or an older release may have left it out
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
         session._on_message(partial(self._wake, slot))
-        if slot.kind.is_async or slot.kind.name in self._receiving:
+        if self._receives(slot):
             session._inbox.feed.arrived()  # loads it together with others, and not in the step
         if not slot.start_run(run):
             self._tasks.submit(session.release)

@@ -75,6 +75,8 @@ class FakeClient:
     def __init__(self) -> None:
         self.errors: dict[str, HeadwaterError] = {}
 
+    _inboxes = SimpleNamespace(prefetch=list)
+
     def _open_many(self, names: list[str], **_: Any) -> Iterator[Opened]:
         for name in names:
             error = self.errors.get(name)
