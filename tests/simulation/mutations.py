@@ -394,9 +394,10 @@ _ALL = (
     ),
     Mutation(
         name="wake-up-lost",
-        # Messages that were sent while no node ran the agent do not wake it.
+        # Messages that were sent while no node ran the agent do not wake it. Without the prefetch,
+        # which mostly has them before the agent is scheduled.
         module="headwater.agent.inboxes",
-        replace={"        self._notify()\n": ""},
+        replace={"        self._notify()\n": "", "        if inboxes:\n": "        if False:\n"},
         seeds=30,
         only=("children", "kills"),
     ),
