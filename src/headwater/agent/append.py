@@ -132,7 +132,7 @@ class Appender(FollowedAgent):
         return sent.settled or (False if sent.dropped else None)
 
     def recover(self, until: int | None = None) -> None:
-        """Before it begins anew, look for the record among those that this skips."""
+        """Recover the agent, after looking for the sent record among the skipped ones."""
         self.is_loaded, self._has_gap, sent = False, True, self.sent
         if sent is not None and until is not None and not (sent.settled or sent.dropped):
             head, start = self._base

@@ -1,8 +1,8 @@
 """One attempt at a step: what it owes to an interrupted attempt, and leaves for the next one.
 
-A call that must not be repeated is *open* from its intent until the program has committed a change
-after using its result, or the attempt has ended without an exception. An open call that a later
-attempt has not asked for is *unused*: that attempt must not make a new one.
+A call that must not be repeated is *open* from its intent until an attempt that has used its result
+commits a change, or ends without an exception. An open call that a later attempt has not asked for
+is *unused*: that attempt must not make a new one.
 
 A failed call is recorded once a later call has returned, or one that must not be repeated begins.
 Failures that the program did not get past are therefore attempted again.
@@ -190,7 +190,7 @@ class StepAttempt:
 
     def unused(self, entries: LedgerEntries) -> list[RecordedEffect]:
         """The calls of an interrupted attempt that this one lacks, oldest first: finished ones, and
-        those that may have been made.
+        unknown ones.
         """
         with self._lock:
             notes = [(entries.get(key), self._notes.get(key)) for key in self._unused]
@@ -314,7 +314,7 @@ class StepAttempt:
 
 
 def is_programs(ops: Iterable[Any], takes_messages: bool) -> bool:
-    """Whether a draft has more than the ledger, or the count of a message's failed attempts."""
+    """Whether a draft has more than changes of the ledger and of messages' failed attempts."""
     own = ("tool_contexts", LEDGER), ("tool_contexts", RUNTIME, "inbox")
     paths = (tuple(op[1]) for op in ops if op is not None)
     return takes_messages or any(

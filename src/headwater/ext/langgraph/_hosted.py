@@ -322,7 +322,7 @@ def _store_questions(state: Any, questions: Questionnaire) -> None:
 
 
 def _show_questions(state: Any, questions: Questionnaire) -> None:
-    """After a run: show its questions, oldest first, and report what became of answers."""
+    """After a run: show its questions, oldest first, and report refused and unused answers."""
     answered = "answer" in state.data and questions.find(state.data["answer"][0])
     questions.end()
     state.data["interrupts"] = [
