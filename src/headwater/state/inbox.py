@@ -18,7 +18,7 @@ from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runti
 from headwater.state.types import Types
 from headwater.state.values import unpack
 
-_ENTRY = "inbox"
+CURSOR = "inbox"
 
 
 class StoredMessage(NamedTuple):
@@ -74,13 +74,13 @@ class InboxCursor:
     @classmethod
     def of(cls, runtime: Mapping[str, Any] | None) -> InboxCursor:
         """The cursor among an agent's runtime entries."""
-        last, passed, attempts, aside = (runtime or {}).get(_ENTRY) or (0, (), (), ())
+        last, passed, attempts, aside = (runtime or {}).get(CURSOR) or (0, (), (), ())
         return cls(last, set(passed), dict(attempts), set(aside))
 
     def store(self, draft: RuntimeDraft) -> None:
         """Write it as one value, which a repair can apply although earlier changes are lost."""
         attempts = sorted(map(list, self.attempts.items()))
-        set_runtime(draft, _ENTRY, [self.last, sorted(self.passed), attempts, sorted(self.aside)])
+        set_runtime(draft, CURSOR, [self.last, sorted(self.passed), attempts, sorted(self.aside)])
 
     def is_unread(self, message_id: int) -> bool:
         """Whether the message was not taken; also true of one that is set aside."""
@@ -207,12 +207,12 @@ class Inbox:
 
 def has_taken(document: Document) -> bool:
     """Whether an agent has ever taken a message."""
-    return _ENTRY in runtime_of(document)
+    return CURSOR in runtime_of(document)
 
 
 def has_set_aside(document: Document) -> bool:
     """Whether a message was set aside, and has not been taken since."""
-    entry = runtime_of(document).get(_ENTRY)
+    entry = runtime_of(document).get(CURSOR)
     return bool(entry and entry[3])
 
 

@@ -1,0 +1,265 @@
+"""An agent's life as the log decides it: the acts among its records, folded into one entry.
+
+An act is an admitted change of the runtime entries, a RESTORE, a DELETE, or a `LifeNote`. The
+compactor keeps each `LifeEntry` in the index; the topic ``routes`` is derived from them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from enum import StrEnum
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from headwater.errors import UndecodableRecord
+from headwater.log.fold import Head
+from headwater.state.inbox import CURSOR
+from headwater.state.life import OUTBOX, REPORTED, START
+from headwater.state.patch import REMOVE, SET, Op
+from headwater.state.runtime import NEXT, RUNTIME
+
+LIFE_KEY = b"!life/"
+"""Before an agent's id: the key of its entry in the index."""
+LIFE_HEADER = "headwater.life"
+"""The header of an empty BARRIER that holds a note."""
+RUNTIME_MARK = msgspec.msgpack.encode(RUNTIME)
+"""A patch without these bytes has no act."""
+
+DONE, FAILED = "done", "failed"
+_RUNNING, _FINISHED = "RUNNING", "DONE"
+_PATH = ["tool_contexts", RUNTIME]
+_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR)
+
+
+class Duty(StrEnum):
+    """What an act leaves to be done, besides the records in ``routes``."""
+
+    SPAWN = "spawn"
+    REPORT = "report"
+    REVIEW = "review"
+    """Whatever the state says: after a RESTORE."""
+    INBOX = "inbox"
+    """The inbox of a deleted agent exists."""
+    DELETE = "delete"
+    EXPIRE = "expire"
+    ERASE = "erase"
+
+
+DELETIONS = (Duty.DELETE, Duty.EXPIRE, Duty.ERASE)
+"""The ways to delete an agent, each more thorough than the one before."""
+
+
+class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Whether an agent should run, and as which kind; fields as in ``schemas/Route.avsc``. A note
+    ``by_owner`` is void once another process has claimed the agent.
+    """
+
+    kind: str
+    status: str
+    epoch: int
+    reason: str = ""
+    by_owner: bool = False
+
+
+class DeletionNote(msgspec.Struct, frozen=True, kw_only=True):
+    """Deletes the agent that had ``version``, with its relatives. ``how`` is of `DELETIONS`."""
+
+    version: int
+    how: str
+
+
+class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An act outside of the chain. ``at`` is in ms since 1970. A note that ``is_imported`` from
+    ``routes`` yields to those with a later time.
+    """
+
+    at: int
+    status: StatusNote | None = None
+    labels: dict[str, str] | None = None
+    deletion: DeletionNote | None = None
+    is_imported: bool = False
+
+
+class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The present life of an id. It began after the deletion at ``born_version`` and
+    ``born_epoch``. ``kind`` is empty unless nodes run it; ``status``, ``reason`` and ``epoch`` are
+    those of the last note. ``outcome`` is `DONE`, `FAILED` or empty. ``owed`` has values of `Duty`.
+
+    ``status_at`` and ``labels_at`` are the latest times of such notes, counted or not. ``revision``
+    rises with each duty, so that two entries are equal only if none was added in between.
+    """
+
+    born_version: int = 0
+    born_epoch: int = 0
+    kind: str = ""
+    status: str = ""
+    reason: str = ""
+    epoch: int = 0
+    has_start: bool = False
+    is_child: bool = False
+    outcome: str = ""
+    has_set_aside: bool = False
+    labels: dict[str, str] = {}
+    status_at: int = 0
+    labels_at: int = 0
+    owed: tuple[str, ...] = ()
+    revision: int = 0
+
+    def owing(self, duty: str) -> LifeEntry:
+        """With one more duty."""
+        owed = self.owed if duty in self.owed else (*self.owed, duty)
+        return replace(self, owed=owed, revision=self.revision + 1)
+
+    def without(self, *duties: str) -> LifeEntry:
+        """With these duties done."""
+        return replace(self, owed=tuple(each for each in self.owed if each not in duties))
+
+    def has_epoch(self, epoch: int) -> bool:
+        """Whether a claim of this epoch was made in this life."""
+        return epoch > self.born_epoch or not self.born_epoch
+
+
+NO_LIFE = LifeEntry()
+
+_encode = msgspec.msgpack.Encoder().encode
+_entries, _notes = msgspec.msgpack.Decoder(LifeEntry), msgspec.msgpack.Decoder(LifeNote)
+
+
+def encode_life(record: LifeEntry | LifeNote) -> bytes:
+    """The value of an entry, or the header of a note."""
+    return _encode(record)
+
+
+def decode_life(value: bytes) -> LifeEntry:
+    """The entry in a value of the index. Raises :class:`UndecodableRecord`."""
+    try:
+        return _entries.decode(value)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise UndecodableRecord(f"undecodable life entry: {error}") from error
+
+
+def decode_life_note(header: bytes) -> LifeNote:
+    """The note in a header. Raises :class:`UndecodableRecord`."""
+    try:
+        return _notes.decode(header)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise UndecodableRecord(f"undecodable life note: {error}") from error
+
+
+def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) -> LifeEntry:
+    """The entry after a note that follows ``head``, by the process ``incarnation``."""
+    if note.labels is not None:
+        if not note.is_imported or note.at > life.labels_at:
+            life = replace(life, labels=note.labels)
+        life = replace(life, labels_at=max(life.labels_at, note.at))
+    if (status := note.status) is not None:
+        is_fenced = status.by_owner and status.epoch < head.epoch and incarnation != head.incarnation
+        is_late = status.epoch < life.epoch or (note.is_imported and note.at <= life.status_at)
+        if head.exists and life.has_epoch(status.epoch) and not (is_fenced or is_late):
+            fields = {"status": status.status, "reason": status.reason, "epoch": status.epoch}
+            life = replace(life, kind=status.kind, **fields)
+        life = replace(life, status_at=max(life.status_at, note.at))
+    deletion = note.deletion
+    if deletion is not None and head.sequence and deletion.version >= life.born_version:
+        life = life.owing(deletion.how)
+    return life
+
+
+def after_deletion(life: LifeEntry, version: int, epoch: int, at: int) -> LifeEntry:
+    """The entry after a DELETE. It stays, so that late notes are known to be late."""
+    return LifeEntry(
+        born_version=version,
+        born_epoch=epoch,
+        status_at=max(at, life.status_at),
+        labels_at=max(at, life.labels_at),
+        revision=life.revision + 1,
+    )
+
+
+def after_patch(life: LifeEntry, ops: Iterable[Op], at: int) -> LifeEntry:
+    """The entry after an admitted patch."""
+    for _, (*_, name), value in acts_in(ops):
+        if name == START and value is not None:
+            life = _started(life, value, at)
+        elif name == NEXT:
+            life = _with_outcome(life, value)
+        elif name == OUTBOX:
+            life = life.owing(Duty.SPAWN) if value else life.without(Duty.SPAWN)
+        elif name == REPORTED and value:
+            life = life.without(Duty.REPORT)
+        elif name == CURSOR:
+            life = replace(life, has_set_aside=bool(value and value[3]))
+    return life
+
+
+def with_runtime(life: LifeEntry, runtime: Mapping[str, Any], at: int) -> LifeEntry:
+    """The entry of an agent whose state has these runtime entries."""
+    return after_patch(life, [(SET, _PATH, runtime)], at)
+
+
+def _started(life: LifeEntry, start: Mapping[str, Any], at: int) -> LifeEntry:
+    if life.has_start:
+        return life
+    life = replace(life, has_start=True, is_child=start.get("parent") is not None)
+    if life.kind:  # notes have come first, and say more
+        return life
+    if start["labels"]:
+        life = replace(life, labels=start["labels"], labels_at=max(at, life.labels_at))
+    born_epoch = max(life.born_epoch, start.get("epoch", 0))
+    return replace(life, kind=start["kind"], status=_RUNNING, born_epoch=born_epoch)
+
+
+def _with_outcome(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
+    """The status stays DONE when a restore removes the outcome: the agent waits for a start."""
+    if entry is None or "topics" in entry:
+        return replace(life, outcome="") if life.outcome else life
+    outcome = DONE if entry.get("error") is None else FAILED
+    life = replace(life, outcome=outcome, status=_FINISHED if life.kind else "", reason="")
+    return life.owing(Duty.REPORT) if life.is_child else life
+
+
+def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
+    """For each runtime entry that a patch sets or removes and that concerns the life, a SET without
+    the agent's content. Ignores operations of another shape, which no writer of ours makes.
+    """
+    for op in ops:
+        try:
+            found = [(SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)]
+        except (TypeError, ValueError, LookupError, AttributeError):
+            continue
+        yield from found
+
+
+def _entries_in(op: Op) -> Iterator[tuple[str, Any]]:
+    code, path, *rest = op
+    if code not in (SET, REMOVE) or list(path[:2]) != _PATH[: len(path)] or not path:
+        return
+    value = rest[0] if code == SET else None
+    if len(path) == 1 and value is not None:
+        value = value.get(RUNTIME)
+    if len(path) <= len(_PATH):
+        yield from ((name, value.get(name)) for name in _NAMES if value is not None)
+    elif len(path) == len(_PATH) + 1:
+        yield from [(path[-1], value)] * (path[-1] in _NAMES)
+    elif path[len(_PATH)] == OUTBOX and code == SET:
+        yield OUTBOX, True
+
+
+def _reduced(name: str, value: Any) -> Any:
+    if value is None:
+        return None
+    if name == START:
+        return msgspec.to_builtins(msgspec.convert(value, _Start))
+    if name == NEXT:
+        error = None if value.get("error") is None else ""
+        return None if "topics" in value else {"error": error}
+    return [0, [], [], [0] * bool(value[3])] if name == CURSOR else bool(value)
+
+
+class _Start(msgspec.Struct):
+    kind: str
+    labels: dict[str, str]
+    parent: str | None = None
+    epoch: int = 0
