@@ -51,6 +51,12 @@ UNCLAIMED_WRITERS = tuple(
 )
 """They leave pauses between attempts to `agent/group_commit.py`."""
 
+COMMANDS = "src/headwater/fleet/commands.py"
+"""It alone constructs a `Command`, and reads the `results` of replies."""
+
+REPLYING = "src/headwater/node/command_queue.py"
+"""Writes the replies."""
+
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and full name of each absolute import, wherever in the module it stands."""
@@ -72,11 +78,24 @@ def long_functions(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and complaint for each call that does the job of a mechanism in docs/architecture.md."""
+    if not path.startswith(("src/", "streams/", "consumers/")):
+        return
+    names = {name for _, name in imported(tree)}
+    uses_fleet = any(name.startswith("headwater.fleet.") for name in names)
     for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and path.startswith(("src/", "streams/", "consumers/")):
+        is_results = isinstance(node, ast.Attribute) and node.attr == "results"
+        if is_results and uses_fleet and path not in (COMMANDS, REPLYING):
+            yield node.lineno, "reads the results of a reply: use AgentReplies"
+        if isinstance(node, ast.Call):
             name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
             if name == "AgentLog" and path not in FOLLOWERS:
                 yield node.lineno, "constructs an AgentLog: use FollowedAgent"
+            if (
+                name == "Command"
+                and "headwater.fleet.records.Command" in names
+                and path != COMMANDS
+            ):
+                yield node.lineno, "constructs a Command: use new_command"
             if name == "sleep" and path in UNCLAIMED_WRITERS:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
 

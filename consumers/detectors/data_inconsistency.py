@@ -10,14 +10,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from headwater.fleet.commands import CommandClient
+from headwater.fleet.commands import CommandClient, CommandResult
 from headwater.fleet.components import agent_component
 from headwater.fleet.placement import replica_node
 from headwater.fleet.records import (
-    AgentResult,
     Command,
     CommandKind,
-    CommandReply,
     FailureEvent,
     FailureType,
     Route,
@@ -47,14 +45,14 @@ class ReportedHash:
         return f"replica:{self.node_id}" if self.replica else "owner"
 
 
-def answers(node_id: str, results: Sequence[AgentResult]) -> Iterator[ReportedHash]:
-    """The hashes in a node's reply to VERIFY."""
+def answers(results: Sequence[CommandResult]) -> Iterator[ReportedHash]:
+    """The hashes in the results of VERIFY."""
     for result in results:
         digest = result.detail.get("hash") or result.detail.get("state_hash")
-        if result.ok and digest:
+        if result.ok and result.agent_id and digest:
             yield ReportedHash(
                 agent_id=result.agent_id,
-                node_id=node_id,
+                node_id=result.node_id,
                 version=result.version,
                 state_hash=str(digest),
                 replica=bool(result.detail.get("replica", False)),
@@ -191,10 +189,8 @@ class CopyVerifier:
         if not commands:
             return
         self._control.read(0)
-        self._control.send(*commands)
-        by_command = self._control.wait(commands, _ANSWER_S)
-        replies = [reply for each in by_command.values() for reply in each]
-        reported = [answer for r in replies for answer in answers(r.node_id, r.results)]
+        results = self._control.ask(commands, _ANSWER_S).outcomes
+        reported = list(answers(results))
         wanted: dict[str, set[int]] = {}
         for answer in reported:
             wanted.setdefault(answer.agent_id, set()).add(answer.version)
@@ -210,7 +206,7 @@ class CopyVerifier:
                     answer=answer,
                     hashes=hashes,
                 )
-        yield from self._absent(replies, scope)
+        yield from self._absent(results, scope)
 
     def _nodes_to_ask(
         self, ids: Sequence[str], scope: AuditScope
@@ -240,15 +236,12 @@ class CopyVerifier:
             expires_in_s=2 * _ANSWER_S,
         )
 
-    def _absent(self, replies: Sequence[CommandReply], scope: AuditScope) -> Iterator[CopyVerdict]:
+    def _absent(self, results: Sequence[CommandResult], scope: AuditScope) -> Iterator[CopyVerdict]:
         """The replicas that were reported to differ and no longer exist."""
-        for reply in replies:
-            for result in reply.results:
-                if not result.ok and reply.node_id in _reported(result.agent_id, scope):
-                    subject = f"{_REPLICA}{reply.node_id}"
-                    yield CopyVerdict(
-                        agent_id=result.agent_id, subject=subject, agrees=True, hashes={}
-                    )
+        for each in results:
+            agent_id, subject = each.agent_id or "", f"{_REPLICA}{each.node_id}"
+            if each.reported and not each.ok and each.node_id in _reported(agent_id, scope):
+                yield CopyVerdict(agent_id=agent_id, subject=subject, agrees=True, hashes={})
 
 
 def _reported(agent_id: str, scope: AuditScope) -> set[str | None]:

@@ -6,8 +6,9 @@
 from functools import partial
 
 from headwater._compat import former_name
+from headwater.fleet.commands import AgentReplies
 
-from .context import AgentReplies, HandedOver, RecoveryContext
+from .context import HandedOver, RecoveryContext
 from .node_failure import NodeFailureStrategy
 from .service import RecoveryService, ServiceSettings
 from .strategy import Strategy, StrategyResult, choose

@@ -6,10 +6,11 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from headwater.errors import Unavailable
+from headwater.fleet.commands import epochs_of
 from headwater.fleet.placement import replica_node
 from headwater.fleet.records import AgentReport, CommandKind, RecoveryItem, Route, RouteStatus
 
-from .context import AgentReplies, RecoveryContext
+from .context import RecoveryContext
 from .moving import AgentMover, Origin
 
 _ANSWER_S = 15.0
@@ -48,9 +49,14 @@ def send_command(
         route = context.fleet.route(agent)
         sort = "" if route is None else route.kind
         commands = context.command(
-            detail["node_id"], kind, [(agent, sort)], name=name, arguments=arguments
+            detail["node_id"],
+            kind,
+            [(agent, sort)],
+            name=name,
+            arguments=arguments,
+            epochs=detail.get("epochs"),
         )
-        answers = AgentReplies(commands, context.ask(commands, timeout_s))
+        answers = context.ask(commands, timeout_s)
         return {
             **detail,
             **answers.details.get(agent, {}),
@@ -58,8 +64,9 @@ def send_command(
             "error": answers.errors.get(agent, ""),
         }
 
+    epochs = epochs_of([context.fleet.route(agent)])
     result: dict[str, Any] = context.step(
-        name, act, lambda: {"node_id": node_id, "command": kind.value}
+        name, act, lambda: {"node_id": node_id, "command": kind.value, "epochs": epochs}
     )
     return result
 
@@ -79,8 +86,9 @@ def stop(context: RecoveryContext, agent: str) -> Origin | None:
             [(agent, detail["kind"])],
             name="stop",
             arguments={"handover": True, "grace_s": 1.0},
+            epochs={agent: detail["epoch"]},
         )
-        answers = AgentReplies(commands, context.ask(commands, _ANSWER_S))
+        answers = context.ask(commands, _ANSWER_S)
         # A previous attempt may have stopped it: the route stays until the next claim.
         stopped = agent in answers.ok or answers.details.get(agent, {}).get("absent", False)
         if not stopped and running(context, agent) is not None:

@@ -16,11 +16,11 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError
+from headwater.fleet.commands import AgentReplies, epochs_of, new_command
 from headwater.fleet.feed import Sender
 from headwater.fleet.nodes import command_time_ms
 from headwater.fleet.records import (
     Command,
-    CommandAgent,
     CommandKind,
     CommandReply,
     FailureEvent,
@@ -267,27 +267,33 @@ class RecoveryContext:
         name: str,
         arguments: Mapping[str, Any] | None = None,
         expires_in_s: float | None = _EXPIRES_S,
+        epochs: Mapping[str, int] | None = None,
     ) -> list[Command]:
         """Create commands to a node about agents (id and kind), or about all of its agents. With
         ``expires_in_s`` None, a node also executes them if it was suspended or disconnected for
-        long.
+        long. ``epochs`` name the agents' lives; by default the failure or the routes do.
 
         Their ids follow from the failure, attempt, ``name``, node and agents: created again, they
         are the same commands, which a node executes once.
         """
         now = command_time_ms(self.fleet.process(node_id))
+        known = epochs_of(self.fleet.route(agent) for agent, _ in agents) | dict(epochs or {})
+        about = self.failure.context
+        if isinstance(about.get("epoch"), int) and "agent_id" in about:
+            known[about["agent_id"]] = about["epoch"]
         return [
-            Command(
-                command_id=self._command_id(name, node_id, kind, piece),
-                node_id=node_id,
-                kind=kind,
-                agents=[CommandAgent(agent_id=agent, kind=sort) for agent, sort in piece],
-                arguments=dict(arguments or {}),
+            new_command(
+                self._command_id(name, node_id, kind, piece),
+                now,
+                node_id,
+                kind,
+                piece,
+                arguments,
+                epochs=known,
                 reason=self.failure.description or self.failure.type,
                 failure_id=self.failure.failure_id,
                 issued_by=f"strategy:{self.config.node_id}",
-                issued_at=now,
-                expires_at=0 if expires_in_s is None else now + round(expires_in_s * 1000),
+                expires_in_s=expires_in_s,
             )
             for piece in (pieces(agents) if agents else [[]])
         ]
@@ -314,16 +320,15 @@ class RecoveryContext:
         commands: Sequence[Command],
         timeout_s: float,
         enough: Callable[[], bool] = lambda: False,
-    ) -> dict[str, list[CommandReply]]:
-        """Send commands, and wait for all final replies or until ``enough()``. Returns the replies
-        by command id.
-        """
+    ) -> AgentReplies:
+        """Send commands, and wait for all final replies or until ``enough()``."""
         self.send(*commands)
         self.wait_for(
             lambda: enough() or all(self.final(each) for each in commands),
             timeout_s,
         )
-        return {each.command_id: self.fleet.replies(each.command_id) for each in commands}
+        replies = {each.command_id: self.fleet.replies(each.command_id) for each in commands}
+        return AgentReplies(commands, replies)
 
     def final(self, command: Command) -> bool:
         """Whether a command has its final reply."""
@@ -333,38 +338,6 @@ class RecoveryContext:
         """Write a route, and wait until it is in the log."""
         self.check()
         self._shared.sender.put("routes", route.agent_id, route)
-
-
-class AgentReplies:
-    """The replies to commands, by agent."""
-
-    def __init__(self, commands: Iterable[Command], replies: Mapping[str, Sequence[CommandReply]]):
-        self.ok: dict[str, str] = {}
-        self.errors: dict[str, str] = {}
-        self.details: dict[str, dict[str, Any]] = {}
-        for command in commands:
-            self._take(command, replies.get(command.command_id, ()))
-
-    def _take(self, command: Command, replies: Sequence[CommandReply]) -> None:
-        refused = ""
-        for reply in replies:
-            refused = reply.error or refused
-            for result in reply.results:
-                if result.ok:
-                    self.ok[result.agent_id] = reply.node_id
-                    self.errors.pop(result.agent_id, None)
-                else:
-                    self.errors[result.agent_id] = result.error or "refused"
-                self.details[result.agent_id] = {
-                    "epoch": result.epoch, "version": result.version, **result.detail
-                }  # fmt: skip
-        if not any(reply.final for reply in replies):
-            refused = refused or f"node {command.node_id} did not answer in time"
-        for agent in command.agents:
-            if agent.agent_id not in self.ok and agent.agent_id not in self.errors:
-                self.errors[agent.agent_id] = (
-                    refused or f"node {command.node_id} did not report a result"
-                )
 
 
 def unanswered(commands: Sequence[Command], replies: Mapping[str, Sequence[CommandReply]]) -> str:

@@ -7,17 +7,20 @@ it meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from itertools import count
 from typing import Any
 
 import msgspec
 
 from headwater.agent.claim import ClaimPolicy
 from headwater.clock import suspended_clock, wall_ms
+from headwater.fleet.commands import epochs_of
 from headwater.fleet.components import node_component
-from headwater.fleet.placement import UnplacedAgent, place_agents
+from headwater.fleet.placement import UnplacedAgent, lacks_room, place_agents
 from headwater.fleet.records import (
     UNDER_WAY,
     AgentMode,
@@ -30,7 +33,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.sizes import fitting, pieces
 
-from .context import AgentReplies, HandedOver, RecoveryContext, unanswered
+from .context import HandedOver, RecoveryContext, unanswered
 from .journal import FOUND
 
 # For reading the state, after the previous owner's lease has expired.
@@ -62,6 +65,11 @@ def by_value(found: Mapping[str, str]) -> dict[str, list[str]]:
     for key, value in found.items():
         turned.setdefault(value, []).append(key)
     return turned
+
+
+def _step_names(name: str) -> Iterator[str]:
+    """The name of a step that places agents, and those of the steps that try other nodes."""
+    return (f"{name}.other-{turn}" if turn else name for turn in count())
 
 
 class AgentMover:
@@ -131,23 +139,31 @@ class AgentMover:
         return {"targets": choice.by_node(), "refused": by_value(choice.refused)}
 
     def move(self, name: str, agents: Iterable[str]) -> dict[str, Any]:
-        """A step: start agents on their new nodes, all at once."""
-        done: dict[str, Any] = self._context.step(
-            name,
-            lambda plan: self._started(self._commands(name, plan["targets"]), plan["refused"]),
-            lambda: self.plan(agents),
-        )
-        self._recall(done)
-        return done
+        """Steps: start agents on their new nodes, all at once. Returns the last one's record."""
 
-    def move_one_by_one(self, name: str, agents: Iterable[str]) -> dict[str, Any]:
-        """A step: start agents one at a time on each node. The next one starts when the previous
+        def act(name: str, plan: Mapping[str, Any]) -> dict[str, Any]:
+            return self._started(self._commands(name, plan["targets"]), plan["refused"])
+
+        return self._until_placed(name, list(agents), act)
+
+    def move_one_by_one(self, name: str, agents: Iterable[str]) -> None:
+        """Steps: start agents one at a time on each node. The next one starts when the previous
         one has completed a step, or after a while.
         """
-        done: dict[str, Any] = self._context.step(
-            name, lambda plan: self._in_turns(name, plan), lambda: self.plan(agents)
-        )
-        self._recall(done)
+        self._until_placed(name, list(agents), self._in_turns)
+
+    def _until_placed(
+        self, name: str, agents: list[str], act: Callable[[str, Mapping[str, Any]], dict[str, Any]]
+    ) -> dict[str, Any]:
+        """A step, and further ones while agents that were refused have nodes left to try."""
+        done: dict[str, Any] = {}
+        for step in _step_names(name):
+            done = self._context.step(step, partial(act, step), partial(self.plan, agents))
+            self._recall(done)
+            errors = self.errors()
+            targets = self.plan(a for a in agents if lacks_room(errors.get(a, "")))["targets"]
+            if not (agents := [agent for some in targets.values() for agent in some]):
+                break
         return done
 
     def elsewhere(self, agent: str) -> str:
@@ -221,6 +237,7 @@ class AgentMover:
                     "claim": self._claim,
                     "owner": self.owner.hex(),
                 },
+                epochs={a: self.origins[a].epoch for a, _ in agents if a in self.origins},
             )
         return commands
 
@@ -250,7 +267,7 @@ class AgentMover:
             return all(self.elsewhere(a.agent_id) for c in open_ for a in c.agents)
 
         timeout_s = _PATIENCE_S + 2 * context.lease_s
-        answers = AgentReplies(commands, context.ask(commands, timeout_s, settled))
+        answers = context.ask(commands, timeout_s, settled)
         places = {a: self.elsewhere(a) or (t if a in answers.ok else "") for a, t in wanted.items()}
         failed = {a for a, p in places.items() if not p and fleet.failed_since(wanted[a], began_s)}
         for agent in self._moved_by_others({agent: wanted[agent] for agent in failed}):
@@ -389,35 +406,47 @@ def move_away(
 def _move_some_away(
     context: RecoveryContext, name: str, node_id: str, agents: Sequence[str]
 ) -> list[RecoveryItem]:
-    def detail() -> dict[str, Any]:
-        origins = origins_on(context, node_id, set(agents))
-        plan = AgentMover(context, origins, excluded={node_id}).plan(origins)
-        return {"targets": plan["targets"], "refused": plan["refused"]}
+    origins = origins_on(context, node_id, set(agents))
+    epochs = epochs_of(map(context.fleet.route, origins))
+    mover = AgentMover(context, origins, excluded={node_id})
 
-    def act(detail: dict[str, Any]) -> dict[str, Any]:
+    def act(name: str, detail: dict[str, Any]) -> dict[str, Any]:
         fleet = context.fleet
         commands = []
         for target, moving in sorted(detail["targets"].items()):
             kinds = [(a, "" if (r := fleet.route(a)) is None else r.kind) for a in moving]
             commands += context.command(
-                node_id, CommandKind.MIGRATE, kinds, name=name, arguments={"target": target}
+                node_id,
+                CommandKind.MIGRATE,
+                kinds,
+                name=name,
+                arguments={"target": target},
+                epochs=epochs,
             )
-        answers = AgentReplies(commands, context.ask(commands, _ANSWER_S))
+        answers = context.ask(commands, _ANSWER_S)
         at = {a.agent_id: c.arguments["target"] for c in commands for a in c.agents}
+        for agent, target in at.items():
+            mover.exclude(agent, target)
         return {
             "moved": {agent: target for agent, target in at.items() if agent in answers.ok},
             "errors": answers.errors
             | {agent: why for why, refused in detail["refused"].items() for agent in refused},
         }
 
-    done = context.step(name, act, detail)
-    items = [RecoveryItem(agent_id=a, ok=True, node_id=n) for a, n in done["moved"].items()]
-    items += [
-        RecoveryItem(agent_id=a, ok=False, node_id=node_id, error=e)
-        for a, e in done["errors"].items()
-    ]
-    context.journal.update(items=[*context.journal.result.items, *items])
-    return items
+    items: dict[str, RecoveryItem] = {}
+    left = list(origins)
+    for step in _step_names(name):
+        done = context.step(step, partial(act, step), partial(mover.plan, left))
+        for agent, target in done["moved"].items():
+            items[agent] = RecoveryItem(agent_id=agent, ok=True, node_id=target)
+        for agent, error in done["errors"].items():
+            items[agent] = RecoveryItem(agent_id=agent, ok=False, node_id=node_id, error=error)
+        refused = (a for a, error in done["errors"].items() if a in origins and lacks_room(error))
+        left = [agent for some in mover.plan(refused)["targets"].values() for agent in some]
+        if not left:
+            break
+    context.journal.update(items=[*context.journal.result.items, *items.values()])
+    return list(items.values())
 
 
 @contextmanager

@@ -20,11 +20,11 @@ from typing import Any
 
 from headwater.clock import back_off, suspended_clock, wall_ms
 from headwater.errors import TerminalError
+from headwater.fleet.commands import AgentReplies
 from headwater.fleet.components import THAW, nodes_of
 from headwater.fleet.records import (
     Command,
     CommandKind,
-    CommandReply,
     FailureEvent,
     FailureType,
     NodeMode,
@@ -32,7 +32,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.sizes import fitting
 
-from .context import AgentReplies, RecoveryContext, unanswered
+from .context import RecoveryContext, unanswered
 from .moving import AgentMover, Origin
 from .strategy import StrategyResult
 
@@ -325,9 +325,7 @@ def ask_present(
     def missing(command: Command) -> bool:
         return not context.final(command) and command.node_id in present_nodes(context)
 
-    replies: dict[str, list[CommandReply]] = context.ask(
-        commands, timeout_s, lambda: not any(map(missing, commands))
-    )
+    replies = context.ask(commands, timeout_s, lambda: not any(map(missing, commands)))
     present = present_nodes(context)
     errors = {c.node_id: unanswered([c], replies) for c in commands if c.node_id in present}
-    return AgentReplies(commands, replies), {n: error for n, error in errors.items() if error}
+    return replies, {n: error for n, error in errors.items() if error}

@@ -18,9 +18,9 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.alerts import RULES, firing
+from headwater.fleet.commands import new_command
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.records import (
-    Command,
     CommandKind,
     Escalation,
     FailureEvent,
@@ -217,7 +217,7 @@ class RecoveryService:
             detected_by="",
         )
         first_result(for_nothing, now).encode()
-        Command(command_id="", node_id="", kind=CommandKind.START, issued_at=now).encode()
+        new_command("", now, "", CommandKind.START).encode()
 
     def _join(self) -> GroupMember:
         return GroupMember(

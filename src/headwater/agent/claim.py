@@ -22,8 +22,9 @@ from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import AgentOwned, HeadwaterError, RetryableError
+from headwater.fleet.commands import new_command
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import AgentReport, Command, CommandAgent, CommandKind
+from headwater.fleet.records import AgentReport, CommandKind
 from headwater.kafka import topics
 from headwater.log.chain import record_digest
 from headwater.log.fold import Head
@@ -164,23 +165,23 @@ def _explain(wanted: Mapping[str, _Wanted], left_s: float) -> None:
     )
 
 
-def ask_for_release(config: Config, agent_id: str, node_id: str) -> None:
-    """Ask the node that owns an agent to release it. A process that is not a node ignores this: its
-    session has to end, or its lease to expire.
+def ask_for_release(config: Config, agent_id: str, node_id: str, epoch: int = 0) -> None:
+    """Ask the node that owns an agent in ``epoch`` to release it. A process that is not a node
+    ignores this: its session has to end, or its lease to expire.
     """
     topics.connect_fleet(config)
     sender = Sender(config)
     try:
-        command = Command(
-            command_id=secrets.token_hex(16),
-            node_id=node_id,
-            kind=CommandKind.STOP,
-            agents=[CommandAgent(agent_id=agent_id)],
-            # The route stays: the claimer is about to write its own.
-            arguments={"handover": True},
+        command = new_command(
+            secrets.token_hex(16),
+            wall_ms(),
+            node_id,
+            CommandKind.STOP,
+            [(agent_id, "")],
+            {"handover": True},  # the route stays: the claimer is about to write its own
+            epochs={agent_id: epoch},
             reason=f"node {config.node_id!r} claims it",
             issued_by=f"node:{config.node_id}",
-            issued_at=wall_ms(),
         )
         sender.warm("commands")  # else the client looks the topic up only a second later
         sender.put("commands", node_id, command)

@@ -40,7 +40,7 @@ def own(
         if policy == "refuse":
             raise owned_by(recovered.head, 'claim="refuse"')
         if policy == "steal":
-            ask_for_release(context.config, agent_id, recovered.head.node_id)
+            ask_for_release(context.config, agent_id, recovered.head.node_id, recovered.head.epoch)
     takeover = Takeover(recovery, context.lease, claimer, objection=refuse_deleted)
     try:
         known, timeout_s = {agent_id: recovered}, 0.0 if policy == "refuse" else timeout_s

@@ -11,9 +11,11 @@ import os
 import signal
 import sys
 import threading
-from collections import Counter, defaultdict
+import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -39,8 +41,9 @@ from headwater.cli.options import (
     number_option,
 )
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say
+from headwater.clock import wall_ms
 from headwater.errors import AgentExists, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
-from headwater.fleet.processes import read_nodes
+from headwater.fleet.processes import read_nodes, read_processes
 from headwater.text import install_hint
 
 if TYPE_CHECKING:
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
 
     from headwater.client import Client
     from headwater.config import Config
+    from headwater.fleet.commands import CommandClient, CommandResult
     from headwater.fleet.processes import ProcessView
     from headwater.fleet.records import Command, Route
 
@@ -92,19 +96,22 @@ def start(
     --label, or while no node runs, the start is kept until a node of this kind takes it.
     """
     task, labels = options.pop("task"), options.pop("labels")
-    kept, nodes = task is not None or bool(labels), []
+    kept, nodes, routes = task is not None or bool(labels), [], {}
     if kept and (node_id or force):
         raise click.UsageError("--task and --label cannot be combined with --node or --force")
     task = task and parse_value(task, "--task", "write it as a JSON string")
     try:
         config = fleet_config()
+        routes = {} if kept and kind else _routes(config, agent_ids)
         if not (kept or node_id):
-            nodes = [node for node in read_nodes(config).values() if node.mode == "RUNNING"]
+            nodes = [p for p in read_processes(config) if (p.role, p.mode) == ("NODE", "RUNNING")]
     except NoTopics:
         if node_id or force or not kind:
             raise
         config = load_config()
-    kinds = dict.fromkeys(agent_ids, kind) if kind else _known_kinds(config, agent_ids)
+    if not kind:
+        _check_known(agent_ids, routes, "; for a new agent, pass its class with --kind")
+    kinds = {agent_id: kind or routes[agent_id].kind for agent_id in agent_ids}
     if not (nodes or node_id or force):
         return _without_nodes(
             f"start {_names(list(kinds))} as soon as a node runs their kind",
@@ -112,11 +119,14 @@ def start(
             lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
             options,
         )
-    placement = {node_id: list(kinds.items())} if node_id else _place(nodes, kinds)
-    arguments = {"timeout_s": options["timeout"].total_seconds()}
-    return _send(
-        config, "start", placement, arguments | ({"force": True} if force else {}), **options
+    arguments = {"timeout_s": options["timeout"].total_seconds()} | (
+        {"force": True} if force else {}
     )
+    if node_id:
+        return _send(
+            config, "start", {node_id: list(kinds.items())}, arguments, routes=routes, **options
+        )
+    return _start_anywhere(config, kinds, nodes, arguments, routes, **options)
 
 
 @click.command()
@@ -223,7 +233,7 @@ def _send_to_owners(
     placement = defaultdict(list)
     for agent_id, route in routes.items():
         placement[route.node_id].append((agent_id, route.kind))
-    return _send(config, kind, placement, arguments or {}, routes=routes, **options)
+    return _send(config, kind, placement, arguments or {}, routes=routes, follows=True, **options)
 
 
 def _without_nodes(
@@ -234,6 +244,7 @@ def _without_nodes(
 ) -> Exit:
     """Make a call of the client for each agent, and print the results."""
     import headwater
+    from headwater.fleet.commands import CommandResult
 
     if not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
         return Exit.OK
@@ -265,42 +276,47 @@ def _check_known(agent_ids: AgentIds, routes: Mapping[str, Route], advice: str =
         raise AgentNotFound(f"no node has ever run {', '.join(map(repr, unknown))}{advice}")
 
 
-def _known_kinds(config: Config, agent_ids: AgentIds) -> dict[str, str]:
-    routes = _routes(config, agent_ids)
-    _check_known(agent_ids, routes, "; for a new agent, pass its class with --kind")
-    return {agent_id: route.kind for agent_id, route in routes.items()}
+def _start_anywhere(
+    config: Config,
+    kinds: dict[str, str],
+    nodes: list[ProcessView],
+    arguments: Mapping[str, Any],
+    routes: Mapping[str, Route],
+    **options: Any,
+) -> Exit:
+    """Start each agent on the node with the fewest agents, or on the next if that one refuses."""
+    from headwater.fleet.commands import CommandClient
+    from headwater.fleet.nodes import FleetNode
+    from headwater.fleet.placement import lacks_room, placements
 
-
-def _place(nodes: list[ProcessView], kinds: Mapping[str, str]) -> Placement:
-    """Place each agent on the node that has its class and the fewest agents."""
-    load = Counter({node.node_id: len(node.agents()) for node in nodes})
-    placement = defaultdict(list)
-    for agent_id, kind in kinds.items():
-        able = [node.node_id for node in nodes if node.process and kind in node.process.kinds]
-        if not able:
-            raise HeadwaterError(
-                f"no running node has the class {kind!r}; see KINDS in `headwater nodes`"
-            )
-        chosen = min(able, key=lambda node_id: (load[node_id], node_id))
-        load[chosen] += 1
-        placement[chosen].append((agent_id, kind))
-    return placement
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommandResult:
-    """A node's result for one agent, or for the whole command if ``agent_id`` is None.
-    ``answered`` is False if the node did not answer in time.
-    """
-
-    agent_id: str | None
-    node_id: str
-    ok: bool
-    error: str | None = None
-    epoch: int = 0
-    version: int = 0
-    detail: Mapping[str, Any] = field(default_factory=dict)
-    answered: bool = True
+    # Without their resources, only the numbers of agents decide.
+    able = [replace(FleetNode.of(p, p.read_s), resources=None) for n in nodes if (p := n.process)]
+    if unknown := sorted(set(kinds.values()).difference(*(node.kinds for node in able))):
+        raise HeadwaterError(
+            f"no running node has the class {unknown[0]!r}; see KINDS in `headwater nodes`"
+        )
+    plans = (
+        {node_id: [(agent, kinds[agent]) for agent in some] for node_id, some in by_node.items()}
+        for each in placements(kinds, lambda: able, wall_ms())
+        if (by_node := each.by_node())
+    )
+    first = next(plans)
+    if not confirm(_describe("start", first), yes=options["yes"], dry_run=options["dry_run"]):
+        return Exit.OK
+    results: dict[str, CommandResult] = {}
+    deadline_s = time.monotonic() + options["timeout"].total_seconds()
+    with contextlib.closing(CommandClient(config, user())) as control:
+        for plan in chain([first], plans):
+            if (left_s := deadline_s - time.monotonic()) <= 0 and results:
+                break
+            sent = _commands(control, "start", plan, arguments, routes, options["reason"], left_s)
+            for each in control.ask(sent, left_s).outcomes:
+                for name in [each.agent_id] if each.agent_id else dict(plan[each.node_id]):
+                    if each.agent_id or name in kinds:
+                        results[name] = replace(each, agent_id=name)
+                    if not lacks_room(each.error or ""):
+                        kinds.pop(name, None)
+    return print_results(list(results.values()), options["as_json"])
 
 
 def _send(
@@ -311,6 +327,7 @@ def _send(
     what: str = "",
     *,
     routes: Mapping[str, Route] | None = None,
+    follows: bool = False,
     reason: str,
     timeout: timedelta,
     dry_run: bool,
@@ -318,85 +335,57 @@ def _send(
     as_json: bool,
 ) -> Exit:
     """Send a command to each node for its agents (none: all of them), and print the results.
-    ``what`` describes it to the user. With the agents' ``routes``, it follows those that move.
+    ``what`` describes it to the user. It is for the lives that the agents' ``routes`` name, and
+    perhaps ``follows`` the agents that move.
     """
     from headwater.fleet.commands import CommandClient
     from headwater.fleet.following import follow
-    from headwater.fleet.records import CommandKind
 
     target = f" to node {arguments['target']!r}" if "target" in arguments else ""
-    what = what or "; ".join(
+    if not confirm(what or _describe(kind, placement, target), yes=yes, dry_run=dry_run):
+        return Exit.OK
+    seconds, routes = timeout.total_seconds(), routes or {}
+    with contextlib.closing(CommandClient(config, user())) as control:
+        commands = _commands(control, kind, placement, arguments, routes, reason, seconds)
+        control.send(*commands)
+        if follows:
+            results = follow(config, control, commands, routes, seconds)
+        else:
+            results = control.wait(commands, seconds).outcomes
+    return print_results(results, as_json)
+
+
+def _commands(
+    control: CommandClient,
+    kind: str,
+    placement: Placement,
+    arguments: Mapping[str, Any],
+    routes: Mapping[str, Route],
+    reason: str,
+    timeout_s: float,
+) -> list[Command]:
+    from headwater.fleet.commands import epochs_of
+    from headwater.fleet.records import CommandKind
+
+    more = {"epochs": epochs_of(routes.values()), "reason": reason, "expires_in_s": timeout_s}
+    sort = CommandKind(kind.upper().replace("-", "_"))
+    return [
+        command
+        for node_id, agents in placement.items()
+        for command in control.commands(node_id, sort, list(agents), arguments, **more)
+    ]
+
+
+def _describe(kind: str, placement: Placement, target: str = "") -> str:
+    return "; ".join(
         f"{kind} {_names([agent_id for agent_id, _ in agents])} on node {node_id!r}{target}"
         for node_id, agents in placement.items()
     )
-    if not confirm(what, yes=yes, dry_run=dry_run):
-        return Exit.OK
-    control = CommandClient(config, user())
-    try:
-        seconds = timeout.total_seconds()
-        commands = [
-            command
-            for node_id, agents in placement.items()
-            for command in control.commands(
-                node_id,
-                CommandKind(kind.upper().replace("-", "_")),
-                list(agents),
-                arguments,
-                reason=reason,
-                expires_in_s=seconds,
-            )
-        ]
-        control.send(*commands)
-        if routes is None:
-            replies = control.wait(commands, seconds)
-        else:
-            commands, replies = follow(config, control, commands, routes, seconds)
-    finally:
-        control.close()
-    results = [r for each in commands for r in command_results(each, replies[each.command_id])]
-    return print_results(results, as_json)
 
 
 def _names(agent_ids: list[str]) -> str:
     shown = ", ".join(map(repr, agent_ids[:3])) or "all agents"
     return shown if len(agent_ids) <= 3 else f"{shown} and {counted(len(agent_ids) - 3, 'other')}"
-
-
-def command_results(command: Command, replies: Iterable[Any]) -> Iterator[CommandResult]:
-    """The result for each agent of a command. An agent that the node did not report has failed."""
-    reported = set()
-    final = None
-    for reply in replies:
-        final = reply if reply.final else final
-        for each in reply.results:
-            reported.add(each.agent_id)
-            yield CommandResult(
-                agent_id=each.agent_id,
-                node_id=command.node_id,
-                ok=each.ok,
-                error=each.error or None,
-                epoch=each.epoch,
-                version=each.version,
-                detail=each.detail,
-            )
-    missing: list[str | None] = [
-        agent.agent_id for agent in command.agents if agent.agent_id not in reported
-    ]
-    if final is None:
-        error = "the node did not answer in time; see `headwater nodes`"
-        missing = missing or [None]
-    elif final.error:
-        error, missing = final.error, [None]
-    else:
-        error = "the node did not report a result for this agent"
-    for agent_id in missing:
-        yield CommandResult(
-            agent_id=agent_id,
-            node_id=command.node_id,
-            ok=False,
-            error=error,
-            answered=final is not None,
-        )
 
 
 def print_results(results: list[CommandResult], as_json: bool) -> Exit:
@@ -465,7 +454,9 @@ def command(
     """
     parsed = _parse_arguments(arguments)
     placement = {node_id: [(agent_id, "") for agent_id in agent_ids]}
-    return _send(fleet_config(), kind, placement, parsed, **options)
+    config = fleet_config()
+    routes = _routes(config, agent_ids) if agent_ids else {}
+    return _send(config, kind, placement, parsed, routes=routes, **options)
 
 
 def _parse_arguments(texts: Iterable[str]) -> dict[str, Any]:

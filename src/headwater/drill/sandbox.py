@@ -146,12 +146,8 @@ class DrillSandbox:
         command = self._control.command(
             self.victim, CommandKind.START, wanted, reason=f"drill {self.drill_id}"
         )
-        self._control.send(command)
-        replies = self._control.wait([command], _START_S)[command.command_id]
-        failed = [r.error for reply in replies for r in reply.results if not r.ok]
-        failed += [reply.error for reply in replies if reply.error]
-        if failed or not replies:
-            raise DrillNotHeld(f"the shadows do not run: {failed[0] if failed else 'no answer'}")
+        if failed := list(self._control.ask([command], _START_S).errors.values()):
+            raise DrillNotHeld(f"the shadows do not run: {failed[0]}")
         self.wait_for(self._warm, "steps of every shadow")
 
     def _warm(self) -> bool:
@@ -181,10 +177,8 @@ class DrillSandbox:
             self._control.command(node_id, CommandKind.VERIFY, agents, expires_in_s=_VERIFY_S)
             for node_id in self.observer.nodes()
         ]
-        self._control.send(*commands)
-        replies = self._control.wait(commands, _VERIFY_S)
-        results = [r for each in replies.values() for reply in each for r in reply.results]
-        return any(result.detail.get("replica") for result in results)
+        outcomes = self._control.ask(commands, _VERIFY_S).outcomes
+        return any(each.detail.get("replica") for each in outcomes)
 
     def report(self, failure: FailureEvent) -> None:
         """Report a failure as a detector does."""
@@ -243,8 +237,7 @@ class DrillSandbox:
                 commands.append(
                     self._control.command(node_id, CommandKind.STOP, stop, reason="drill ends")
                 )
-        self._control.send(*commands)
-        self._control.wait(commands, _END_S)
+        self._control.ask(commands, _END_S)
 
     def __exit__(
         self,

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from typing import Any
 
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import Unavailable
-from headwater.fleet.commands import CommandClient
+from headwater.fleet.commands import CommandClient, epochs_of
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed
 from headwater.fleet.records import CommandKind, NodeMode, Route
 from headwater.fleet.routes import Routes
@@ -57,17 +58,13 @@ class NodeCopies:
     def _ask(self, kind: CommandKind, nodes: Iterable[str]) -> dict[str, str | None]:
         """The error of each node that may have a copy; None for a success."""
         agents, timeout_s = [(self._route.agent_id, self._route.kind)], self._timeout_s
-        sent = [self._commands.command(n, kind, agents, expires_in_s=timeout_s) for n in nodes]
-        self._commands.send(*sent)
-        replies = self._commands.wait(sent, timeout_s, answers=self._is_present)
-        found: dict[str, str | None] = {}
-        for command in sent:
-            results = [each for reply in replies[command.command_id] for each in reply.results]
-            if results and not results[0].detail.get("absent"):
-                found[command.node_id] = None if results[0].ok else results[0].error
-            elif not results and self._is_present(command.node_id):
-                found[command.node_id] = "it did not reply"
-        return found
+        more: dict[str, Any] = {"epochs": epochs_of([self._route]), "expires_in_s": timeout_s}
+        sent = [self._commands.command(node_id, kind, agents, **more) for node_id in nodes]
+        return {
+            each.node_id: each.error
+            for each in self._commands.ask(sent, timeout_s, answers=self._is_present).outcomes
+            if not each.detail.get("absent") and (each.reported or self._is_present(each.node_id))
+        }
 
     def _is_present(self, node_id: str) -> bool:
         self._nodes.read(0)

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.commands import CommandClient, Replies
-from headwater.fleet.records import AgentResult, Command, CommandAgent, CommandReply, Route
+from headwater.fleet.commands import CommandClient, CommandResult, command_results
+from headwater.fleet.records import Command, CommandAgent, CommandReply, Route
 from headwater.fleet.routes import Routes, RouteTable
 
 _POLL_S = 0.05
@@ -25,9 +25,9 @@ def follow(
     sent: Sequence[Command],
     routes: Mapping[str, Route],
     timeout_s: float,
-) -> tuple[list[Command], Replies]:
+) -> list[CommandResult]:
     """Wait for the replies to commands that were ``sent`` by the agents' ``routes``, and send them
-    again for agents that move meanwhile. Returns commands and replies that name each agent once.
+    again for agents that move meanwhile. Returns one result for each agent.
     """
     pursuit, deadline = CommandPursuit(sent, routes), time.monotonic() + timeout_s
     with closing(Routes(config)) as table:
@@ -48,7 +48,7 @@ class CommandPursuit:
         self._commands = list(sent)
         self._routes = dict(routes)
         self._last = {agent.agent_id: each.command_id for each in sent for agent in each.agents}
-        self._replies: Replies = {each.command_id: [] for each in sent}
+        self._replies: dict[str, list[CommandReply]] = {each.command_id: [] for each in sent}
 
     def take(self, reply: CommandReply) -> None:
         """Apply a reply to any command."""
@@ -75,33 +75,26 @@ class CommandPursuit:
         self._commands += new
         return new
 
-    def outcome(self) -> tuple[list[Command], Replies]:
-        """The commands and their replies, without the agents that a later command has."""
-        commands = [replace(each, agents=self._agents(each)) for each in self._commands]
-        replies = {
-            name: [replace(reply, results=self._results(reply)) for reply in found]
-            for name, found in self._replies.items()
-        }
-        return [each for each in commands if each.agents], replies
+    def outcome(self) -> list[CommandResult]:
+        """The results of the last command for each agent."""
+        return [result for each in self._commands for result in self._results(each)]
 
     def _agents(self, command: Command) -> list[CommandAgent]:
         return [each for each in command.agents if self._last[each.agent_id] == command.command_id]
 
-    def _results(self, reply: CommandReply) -> list[AgentResult]:
-        return [each for each in reply.results if self._last.get(each.agent_id) == reply.command_id]
+    def _results(self, command: Command) -> list[CommandResult]:
+        name, agents = command.command_id, self._agents(command)
+        found = command_results(replace(command, agents=agents), self._replies[name])
+        return [r for r in found if agents and self._last.get(r.agent_id or "", name) == name]
 
     def _is_answered(self, command: Command) -> bool:
         return any(reply.final for reply in self._replies[command.command_id])
 
     def _open(self, command: Command, table: RouteTable) -> Iterator[Route]:
         """The routes of the agents that should run, and for which the command was not executed."""
-        results = {
-            r.agent_id: r for reply in self._replies[command.command_id] for r in reply.results
-        }
-        waiting = not self._is_answered(command)
-        for agent in self._agents(command):
-            route, result = table.get(agent.agent_id), results.get(agent.agent_id)
-            missed = waiting if result is None else result.detail.get("absent")
+        for result in self._results(command):
+            route = table.get(result.agent_id or "")
+            missed = not result.answered or result.detail.get("absent")
             if missed and route is not None and route.needs_node:
                 yield route
 

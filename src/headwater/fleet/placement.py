@@ -11,7 +11,8 @@ less a bonus if it keeps the agent's replica, from which a recovery reads only t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
@@ -138,6 +139,33 @@ def place_agents(
         loads[best] += 1
         placement.targets[agent.agent_id] = best
     return placement
+
+
+def placements(
+    kinds: Mapping[str, str],
+    nodes: Callable[[], Sequence[FleetNode]],
+    now_ms: int,
+    *,
+    max_silent_leases: float = 1.0,
+) -> Iterator[Placement]:
+    """Placements of the agents in ``kinds``, each on a node that it has not had yet: heartbeats do
+    not say that a node is full. The caller removes the agents that need no further one. In the last
+    placement no agent has a node.
+    """
+    tried: dict[str, frozenset[str]] = dict.fromkeys(kinds, frozenset())
+    while kinds:
+        agents = [UnplacedAgent(agent_id=a, kind=k, excluded=tried[a]) for a, k in kinds.items()]
+        placement = place_agents(agents, nodes(), now_ms, max_silent_leases=max_silent_leases)
+        yield placement
+        if not placement.targets:
+            return
+        for agent_id, node_id in placement.targets.items():
+            tried[agent_id] |= {node_id}
+
+
+def lacks_room(error: str) -> bool:
+    """Whether an agent's error says that its new node accepts none, so that another one may."""
+    return re.search("the node (is full|accepts no agents): ", error) is not None
 
 
 def _fixed_cost(node: FleetNode) -> float:

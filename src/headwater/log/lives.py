@@ -155,7 +155,9 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
             life = replace(life, labels=note.labels)
         life = replace(life, labels_at=max(life.labels_at, note.at))
     if (status := note.status) is not None:
-        is_fenced = status.by_owner and status.epoch < head.epoch and incarnation != head.incarnation
+        is_fenced = (
+            status.by_owner and status.epoch < head.epoch and incarnation != head.incarnation
+        )
         is_late = status.epoch < life.epoch or (note.is_imported and note.at <= life.status_at)
         if head.exists and life.has_epoch(status.epoch) and not (is_fenced or is_late):
             fields = {"status": status.status, "reason": status.reason, "epoch": status.epoch}
@@ -226,7 +228,9 @@ def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
     """
     for op in ops:
         try:
-            found = [(SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)]
+            found = [
+                (SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)
+            ]
         except (TypeError, ValueError, LookupError, AttributeError):
             continue
         yield from found

@@ -10,13 +10,13 @@ from typing import Any
 
 from headwater.agent.notes import Sent, new_note, send_notes
 from headwater.errors import HeadwaterError, SessionClosed, Unprovable
+from headwater.fleet.commands import EPOCHS, epochs_of, new_command
 from headwater.fleet.components import node_component
 from headwater.fleet.nodes import NodeProcess, command_time_ms
 from headwater.fleet.placement import FULL_MEMORY
 from headwater.fleet.records import (
     AgentResult,
     Command,
-    CommandAgent,
     CommandKind,
     NodeMode,
     Route,
@@ -180,26 +180,25 @@ class CommandExecutor:
         """Tell the present owners to release these agents at once. An owner that does not is waited
         for until its lease expires.
         """
-        by_node: defaultdict[str, list[CommandAgent]] = defaultdict(list)
-        for agent_id in wanted:
-            route = self._route(agent_id)
-            if route is not None and route.node_id != command.node_id:
-                by_node[route.node_id].append(CommandAgent(agent_id=agent_id))
-        for node_id, agents in by_node.items():
-            now = command_time_ms(self._peer(node_id))
+        by_node: defaultdict[str, list[Route]] = defaultdict(list)
+        for route in filter(None, map(self._route, wanted)):
+            if route.node_id != command.node_id:
+                by_node[route.node_id].append(route)
+        for node_id, routes in by_node.items():
             self._host.outbox.command(
-                Command(
-                    command_id=sha256(f"{command.command_id} {node_id}".encode()).hexdigest()[:32],
-                    node_id=node_id,
-                    kind=CommandKind.STOP,
-                    agents=agents,
-                    arguments={"handover": True, "grace_s": 0},
+                new_command(
+                    sha256(f"{command.command_id} {node_id}".encode()).hexdigest()[:32],
+                    command_time_ms(self._peer(node_id)),
+                    node_id,
+                    CommandKind.STOP,
+                    [(route.agent_id, "") for route in routes],
+                    {"handover": True, "grace_s": 0},
+                    epochs=epochs_of(routes) | epochs(command.arguments),
                     reason=f"moves to node {command.node_id!r}: {command.reason}",
                     failure_id=command.failure_id,
                     issued_by=node_component(command.node_id),
-                    issued_at=now,
                     # Later it would take the agent from an owner without another one that waits.
-                    expires_at=now + round(timeout_s * 1000),
+                    expires_in_s=max(timeout_s, 0.001),
                 )
             )
 
@@ -433,6 +432,14 @@ def agent_ids(arguments: Mapping[str, Any], name: str) -> list[str]:
     if not (isinstance(value, list) and all(isinstance(each, str) for each in value)):
         raise CommandRefused(f"{name} must be a list of agent ids, not {value!r}")
     return list(value)
+
+
+def epochs(arguments: Mapping[str, Any]) -> dict[str, int]:
+    """The epochs that the sender knew, by agent."""
+    value = arguments.get(EPOCHS, {})
+    if not (isinstance(value, dict) and all(type(each) is int for each in value.values())):
+        raise CommandRefused(f"{EPOCHS} must map agent ids to integers, not {value!r}")
+    return value
 
 
 def incarnation(arguments: Mapping[str, Any], name: str) -> bytes:

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.commands import CommandClient
+from headwater.fleet.commands import AgentReplies, CommandClient
 from headwater.fleet.nodes import FleetNode
-from headwater.fleet.placement import Placement, UnplacedAgent, place_agents
-from headwater.fleet.records import AgentResult, Command, CommandKind, CommandReply, NodeMode
+from headwater.fleet.placement import Placement, placements
+from headwater.fleet.records import AgentResult, Command, CommandKind, NodeMode
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
@@ -23,7 +23,6 @@ log = logging.getLogger("headwater.node")
 
 _BATCH = 50
 _REPLY_S = 15.0
-_ROUNDS = 2
 # A node whose heartbeat is late gets agents, too: if it is down, it does not reply.
 _MAX_SILENT_LEASES = 2.0
 
@@ -32,9 +31,8 @@ _MAX_SILENT_LEASES = 2.0
 class _Transfer:
     """Agents that are being moved.
 
-    ``released`` here, ``started`` elsewhere, or ``failed`` with an error; ``refused`` has the nodes
-    that refused all agents. A step in progress gets ``grace_s`` to end; after ``until_s`` no
-    further agent is released.
+    ``released`` here, ``started`` elsewhere, or ``failed`` with an error. A step in progress gets
+    ``grace_s`` to end; after ``until_s`` no further agent is released.
     """
 
     command: Command | None
@@ -43,22 +41,11 @@ class _Transfer:
     released: dict[str, AgentSlot] = field(default_factory=dict)
     started: dict[str, AgentResult] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
-    refused: dict[str, str] = field(default_factory=dict)
 
     @property
     def remaining_s(self) -> float:
         """Time until ``until_s``."""
         return self.until_s - suspended_clock()
-
-    def take(self, reply: CommandReply) -> None:
-        """Apply a node's reply."""
-        if reply.error:
-            self.refused[reply.node_id] = reply.error
-        for result in reply.results:
-            if result.ok:
-                self.started[result.agent_id] = result
-            else:
-                self.failed[result.agent_id] = f"node {reply.node_id!r}: {result.error}"
 
 
 class Handover:
@@ -84,7 +71,7 @@ class Handover:
             yield from (_result(slot) for slot in slots)
             return
         nodes = [peer for peer in self._peers() if peer.node_id == target]
-        placement = _place(slots, nodes)
+        placement = next(_placements(_kinds(slots), lambda: nodes), Placement())
         for agent_id, error in placement.refused.items():
             yield AgentResult(agent_id=agent_id, ok=False, error=error)
         accepted = [slot for slot in slots if slot.agent_id in placement.targets]
@@ -112,25 +99,24 @@ class Handover:
         this node is started again. After ``timeout_s`` no further agent is released.
         """
         until_s = suspended_clock() + timeout_s
-        left = list(slots)
+        kinds = _kinds(slots)
         errors: dict[str, str] = {}
-        tried: set[str] = set()
-        with self._host.hold_all(left, min(grace_s, timeout_s)):
-            for _ in range(_ROUNDS):
-                placement = _place(left, [n for n in self._peers() if n.node_id not in tried])
-                targets = placement.targets
+        with self._host.hold_all(slots, min(grace_s, timeout_s)):
+            for placement in _placements(kinds, self._peers):
                 errors = placement.refused | errors
                 transfer = _Transfer(command=command, until_s=until_s)
-                self._move(targets, left, transfer)
+                left = [slot for slot in slots if slot.agent_id in kinds]
+                self._move(placement.targets, left, transfer)
                 yield from transfer.started.values()
-                left = [slot for slot in left if slot.agent_id not in transfer.started]
                 errors |= transfer.failed
-                tried |= {targets[agent] for agent in transfer.failed if agent in targets}
-                if not left or not targets:
+                for agent_id in transfer.started:
+                    del kinds[agent_id]
+                if transfer.remaining_s <= 0 or not transfer.released:
                     break
-        for slot in left:
-            error = errors.get(slot.agent_id, "no other node started it")
-            yield _result(slot, f"not moved: {error}")
+        for slot in slots:
+            if slot.agent_id in kinds:
+                error = errors.get(slot.agent_id, "no other node started it")
+                yield _result(slot, f"not moved: {error}")
 
     def _move(self, targets: dict[str, str], slots: list[AgentSlot], transfer: _Transfer) -> None:
         """Release agents, a batch at a time, and start each on its target, if it has one."""
@@ -138,6 +124,7 @@ class Handover:
             return
         client = CommandClient(self._config, f"node:{self._config.node_id}")
         sent: list[Command] = []
+        answers = AgentReplies((), {})
         try:
             for first in range(0, len(slots), _BATCH):
                 if transfer.remaining_s <= 0:
@@ -145,7 +132,7 @@ class Handover:
                 released = self._release(slots[first : first + _BATCH], transfer)
                 sent += self._start(client, targets, released, transfer)
             timeout_s = min(_REPLY_S, transfer.remaining_s)
-            client.wait(sent, timeout_s, transfer.take, answers=self._may_reply)
+            answers = client.wait(sent, timeout_s, answers=self._may_reply)
         except HeadwaterError as error:
             log.warning("moving agents failed: %s", error)
         finally:
@@ -154,10 +141,14 @@ class Handover:
             agent_id = slot.agent_id
             if agent_id not in transfer.released:
                 transfer.failed.setdefault(agent_id, "it was not released in time")
-            elif agent_id in targets and agent_id not in transfer.started:
-                node_id = targets[agent_id]
-                why = transfer.refused.get(node_id, "no reply")
-                transfer.failed.setdefault(agent_id, f"node {node_id!r}: {why}")
+            elif agent_id in answers.ok:
+                said = answers.details[agent_id]
+                transfer.started[agent_id] = AgentResult(
+                    agent_id=agent_id, ok=True, epoch=said["epoch"], version=said["version"]
+                )
+            elif agent_id in targets:
+                why = answers.errors.get(agent_id, "no reply")
+                transfer.failed.setdefault(agent_id, f"node {targets[agent_id]!r}: {why}")
 
     def _may_reply(self, node_id: str) -> bool:
         return any(
@@ -203,6 +194,7 @@ class Handover:
                 agents,
                 # The other node may not have read their routes yet.
                 {"paused": [a for a, _ in agents if transfer.released[a].paused]},
+                epochs={slot.agent_id: slot.epoch for slot in released},
                 reason=f"moved from node {self._config.node_id!r}",
                 failure_id=transfer.command.failure_id if transfer.command is not None else "",
                 expires_in_s=_REPLY_S,
@@ -213,9 +205,12 @@ class Handover:
         return commands
 
 
-def _place(slots: list[AgentSlot], nodes: list[FleetNode]) -> Placement:
-    agents = [UnplacedAgent(agent_id=slot.agent_id, kind=slot.kind.name) for slot in slots]
-    return place_agents(agents, nodes, wall_ms(), max_silent_leases=_MAX_SILENT_LEASES)
+def _kinds(slots: list[AgentSlot]) -> dict[str, str]:
+    return {slot.agent_id: slot.kind.name for slot in slots}
+
+
+def _placements(kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]) -> Iterator[Placement]:
+    return placements(kinds, nodes, wall_ms(), max_silent_leases=_MAX_SILENT_LEASES)
 
 
 def _result(slot: AgentSlot, error: str = "") -> AgentResult:

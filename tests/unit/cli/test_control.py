@@ -10,9 +10,10 @@ from click.testing import CliRunner
 
 from headwater import AgentNotFound
 from headwater.cli import control, messages
-from headwater.cli.control import command_results, print_results
+from headwater.cli.control import print_results
 from headwater.cli.errors import Exit
 from headwater.cli.nodes import _print_location
+from headwater.fleet.commands import command_results
 from headwater.fleet.processes import ProcessView
 from headwater.fleet.records import (
     AgentResult,

@@ -25,8 +25,8 @@ from consumers.detectors.state_corruption import (
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable, UndecodableRecord
+from headwater.fleet.commands import CommandResult
 from headwater.fleet.records import (
-    AgentResult,
     FailureType,
     Heartbeat,
     KindReport,
@@ -138,9 +138,11 @@ def test_a_change_is_judged_by_the_transitions_of_its_time(writer, made_at, forb
 
 def test_a_copy_is_compared_with_the_replay() -> None:
     """A version that the replay lacks proves nothing."""
-    result = AgentResult(agent_id="a", ok=True, version=4, detail={"state_hash": "ff"})
-    refused = AgentResult(agent_id="b", ok=False, error="it is not on this node")
-    (answer,) = answers("n", [result, refused])
+    result = CommandResult(
+        agent_id="a", node_id="n", ok=True, version=4, detail={"state_hash": "ff"}
+    )
+    refused = CommandResult(agent_id="b", node_id="n", ok=False, error="it is not on this node")
+    (answer,) = answers([result, refused])
     assert agrees(answer, {}) is None
     assert agrees(answer, {4: frozenset({"ff"})})
     assert agrees(answer, {4: frozenset({"ee"})}) is False

@@ -2,7 +2,6 @@
 
 import pytest
 
-from headwater.cli.control import command_results
 from headwater.fleet.following import CommandPursuit
 from headwater.fleet.records import (
     AgentResult,
@@ -34,9 +33,7 @@ def reply(command, *results):
 
 
 def outcome(pursuit):
-    commands, replies = pursuit.outcome()
-    found = (r for each in commands for r in command_results(each, replies[each.command_id]))
-    return [(each.agent_id, each.node_id, each.ok) for each in found]
+    return [(each.agent_id, each.node_id, each.ok) for each in pursuit.outcome()]
 
 
 @pytest.mark.parametrize("arrives_on", ["n2", "n1"])

@@ -13,13 +13,15 @@ from consumers.strategies import StrategyResult
 from consumers.strategies.context import RecoveryContext
 from consumers.strategies.escalation import Escalator
 from consumers.strategies.journal import RecoveryJournal, first_result
-from consumers.strategies.moving import AgentMover, Origin
+from consumers.strategies.moving import AgentMover, Origin, move_away
 from consumers.strategies.recovery_run import RecoveryRun, RetryPolicy
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import (
+    AgentResult,
+    CommandReply,
     FailureEvent,
     FailureType,
     NodeMode,
@@ -186,3 +188,42 @@ def test_an_agent_that_its_isolated_node_claims_again_has_not_moved() -> None:
     routes["x"] = route
     context.clear()
     assert mover.elsewhere("x") == "a"
+
+
+@pytest.mark.parametrize("how", ["move", "move_one_by_one", "move_away"])
+@pytest.mark.parametrize(
+    ("error", "tried", "place"),
+    [("the node is full: it has 1 agents", "bcdefg", "g"), ("it is quarantined: why", "b", "")],
+)
+def test_an_agent_is_offered_to_each_node_until_one_has_room(how, error, tried, place):
+    route = Route(agent_id="x", kind="K", node_id="a", epoch=5)
+    nodes = [
+        FleetNode(node_id=name, mode=NodeMode.RUNNING, lease_s=3.0, kinds=frozenset("K"))
+        for name in "bcdefgh"
+    ]
+    sent = {}
+
+    def target(command):
+        return command.arguments.get("target", command.node_id)
+
+    def replies(command_id):
+        ok = target(sent[command_id]) == "g"
+        result = AgentResult(agent_id="x", ok=ok, error="" if ok else error)
+        return [CommandReply(command_id=command_id, node_id="n", results=[result])]
+
+    shared = shared_with(
+        route=lambda _: route, routes=lambda _: [route], process=lambda _: None, lease_s=3.0,
+        nodes=lambda: nodes, exhausted=frozenset, failed_since=lambda *_: False, replies=replies,
+    )  # fmt: skip
+    journal = RecoveryJournal(shared.sender, first_result(FAILURE, 1), node_id="h")
+    context = RecoveryContext(shared, FAILURE, journal, 1, lambda _: None)
+    context.send = lambda *commands: sent.update({each.command_id: each for each in commands})
+    if how == "move_away":
+        (item,) = move_away(context, "shed", "a", ["x"])
+    else:
+        mover = AgentMover(context, {"x": Origin("K", 5)}, excluded={"a"})
+        getattr(mover, how)("move", ["x"])
+        (item,) = mover.items
+    assert "".join(map(target, sent.values())) == tried
+    assert (item.node_id if item.ok else "", item.error) == (place, "" if place else error)
+    assert all(each.arguments["epochs"] == {"x": 5} for each in sent.values())
