@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,10 +35,11 @@ from headwater.backup.relocate import pointed_to
 from headwater.backup.source import encode_replica, replica_key
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
-from headwater.errors import ConfigError, TerminalError, TooLarge, Unavailable, UndecodableRecord
+from headwater.errors import ConfigError, CorruptData, TooLarge, Unavailable, UndecodableRecord
 from headwater.fleet.feed import partitions_of
 from headwater.fleet.routes import RouteTable
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
+from headwater.log.lives import LIFE_KEY
 from headwater.log.sealing import decode_snapshot, is_chunk_key
 from headwater.log.snapshots import (
     FULL,
@@ -270,13 +272,32 @@ class Copier:
             )  # fmt: skip
         try:
             self._position = archive.position(p)
-        except TerminalError as error:
-            log.error("partition %d: the newest segment is damaged: %s", p, error)
+            self._add_lives()
+        except (CorruptData, UndecodableRecord) as error:
+            log.error("partition %d: a segment is damaged: %s", p, error)
             self._position = 0  # retention keeps all events
         self._eraser = BackupEraser(archive, p, self._replica.tier if self._replica else None)
         self._eraser.take(self._source.read(CHECKPOINTS, p, 0, self._source.end(CHECKPOINTS, p)))
         self._reach = self._seen = reach
         self._pin()
+
+    def _add_lives(self) -> None:
+        """Add the life entries that a backup of format 3 has passed over. The newest segment is
+        rewritten last, and so says that this was done.
+        """
+        archive, p, names = self._archive, self.partition, self._segments
+        if not names or archive.read(names[-1]).has_lives:
+            return
+        index = self._source.newest(INDEX, p, 0, end_of(names).indexed)
+        lives = [kept for key, kept in index.items() if key.startswith(LIFE_KEY)]
+        for name in names:
+            span = name.first.indexed, name.after.indexed
+            start, end = (bisect_left(lives, at, key=lambda kept: kept.offset) for at in span)
+            if start < end or name == names[-1]:
+                segment = archive.read(name)
+                found = {(r.topic, r.offset): r for r in (*segment.records(), *lives[start:end])}
+                archive.rewrite(name, segment, [found[place] for place in sorted(found)])
+        self._segments = archive.chain(p)
 
     def _check_replaceable(self, reach: Offsets) -> None:
         """Raise :class:`Unavailable` if an agent needs a snapshot that only the missing segments

@@ -14,10 +14,10 @@ from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Item, Kept
 from headwater.backup.merge import clean
 from headwater.backup.names import ROOT, SegmentName
 from headwater.backup.source import decode_replica, replica_key
-from headwater.crash import crash_point
 from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_state_key
 from headwater.log.deletions import decode_deletion, is_deletion_key
+from headwater.log.lives import LIFE_KEY, decode_life
 from headwater.log.snapshots import decode_entry
 from headwater.tiers import Tier
 
@@ -88,11 +88,7 @@ class BackupEraser:
         segment = self._archive.read(name)
         left = [kept for kept in segment.records() if not _is_erased(kept, due)]
         if len(left) < len(segment.items):
-            # Even generations stay even: they mark a merge of all segments.
-            generation = name.generation + 2 if name.generation else 1
-            self._archive.write(name.partition, name.first, name.after, left, generation)
-            crash_point("backup.erased")
-            self._archive.replace([name])
+            self._archive.rewrite(name, segment, left)
 
     def _remove_replica(self, agent_id: str, version: int) -> None:
         if self._replica is not None:
@@ -121,7 +117,7 @@ class BackupEraser:
 
 
 def _agent(record: Item | Kept) -> bytes:
-    return record.key.partition(b"\0")[0]
+    return record.key.removeprefix(LIFE_KEY).partition(b"\0")[0]
 
 
 def _is_erased(kept: Kept, versions: Versions) -> bool:
@@ -136,6 +132,8 @@ def _version(kept: Kept) -> int | None:
     try:
         if kept.topic == SNAPSHOTS:  # ID, FROM-TO, and more for chunks
             return int(kept.key.split(b"\0")[1].partition(b"-")[2])
+        if kept.key.startswith(LIFE_KEY):
+            return decode_life(kept.value).born_version
         if kept.topic != CHECKPOINTS:
             return decode_entry(kept.value).head.version
         if is_state_key(kept.key):

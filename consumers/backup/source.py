@@ -23,6 +23,7 @@ from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
+from headwater.log.lives import LIFE_KEY
 from headwater.log.snapshots import POSITION_KEY
 from headwater.tiers import open_tier
 from headwater.wire import FORMAT
@@ -31,6 +32,7 @@ log = logging.getLogger("headwater.backup")
 
 # Partitions are read one after the other, each only as far as it has grown.
 _TUNING = clients.SCANS | {"queued.max.messages.kbytes": 16 * 1024}
+_COPIED = (POSITION_KEY, POLICY_KEY, LIFE_KEY)
 
 
 class Source:
@@ -67,7 +69,7 @@ class Source:
                 for message in batch:
                     key = message.key() or b""
                     # Owners of partitions and the progress of backups concern this cluster only.
-                    copied = topic == INDEX and key.startswith((POSITION_KEY, POLICY_KEY))
+                    copied = topic == INDEX and key.startswith(_COPIED)
                     if key.startswith(b"!") and not copied:
                         continue
                     yield Kept(

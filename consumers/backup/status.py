@@ -15,7 +15,7 @@ from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.tiers import Tier
 
-from .source import Source, begin, check
+from .source import Source, check
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ def status(config: Config, tier: Tier) -> BackupStatus:
     try:
         source = Source(config, connect_topics(config.with_(create_topics=False)))
         try:
-            begin(archive, source)
+            check(archive, source.manifest())
             parts = [_part(archive, p, source) for p in range(manifest.partitions)]
         finally:
             source.close()

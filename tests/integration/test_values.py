@@ -203,6 +203,15 @@ def test_an_effect_learns_of_an_older_service_before_its_call(config):
     assert calls == [{1: 2}]
 
 
+def test_a_process_of_format_3_holds_nothing_back(typed, config, monkeypatch):
+    monkeypatch.setattr("headwater.agent.lease.FORMAT_HEADERS", [("format", b"3")])
+    gate = FormatGate(config, typed._recovery.scans)
+    with heartbeats_of(config, ProcessRole.COMPACTOR) as older:
+        older.announce(wait=True)
+        gate.require()
+    assert gate.is_open
+
+
 def test_only_older_services_and_nodes_that_run_count(typed, config):
     now_s = 0
     gate = FormatGate(config, typed._recovery.scans, lambda: now_s)

@@ -81,12 +81,22 @@ class Archive:
         after: Offsets,
         records: Sequence[Kept],
         generation: int = 0,
+        *,
+        is_continued: bool = False,
     ) -> SegmentName:
         """Save a segment atomically."""
-        data = encode_segment(partition, first, after, records)
+        data = encode_segment(partition, first, after, records, is_continued=is_continued)
         name = SegmentName(partition, first, after, generation, len(data))
         self.tier.save(name.key, data)
         return name
+
+    def rewrite(self, name: SegmentName, segment: Segment, records: Sequence[Kept]) -> None:
+        """Replace a segment by one with the same offsets and other records."""
+        # Even generations stay even: they mark a merge of all segments.
+        generation = name.generation + 2 if name.generation else 1
+        self.write(*name[:3], records, generation, is_continued=segment.is_continued)
+        crash_point("backup.erased")
+        self.replace([name])
 
     def read(self, name: SegmentName) -> Segment:
         """Read a segment. Raises :class:`CorruptData`, and :class:`Unavailable` if it was merged
@@ -160,7 +170,7 @@ SEGMENT_BYTES = 16 << 20
 class Builder:
     """Writes records as segments of limited size.
 
-    Add the records topic by topic, in the order of their offsets. Saves each full segment at once.
+    Add the records topic by topic, in the order of their offsets.
     """
 
     def __init__(
@@ -184,12 +194,12 @@ class Builder:
 
     def add(self, item: Item | Kept, value: bytes | None) -> None:
         """Add a record."""
+        if self._pending and self._size >= self._segment_bytes:
+            self.reached(self._pending[-1].topic, self._pending[-1].offset + 1)
+            self._save(is_continued=True)
         kept = Kept(item.topic, item.offset, item.timestamp, item.key, value)
         self._pending.append(kept)
         self._size += kept.weight
-        if self._size >= self._segment_bytes:
-            self.reached(item.topic, item.offset + 1)
-            self._save()
 
     def reached(self, topic: int, offset: int) -> None:
         """Note that all records of a topic below ``offset`` were added."""
@@ -204,12 +214,11 @@ class Builder:
         if self._pending or (empty and self.reach != self._first):
             self._save()
 
-    def _save(self) -> None:
+    def _save(self, *, is_continued: bool = False) -> None:
         crash_point("backup.before_save")
+        place = self._partition, self._first, self.reach
         self.written.append(
-            self._archive.write(
-                self._partition, self._first, self.reach, self._pending, self._generation
-            )
+            self._archive.write(*place, self._pending, self._generation, is_continued=is_continued)
         )
         crash_point("backup.after_save")
         self.records += len(self._pending)

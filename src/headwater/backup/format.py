@@ -74,6 +74,8 @@ class _Contents(msgspec.Struct, frozen=True):
     after: Offsets
     blocks: list[int]
     items: list[Item]
+    has_lives: bool = False
+    is_continued: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -81,7 +83,12 @@ _decode = msgspec.msgpack.Decoder(_Contents).decode
 
 
 def encode_segment(
-    partition: int, first: Offsets, after: Offsets, records: Sequence[Kept]
+    partition: int,
+    first: Offsets,
+    after: Offsets,
+    records: Sequence[Kept],
+    *,
+    is_continued: bool = False,
 ) -> bytes:
     """Encode a segment."""
     items, counts, blocks = [], [], []
@@ -99,7 +106,7 @@ def encode_segment(
     if values:
         counts.append(len(values))
         blocks.append(_block(b"".join(values)))
-    contents = _Contents(partition, first, after, counts, items)
+    contents = _Contents(partition, first, after, counts, items, True, is_continued)
     head = _MAGIC + bytes([_VERSION]) + _block(_encode(contents))
     return b"".join([head, *blocks])
 
@@ -110,14 +117,22 @@ def _block(data: bytes) -> bytes:
 
 
 class Segment:
-    """A segment with decoded contents. Values are decompressed when they are read."""
+    """A segment with decoded contents. Values are decompressed when they are read.
 
-    __slots__ = ("_blocks", "_counts", "_data", "after", "first", "items", "partition")
+    Without ``has_lives`` it is of format 3 or earlier, whose backups pass over life entries. If it
+    ``is_continued``, the next one has further records of the same copy.
+    """
+
+    __slots__ = (
+        "_blocks", "_counts", "_data", "after", "first", "has_lives", "is_continued", "items",
+        "partition",
+    )  # fmt: skip
 
     def __init__(self, data: bytes, contents: _Contents, blocks: list[int]) -> None:
         self.partition = contents.partition
         self.first, self.after = contents.first, contents.after
         self.items = contents.items
+        self.has_lives, self.is_continued = contents.has_lives, contents.is_continued
         self._data, self._counts, self._blocks = data, contents.blocks, blocks
 
     @property

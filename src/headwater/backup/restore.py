@@ -42,6 +42,7 @@ from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import ALL, connect_topics
 from headwater.kafka.writer import Writer
 from headwater.log.checkpoints import POLICY_KEY, is_state_key
+from headwater.log.lives import LIFE_KEY
 from headwater.log.sealing import is_chunk_key
 from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
 
@@ -291,7 +292,7 @@ class _Writing:
         if item.key == POSITION_KEY:
             self._positions[line.partition] = value
             return
-        if item.key.startswith(POLICY_KEY):
+        if item.key.startswith((POLICY_KEY, LIFE_KEY)):
             self._put(line, item, value)
             return
         try:

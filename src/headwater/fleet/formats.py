@@ -22,6 +22,8 @@ from headwater.wire import FORMAT
 _HEADER = "format"
 FORMAT_HEADERS = [(_HEADER, str(FORMAT).encode())]
 
+_GATED = 3
+"""The last format that added something which earlier ones misread."""
 _VALID_S = 5.0
 _HISTORY_MS = 60_000
 _SKEW_MS = 5_000
@@ -29,7 +31,7 @@ _SKEW_MS = 5_000
 
 
 class FormatGate:
-    """Holds values of the newest format back while a service or node cannot read it. Thread-safe.
+    """Holds values of format 3 back while a service or node cannot read them. Thread-safe.
 
     It reads heartbeats only when asked, so it costs nothing while all values are plain.
     """
@@ -58,7 +60,7 @@ class FormatGate:
                 return
             if names := self._look():
                 raise OutdatedService(
-                    f"a value needs format {FORMAT}, which these running processes cannot read: "
+                    f"a value needs format {_GATED}, which these running processes cannot read: "
                     f"{', '.join(names)}. Upgrade or stop them, and try again; nothing was "
                     "changed, and plain values can be written meanwhile"
                 )
@@ -92,7 +94,7 @@ class FormatGate:
 
     def _take(self, message: Message) -> None:
         announced = dict(message.headers() or ()).get(_HEADER)
-        if announced and announced.isdigit() and int(announced) >= FORMAT:
+        if announced and announced.isdigit() and int(announced) >= _GATED:
             return
         beat = decoded(Heartbeat, message)
         if beat is not None and beat.kind == "BEAT" and beat.role is not ProcessRole.CLIENT:

@@ -24,11 +24,11 @@ from headwater.log.fold import Agent, Head, genesis
 from headwater.log.sealing import Sealed, decode_snapshot
 from headwater.log.snapshots import FULL, full_snapshot, start_agent
 from headwater.state.model import Document, state_hash
-from headwater.wire import FORMAT, check_not_newer
+from headwater.wire import check_not_newer
 from headwater.wire.compression import compressed
 
 _NAME = b"HWCKPT"
-_MAGIC = _NAME + b"%02d" % FORMAT
+_MAGIC = _NAME + b"03"  # the last format that changed the content, so that its release reads it
 _DIGEST_BYTES = 32
 _LENGTH_BYTES = 4
 

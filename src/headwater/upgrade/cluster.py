@@ -106,7 +106,7 @@ def clean_up(config: Config) -> None:
     """After an upgrade, create the topics that format 1 lacked and delete the staging topics."""
     topics = TopicSet(config)
     staged = [name for name in topics.existing() if _STAGED.fullmatch(name)]
-    if staged and cluster_format(config) == FORMAT:
+    if staged and (cluster_format(config) or 0) > OLDEST_FORMAT:
         connect_topics(config.with_(create_topics=True, partitions=None))
         topics.delete(staged)
 

@@ -22,7 +22,7 @@ import fastavro.schema
 
 from headwater.errors import UndecodableRecord, UnsupportedFormat
 
-FORMAT = 3
+FORMAT = 4
 """The format of stored data that this release writes; see ``docs/upgrading.md``."""
 OLDEST_FORMAT = 2
 """The oldest format that it opens as it is. ``headwater upgrade`` migrates older data."""

@@ -56,7 +56,7 @@ def test_an_export_whose_state_does_not_match_its_hash_is_refused():
 
 def test_exports_and_backups_name_their_format_and_a_newer_one_is_refused():
     file = encode_export(*read_export(read_fixture(1)["export"]["file"]))
-    assert int(file[6:8]) == FORMAT
+    assert int(file[6:8]) == 3
     with pytest.raises(UnsupportedFormat, match="upgrade headwater"):
         decode_export(b"HWCKPT%02d" % (FORMAT + 1) + file[8:])
     newer = Manifest(partitions=1, prefix="", cluster_id="", created_at=0, format=FORMAT + 1)
