@@ -57,6 +57,16 @@ COMMANDS = "src/headwater/fleet/commands.py"
 REPLYING = "src/headwater/node/command_queue.py"
 """Writes the replies."""
 
+STREAM_READERS = (
+    *(
+        "src/headwater/fleet/",
+        "src/headwater/node/command_queue.py",
+        "src/headwater/cli/metrics.py",
+    ),
+    *("consumers/detectors/operations.py", "consumers/detectors/service.py"),
+)
+"""They alone construct a `Feed`; outside of `fleet`, for commands, operations and metrics."""
+
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and full name of each absolute import, wherever in the module it stands."""
@@ -96,6 +106,8 @@ def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 and path != COMMANDS
             ):
                 yield node.lineno, "constructs a Command: use new_command"
+            if name == "Feed" and not path.startswith(STREAM_READERS):
+                yield node.lineno, "constructs a Feed: use TopicTables"
             if name == "sleep" and path in UNCLAIMED_WRITERS:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
 

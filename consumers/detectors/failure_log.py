@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import msgspec
-from confluent_kafka import Message
 
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.fleet.audit import audit
-from headwater.fleet.feed import Feed, Sender, decoded, partition_for
+from headwater.fleet.feed import Sender, partition_for
 from headwater.fleet.records import FailureEvent, FailureType, Severity
+from headwater.fleet.tables import TableUpdate, TopicTables
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.shared_consumer import SharedConsumer
 
@@ -29,6 +29,7 @@ class FailureTable:
 
     def __init__(self) -> None:
         self._last: dict[Topic, FailureEvent] = {}
+        self._topics: dict[str, Topic] = {}
 
     def take(self, event: FailureEvent) -> None:
         """Apply a record; records of a component arrive in order."""
@@ -36,7 +37,14 @@ class FailureTable:
         last = self._last.get(topic)
         if last is not None and last.failure_id != event.failure_id and event.resolved:
             return  # it ends an earlier failure
-        self._last[topic] = event
+        if last is not None:
+            self._topics.pop(last.failure_id, None)
+        self._last[topic], self._topics[event.failure_id] = event, topic
+
+    def forget(self, failure_id: str) -> None:
+        """Apply a tombstone."""
+        if (topic := self._topics.pop(failure_id, None)) is not None:
+            del self._last[topic]
 
     def last(self, topic: Topic) -> FailureEvent | None:
         """The last failure of a topic, which may have ended."""
@@ -68,7 +76,8 @@ class FailureLog:
     def __init__(self, config: Config, via: SharedConsumer | None = None) -> None:
         self._node_id = config.node_id
         self._actor = f"detector:{config.node_id}"
-        self._feed = Feed(config, "recovery", via=via)
+        self._tables = TopicTables({"recovery": self._take}, keep_records=False)
+        self._tables.follow(config, {"recovery": "beginning"}, via)
         self.sender = Sender(config)
         self._table = FailureTable()
         self._sent: dict[Topic, tuple[FailureEvent, DeliveryReport]] = {}
@@ -76,22 +85,22 @@ class FailureLog:
     @property
     def ready(self) -> bool:
         """Whether everything was read that the topic held at the start."""
-        return self._feed.caught_up
+        return self._tables.caught_up
 
     def wait(self) -> None:
         """Apply all records that the topic held at the start. Raises :class:`Unavailable`."""
-        self._take(self._feed.read_all())
+        self._tables.catch_up()
 
-    def _take(self, messages: Iterable[Message]) -> None:
-        for message in messages:
-            event = decoded(FailureEvent, message)
-            if event is not None:
-                self._table.take(event)
+    def _take(self, update: TableUpdate) -> None:
+        if update.record is None:
+            self._table.forget(update.key)
+        else:
+            self._table.take(update.record)
 
     def read(self) -> None:
         """Apply new records."""
         self.sender.poll()
-        self._take(self._feed.read(0))
+        self._tables.read(0)
         for topic, (event, sent) in tuple(self._sent.items()):
             if sent.done and sent.error is None:
                 crash_point("detector.after_emit")
@@ -101,7 +110,9 @@ class FailureLog:
                 del self._sent[topic]
 
     def _has_read(self, event: FailureEvent, offset: int) -> bool:
-        return self._feed.positions[partition_for("recovery", event.component)] > offset
+        return (
+            self._tables.position("recovery", partition_for("recovery", event.component)) > offset
+        )
 
     def open(self, of: FailureType) -> Iterator[FailureEvent]:
         """The open failures of a type, without those that are being updated."""
@@ -154,5 +165,5 @@ class FailureLog:
 
     def close(self) -> None:
         """Flush for a few seconds at most, and close the connections."""
-        self._feed.close()
+        self._tables.close()
         self.sender.close()

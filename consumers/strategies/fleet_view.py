@@ -4,25 +4,20 @@ metrics.
 
 from __future__ import annotations
 
-import logging
-import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from confluent_kafka import Message
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError, TerminalError, Unavailable
 from headwater.fleet.alerts import route_conditions
 from headwater.fleet.components import isolated_nodes, nodes_of
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import Feed, decoded, shared_consumer
-from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess
+from headwater.fleet.feed import FeedStart
+from headwater.fleet.nodes import FleetNode, NodeProcess
 from headwater.fleet.records import (
     UNDER_WAY,
     Command,
@@ -35,11 +30,8 @@ from headwater.fleet.records import (
     RecoveryResult,
     Route,
 )
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.tables import TableUpdate, TopicTables
 
-log = logging.getLogger("headwater.strategies")
-
-_READ_S = 0.2
 # A repeated command gets a new reply, so older ones are not needed.
 _REPLIES_MS = 600_000
 _REPLIES_MAX = 20_000
@@ -64,21 +56,22 @@ class StartedAgent:
 
 
 class FleetView:
-    """Tables that threads keep up to date from the topics. Its methods return copies."""
+    """Tables that a thread keeps up to date from the topics. Its methods return copies."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._stop = threading.Event()
-        self._changed = threading.Condition()
-        self._changes = 0
-        self._consumer = via = shared_consumer(config)
-        self._heartbeats = HeartbeatFeed(
-            config, history_s=2 * config.timing.lease.total_seconds() + 2, via=via
+        self._tables = tables = TopicTables(
+            {
+                "outcomes": self._take_outcome,
+                "escalations": self._take_escalation,
+                "commands": self._take_command,
+                "replies": self._take_reply,
+                "metrics": self._take_metric,
+            }
         )
-        self._routes = RouteTable()
-        self._outcomes: dict[str, RecoveryResult] = {}
+        self._changed, self._heartbeats, self._routes = tables.lock, tables.nodes, tables.routes
+        self._outcomes, self._escalations = tables.outcomes, tables.escalations
         self._by_partition: defaultdict[int, set[str]] = defaultdict(set)
-        self._escalations: dict[str, Escalation] = {}
         self._replies: dict[str, list[CommandReply]] = {}
         # The last few commands for each agent, the newest last.
         self._started: dict[str, tuple[StartedAgent, ...]] = {}
@@ -90,83 +83,40 @@ class FleetView:
         self.on_outcome: Callable[[int, RecoveryResult], None] = lambda partition, result: None
         self.on_escalation: Callable[[Escalation], None] = lambda escalation: None
         self.on_receipt: Callable[[str], None] = lambda key: None
-        self.fault: HeadwaterError | None = None
-        # The topics whose older records are in the tables.
-        self._complete: set[str] = set()
-        now = wall_ms()
-        self._feeds: dict[str, Feed] = {
-            "routes": Feed(config, "routes", "beginning", via),
-            "outcomes": Feed(config, "outcomes", "beginning", via),
-            "escalations": Feed(config, "escalations", "beginning", via),
-            "commands": Feed(config, "commands", now - _REPLIES_MS, via),
-            "replies": Feed(config, "replies", now - _REPLIES_MS, via),
-            "metrics": Feed(config, "metrics", now - _METRICS_MS, via),
-        }
-        take: dict[str, Callable[[Message], object]] = {
-            "routes": self._routes.take_message,
-            "outcomes": self._take_outcome,
-            "escalations": self._take_escalation,
-            "commands": self._take_command,
-            "replies": self._take_reply,
-            "metrics": self._take_metric,
-        }
-        loops = [self._beat_loop] + [self._loop(topic, take[topic]) for topic in take]
-        self._threads = [
-            threading.Thread(target=self._guarded, args=(loop,), name="strategies-world")
-            for loop in loops
-        ]
 
     def start(self) -> None:
-        """Start the threads, and wait until all topics were read to their ends."""
-        self._complete.update(topic for topic, feed in self._feeds.items() if feed.caught_up)
-        self._consumer.start()
-        for thread in self._threads:
-            thread.start()
-        timeout_s, wanted = self._config.read_timeout.total_seconds(), {*self._feeds, "heartbeats"}
-        read = self.wait_for(lambda: self.fault is not None or self._complete >= wanted, timeout_s)
-        self.check()
-        if not read:
-            missing = ", ".join(sorted(wanted - self._complete))
-            raise Unavailable(f"{missing}: not read to the end in {timeout_s:g} s; try again")
+        """Read all topics to their ends, and follow them from then on."""
+        now, lease_ms = wall_ms(), self._config.timing.lease_ms
+        starts: dict[str, FeedStart] = {
+            "heartbeats": now - 2 * lease_ms - 2000,
+            "routes": "beginning",
+            "outcomes": "beginning",
+            "escalations": "beginning",
+            "commands": now - _REPLIES_MS,
+            "replies": now - _REPLIES_MS,
+            "metrics": now - _METRICS_MS,
+        }
+        self._tables.follow(self._config, starts).catch_up()
+        self._tables.start()
 
     def check(self) -> None:
-        """Raise the error that ended a thread."""
-        if self.fault is not None:
-            raise self.fault
+        """Raise the error that ended the thread: decisions need tables that are up to date."""
+        if self._tables.fault is not None:
+            raise self._tables.fault
 
     def close(self) -> None:
-        """Stop the threads."""
-        self._stop.set()
-        for thread in self._threads:
-            if thread.ident is not None:
-                thread.join()
-        self._consumer.close()
+        """Stop the thread."""
+        self._tables.close()
 
     def wait_for(self, true: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until ``true`` returns True; it is called again after each change. Returns its last
         result.
         """
-        deadline = time.monotonic() + timeout_s
-        changes = self._changes
-        # Without the lock: others read the tables while this looks for a place for many agents.
-        while not true():
-            with self._changed:
-                left = deadline - time.monotonic()
-                if left <= 0 or self._stop.is_set():
-                    return False
-                if self._changes == changes:
-                    self._changed.wait(min(left, 0.1))  # the condition may depend on time
-                changes = self._changes
-        return True
+        return self._tables.wait_for(true, timeout_s)
 
     def wake(self) -> None:
         """Have all waiting threads check again."""
-        with self._changed:
-            self._notify()
-
-    def _notify(self) -> None:
-        self._changes += 1
-        self._changed.notify_all()
+        self._tables.wake()
 
     @property
     def lease_s(self) -> float:
@@ -309,7 +259,7 @@ class FleetView:
 
     def outcomes_read(self, partition: int) -> int:
         """The next offset to read in a partition of the outcomes."""
-        return self._feeds["outcomes"].positions[partition]
+        return self._tables.position("outcomes", partition)
 
     def escalation(self, failure_id: str) -> Escalation | None:
         """A failure's escalation."""
@@ -345,57 +295,14 @@ class FleetView:
         with self._changed:
             return sorted(each for each in self._failures.get(node_id, ()) if each >= since)
 
-    def _guarded(self, loop: Callable[[], None]) -> None:
-        while not self._stop.is_set():
-            try:
-                loop()
-            except RetryableError as error:
-                log.warning("reading the fleet's topics failed, retrying: %s", error)
-                self._stop.wait(_READ_S)
-            except HeadwaterError as error:
-                self._fail(error)
-            except Exception as error:
-                log.error("reading the fleet's topics failed unexpectedly", exc_info=True)
-                self._fail(TerminalError(f"reading the fleet's topics failed: {error!r}"))
-
-    def _fail(self, error: HeadwaterError) -> None:
-        """Stop everything: decisions must not be based on a table that is out of date."""
-        self.fault = error
-        self._stop.set()
-        self.wake()
-
-    def _loop(self, topic: str, take: Callable[[Message], object]) -> Callable[[], None]:
-        feed = self._feeds[topic]
-
-        def loop() -> None:
-            messages = feed.read(_READ_S)
-            with self._changed:
-                for message in messages:
-                    take(message)
-                if feed.caught_up:
-                    self._complete.add(topic)
-                if messages or feed.caught_up:
-                    self._notify()
-
-        return loop
-
-    def _beat_loop(self) -> None:
-        beats = self._heartbeats.read(_READ_S)
-        if self._heartbeats.caught_up:
-            self._complete.add("heartbeats")
-        if beats:
-            self.wake()
-
-    def _take_outcome(self, message: Message) -> None:
-        result: RecoveryResult | None = decoded(RecoveryResult, message)
-        partition = message.partition() or 0
+    def _take_outcome(self, update: TableUpdate) -> None:
+        result: RecoveryResult | None = update.record
+        partition = update.partition
         if result is None:
-            if message.value() is None:
-                failure_id = (message.key() or b"").decode(errors="replace")
-                self._outcomes.pop(failure_id, None)
-                self._by_partition[partition].discard(failure_id)
+            self._by_partition[partition].discard(update.key)
+            self._exhausting.discard(update.key)
             return
-        if result.failure_id not in self._outcomes and result.type in _NODES:
+        if update.before is None and result.type in _NODES:
             for node_id in nodes_of(result.component):
                 since = result.started_at - _DAY_MS
                 times = [at for at in self._failures[node_id] if at >= since]
@@ -417,22 +324,18 @@ class FleetView:
         self._outcomes[result.failure_id] = result
         self.on_outcome(partition, result)
 
-    def _take_escalation(self, message: Message) -> None:
-        escalation: Escalation | None = decoded(Escalation, message)
-        if escalation is None and message.value() is None:
-            key = (message.key() or b"").decode(errors="replace")
-            self._escalations.pop(key, None)
-            self.on_receipt(key)
-        elif escalation is not None:
-            self._escalations[escalation.failure_id] = escalation
-            self.on_escalation(escalation)
+    def _take_escalation(self, update: TableUpdate) -> None:
+        if update.record is None:
+            self.on_receipt(update.key)
+        else:
+            self.on_escalation(update.record)
 
-    def _take_command(self, message: Message) -> None:
-        command: Command | None = decoded(Command, message)
+    def _take_command(self, update: TableUpdate) -> None:
+        command: Command | None = update.record
         if command is None or command.kind is not CommandKind.START:
             return
         # Old commands and old heartbeats are read in any order.
-        now_s = suspended_clock() if "commands" in self._complete else 0.0
+        now_s = suspended_clock() if self._tables.is_complete("commands") else 0.0
         for agent in command.agents:
             earlier = self._started.pop(agent.agent_id, ())
             self._started[agent.agent_id] = (
@@ -445,15 +348,15 @@ class FleetView:
                 break
             del self._started[agent_id]
 
-    def _take_reply(self, message: Message) -> None:
-        reply: CommandReply | None = decoded(CommandReply, message)
+    def _take_reply(self, update: TableUpdate) -> None:
+        reply: CommandReply | None = update.record
         if reply is not None:
             self._replies.setdefault(reply.command_id, []).append(reply)
             while len(self._replies) > _REPLIES_MAX:
                 del self._replies[next(iter(self._replies))]
 
-    def _take_metric(self, message: Message) -> None:
-        metric: Metric | None = decoded(Metric, message)
+    def _take_metric(self, update: TableUpdate) -> None:
+        metric: Metric | None = update.record
         if metric is not None and metric.complete:
             known = self._metrics.get((metric.name, metric.component))
             if known is None or known.window_start <= metric.window_start:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextlib import closing
 
 from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.components import isolated_nodes
-from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import RecoveryResult
+from headwater.fleet.tables import TableUpdate, TopicTables
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 
@@ -70,11 +71,13 @@ class IsolatedNodes:
         return True
 
     def _follow(self) -> None:
-        feed = Feed(self._config, "outcomes")
-        try:
+        tables = TopicTables({"outcomes": self._take}, keep_records=False)
+        with closing(tables.follow(self._config, {"outcomes": "beginning"})):
             while not self._stop.is_set():
-                for message in feed.read(_READ_S):
-                    if (result := decoded(RecoveryResult, message)) is not None:
-                        self.take(result)
-        finally:
-            feed.close()
+                tables.read(_READ_S)
+
+    def _take(self, update: TableUpdate) -> None:
+        if update.record is None:
+            self._by_failure.pop(update.key, None)
+        else:
+            self.take(update.record)

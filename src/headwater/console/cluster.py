@@ -6,9 +6,8 @@ import logging
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from datetime import timedelta
-from typing import Literal
 
 from confluent_kafka.admin import AdminClient
 
@@ -19,7 +18,7 @@ from headwater.console.plots import PLOTTED_MS
 from headwater.console.reads import PageReads
 from headwater.console.tables import FleetTables
 from headwater.errors import HeadwaterError, TopicMismatch, Unavailable
-from headwater.fleet.feed import Feed, shared_consumer
+from headwater.fleet.feed import FeedStart
 from headwater.fleet.incidents import INCIDENT_TOPICS
 from headwater.fleet.processes import HISTORY_S
 from headwater.kafka import clients
@@ -70,31 +69,19 @@ class FollowedCluster:
         self.partitions = [PartitionHeads(recovery, p) for p in range(recovery.partitions)]
         self.listed = threading.Event()
         self._closed = threading.Event()
-        consumer = stack.enter_context(closing(shared_consumer(config)))
-        self._feeds = {name: Feed(config, name, _start(name), via=consumer) for name in topics}
-        consumer.start()
+        stack.callback(self.tables.close)
+        self.tables.follow(config, {name: _start(name) for name in topics})
         # In a thread of its own, so that one partition without a leader delays no incident.
         self._lister = threading.Thread(target=self._list, name="headwater-agents", daemon=True)
         self._lister.start()
         stack.callback(self._lister.join)
         stack.callback(self._closed.set)
 
-    @property
-    def caught_up(self) -> bool:
-        """Whether the tables have all that their topics held at the start."""
-        return all(feed.caught_up for feed in self._feeds.values())
-
     def read(self, seconds: float) -> None:
         """Update the tables for so long."""
         if not self._lister.is_alive():
             raise Unavailable("the topics have changed; reading them again")
-        until_s = time.monotonic() + seconds
-        while time.monotonic() < until_s:
-            batches = {name: feed.read(0) for name, feed in self._feeds.items()}
-            for name, batch in batches.items():
-                self.tables.take(name, batch)
-            if not any(batches.values()):
-                time.sleep(seconds / 4)
+        self.tables.wait_for(lambda: False, seconds)
 
     def _list(self) -> None:
         while True:
@@ -112,7 +99,7 @@ class FollowedCluster:
             self._closed.wait(_ROUND_S)
 
 
-def _start(topic: str) -> int | Literal["beginning"]:
+def _start(topic: str) -> FeedStart:
     return wall_ms() - _HISTORY_MS[topic] if topic in _HISTORY_MS else "beginning"
 
 
@@ -211,7 +198,7 @@ class ClusterWatch:
                 continue
             cluster.read(_ROUND_S)
             cluster.tables.as_of = asked_at
-            if cluster.caught_up:
+            if cluster.tables.caught_up:
                 self._cluster = cluster
                 self._report(None)
 

@@ -6,8 +6,7 @@ import time
 from collections.abc import Callable
 
 from headwater.config import Config
-from headwater.fleet.feed import Feed, decoded
-from headwater.fleet.nodes import HeartbeatFeed, NodeProcess
+from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
     FailureEvent,
     FailureType,
@@ -17,7 +16,7 @@ from headwater.fleet.records import (
     RecoveryStatus,
     StepState,
 )
-from headwater.fleet.routes import Routes
+from headwater.fleet.tables import TableUpdate, TopicTables
 
 _STEP_S = 0.02
 _ACT_S = 20.0
@@ -27,34 +26,38 @@ class FleetObserver:
     """Follows the fleet's topics. For one thread; times are on the monotonic clock."""
 
     def __init__(self, config: Config) -> None:
-        self._pulse = HeartbeatFeed(config)
-        self._recovery = Feed(config, "recovery", "end")
-        self._outcomes = Feed(config, "outcomes", "end")
-        self.routes = Routes(config)
-        self.routes.wait()
         self._failures: list[tuple[float, FailureEvent]] = []
         self._cleared: set[str] = set()
-        self._results: dict[str, RecoveryResult] = {}
         self._ended_s: dict[str, float] = {}
         self._handlers: dict[str, list[str]] = {}
+        self._tables = TopicTables({"recovery": self._take_failure, "outcomes": self._take_outcome})
+        self._pulse, self.routes = self._tables.nodes, self._tables.routes
+        self._tables.follow(
+            config,
+            {"heartbeats": "end", "recovery": "end", "outcomes": "end", "routes": "beginning"},
+        )
+        try:
+            self._tables.catch_up()
+        except BaseException:
+            self.close()
+            raise
 
     def look(self) -> None:
         """Read new records, for a moment."""
-        self._pulse.read(_STEP_S)
-        self.routes.read(0)
-        for message in self._recovery.read(0):
-            if (event := decoded(FailureEvent, message)) is None:
-                continue
-            if event.resolved:
-                self._cleared.add(event.failure_id)
-            else:
-                self._failures.append((time.monotonic(), event))
-        for message in self._outcomes.read(0):
-            if (result := decoded(RecoveryResult, message)) is not None:
-                self._take(result)
+        self._tables.read(_STEP_S)
 
-    def _take(self, result: RecoveryResult) -> None:
-        self._results[result.failure_id] = result
+    def _take_failure(self, update: TableUpdate) -> None:
+        event: FailureEvent | None = update.record
+        if event is None:
+            self._failures = [each for each in self._failures if each[1].failure_id != update.key]
+        elif event.resolved:
+            self._cleared.add(event.failure_id)
+        else:
+            self._failures.append((time.monotonic(), event))
+
+    def _take_outcome(self, update: TableUpdate) -> None:
+        if (result := update.record) is None:
+            return
         handlers = self._handlers.setdefault(result.failure_id, [])
         if result.handled_by not in handlers:
             handlers.append(result.handled_by)
@@ -65,12 +68,7 @@ class FleetObserver:
 
     def wait_for(self, true: Callable[[], bool], timeout_s: float) -> bool:
         """Read until a condition is true; whether it became true in time."""
-        deadline = time.monotonic() + timeout_s
-        while not true():
-            if time.monotonic() > deadline:
-                return False
-            self.look()
-        return True
+        return self._tables.wait_for(true, timeout_s)
 
     def node(self, node_id: str) -> NodeProcess | None:
         """A node's latest process."""
@@ -110,7 +108,7 @@ class FleetObserver:
 
     def result(self, failure_id: str) -> RecoveryResult | None:
         """The state of a failure's recovery."""
-        return self._results.get(failure_id)
+        return self._tables.outcomes.get(failure_id)
 
     def await_first_step(self, failure_id: str) -> None:
         """Wait for the first completed step of a recovery, for a limited time."""
@@ -130,6 +128,5 @@ class FleetObserver:
         return self._ended_s.get(failure_id)
 
     def close(self) -> None:
-        """Close the consumers."""
-        for each in (self._pulse, self._recovery, self._outcomes, self.routes):
-            each.close()
+        """Close the consumer."""
+        self._tables.close()

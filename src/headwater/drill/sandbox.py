@@ -33,8 +33,9 @@ from headwater.drill.step_log import DONE, StepRecord, read_step_log
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import AgentNotFound, DrillNotHeld, HeadwaterError
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Feed, Sender, decoded
-from headwater.fleet.records import CommandKind, Escalation, EscalationStatus, FailureEvent
+from headwater.fleet.feed import Sender
+from headwater.fleet.records import CommandKind, EscalationStatus, FailureEvent
+from headwater.fleet.tables import read_tables
 from headwater.local.ports import choose_nodes
 from headwater.local.process import Child, Identity
 from headwater.process.supervise import ChildProcesses
@@ -187,9 +188,7 @@ class DrillSandbox:
 
     def acknowledge(self, failure_id: str) -> bool:
         """Close the escalation of a failure as a person does; returns whether there is one."""
-        with closing(Feed(self.config, "escalations")) as feed:
-            own = [m for m in feed.read_all() if m.key() == failure_id.encode()]
-        found = decoded(Escalation, own[-1]) if own else None
+        found = read_tables(self.config, {"escalations": "beginning"}).escalations.get(failure_id)
         if found is not None:
             closed = msgspec.structs.replace(
                 found,

@@ -6,19 +6,18 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
-from headwater.clock import suspended_clock
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import Unavailable
 from headwater.fleet.commands import CommandClient, epochs_of
-from headwater.fleet.nodes import FleetNode, HeartbeatFeed
+from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import CommandKind, NodeMode, Route
-from headwater.fleet.routes import Routes
+from headwater.fleet.routes import read_routes
+from headwater.fleet.tables import TopicTables
 from headwater.kafka import clients
 from headwater.kafka.topics import partition_counts
 from headwater.recovery.layers import SourceUnanswered
 
-_HISTORY_S = 120.0
-_POLL_S = 0.05
+_HISTORY_MS = 120_000
 
 
 class NodeCopies:
@@ -27,16 +26,18 @@ class NodeCopies:
     """
 
     def __init__(
-        self, route: Route, nodes: HeartbeatFeed, commands: CommandClient, timeout_s: float
+        self, route: Route, tables: TopicTables, commands: CommandClient, timeout_s: float
     ) -> None:
         self._route = route
-        self._nodes = nodes
+        self._tables = tables
         self._commands = commands
         self._timeout_s = timeout_s
 
     def holders(self) -> list[str]:
         """The nodes that have a copy or did not say, the owner first."""
-        present = [node_id for node_id in list(self._nodes.latest) if self._is_present(node_id)]
+        present = [
+            node_id for node_id in list(self._tables.nodes.latest) if self._is_present(node_id)
+        ]
         found = self._ask(CommandKind.VERIFY, present)
         return sorted(found, key=lambda node_id: (node_id != self._route.node_id, node_id))
 
@@ -67,8 +68,8 @@ class NodeCopies:
         }
 
     def _is_present(self, node_id: str) -> bool:
-        self._nodes.read(0)
-        node = FleetNode.of(self._nodes.latest[node_id], suspended_clock())
+        self._tables.read(0)
+        node = FleetNode.of(self._tables.nodes.latest[node_id], suspended_clock())
         return node.present and node.mode is not NodeMode.STOPPED
 
 
@@ -80,19 +81,14 @@ def node_copies(config: Config, agent_id: str, timeout_s: float) -> Iterator[Nod
         yield None
         return
     with ExitStack() as stack:
-        nodes = stack.enter_context(closing(HeartbeatFeed(config, history_s=_HISTORY_S)))
-        deadline_s = suspended_clock() + config.read_timeout.total_seconds()
-        while not nodes.caught_up:
-            if suspended_clock() > deadline_s:
-                raise Unavailable("Kafka did not return the heartbeats in time; try again")
-            nodes.read(_POLL_S)
+        starts = {"heartbeats": wall_ms() - _HISTORY_MS}
+        tables = stack.enter_context(closing(TopicTables().follow(config, starts)))
+        tables.catch_up()
         commands = stack.enter_context(closing(CommandClient(config, f"repair:{config.node_id}")))
-        yield NodeCopies(route, nodes, commands, timeout_s)
+        yield NodeCopies(route, tables, commands, timeout_s)
 
 
 def _route_of(config: Config, agent_id: str) -> Route | None:
     if config.topic("routes") not in partition_counts(clients.admin(config), config):
         return None
-    with closing(Routes(config)) as routes:
-        routes.wait()
-        return routes.get(agent_id)
+    return read_routes(config).get(agent_id)

@@ -36,6 +36,8 @@ _TUNING = clients.FOLLOWING | {
 }
 _STEP_S = 0.01
 
+FeedStart = Literal["beginning", "end"] | int
+
 
 def partitions_of(topic: str) -> int:
     """The number of partitions of one of the fleet's topics."""
@@ -71,7 +73,7 @@ class Feed:
         self,
         config: Config,
         topic: str,
-        start: Literal["beginning", "end"] | int = "beginning",
+        start: FeedStart = "beginning",
         via: SharedConsumer | None = None,
     ) -> None:
         self._topic = config.topic(topic)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from headwater.config import Config
 from headwater.errors import PointNotFound
@@ -16,8 +16,6 @@ from headwater.fleet.records import (
     RecoveryResult,
     RecoveryStatus,
 )
-
-T = TypeVar("T")
 
 WAITING = "WAITING"
 """Status of a failure that no strategy has handled yet."""
@@ -136,13 +134,10 @@ class Incident:
 
 def read_incidents(config: Config) -> list[Incident]:
     """All incidents in the log, newest first."""
-    failures, outcomes, escalations = (
-        {record.failure_id: record for record in _read(config, topic, cls)}
-        for topic, cls in zip(
-            INCIDENT_TOPICS, (FailureEvent, RecoveryResult, Escalation), strict=True
-        )
-    )
-    return join_incidents(failures, outcomes, escalations)
+    from headwater.fleet.tables import read_tables  # `--help` does not load Kafka's client
+
+    tables = read_tables(config, dict.fromkeys(INCIDENT_TOPICS, "beginning"))
+    return join_incidents(tables.failures, tables.outcomes, tables.escalations)
 
 
 def join_incidents(
@@ -161,19 +156,6 @@ def join_incidents(
         for each in failures.keys() | outcomes.keys() | escalations.keys()
     ]
     return sorted(found, key=lambda i: (i.detected_at, i.failure_id), reverse=True)
-
-
-def _read(config: Config, topic: str, cls: Callable[..., T]) -> Iterator[T]:
-    from headwater.fleet.feed import Feed, decoded  # `--help` does not load Kafka's client
-
-    feed = Feed(config, topic)
-    try:
-        for message in feed.read_all():
-            record: T | None = decoded(cls, message)
-            if record is not None:
-                yield record
-    finally:
-        feed.close()
 
 
 def find(incidents: Iterable[Incident], prefix: str) -> Incident:

@@ -11,6 +11,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from confluent_kafka import Message
+
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.fleet.conditions import Condition, conditions_in
@@ -234,6 +236,21 @@ class NodeTable:
             self.latest[record.node_id] = process = beat.process()
         process.take(record, beat.read_s)
 
+    def take_message(self, message: Message, now_s: float) -> ReceivedHeartbeat | None:
+        """Apply a message of the topic that was read at ``now_s``; returns its record, if any."""
+        record = decoded(Heartbeat, message)
+        if record is None:
+            return None
+        beat = ReceivedHeartbeat(
+            record=record,
+            partition=message.partition() or 0,
+            offset=message.offset() or 0,
+            read_s=now_s,
+            conditions=conditions_in(message.headers()),
+        )
+        self.take(beat)
+        return beat
+
     def _take_other(self, beat: ReceivedHeartbeat) -> None:
         record = beat.record
         if record.mode is NodeMode.STOPPED:
@@ -285,20 +302,8 @@ class HeartbeatFeed(NodeTable):
 
     def read(self, timeout_s: float) -> list[ReceivedHeartbeat]:
         """New heartbeats and PROBEs; waits up to ``timeout_s`` for the first."""
-        beats = []
-        for message in self._feed.read(timeout_s):
-            record = decoded(Heartbeat, message)
-            if record is None:
-                continue
-            beat = ReceivedHeartbeat(
-                record=record,
-                partition=message.partition() or 0,
-                offset=message.offset() or 0,
-                read_s=self._clock(),
-                conditions=conditions_in(message.headers()),
-            )
-            self.take(beat)
-            beats.append(beat)
+        messages = self._feed.read(timeout_s)
+        beats = [beat for each in messages if (beat := self.take_message(each, self._clock()))]
         if self.live_since_s == math.inf and self.caught_up:
             self.live_since_s = self._clock()
         return beats

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from headwater.clock import wall_ms
-from headwater.errors import Unavailable
 from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route
 
 if TYPE_CHECKING:  # `--help` does not load Kafka's client
@@ -69,20 +67,12 @@ def read_processes(config: Config) -> list[ProcessView]:
     """All processes with a heartbeat in the last minute, but for clients and services that have
     stopped.
     """
-    from headwater.fleet.nodes import HeartbeatFeed
+    from headwater.fleet.tables import read_tables
 
     # Heartbeats are read up to this moment: how long reading takes does not count as silence.
     now = wall_ms()
-    pulse = HeartbeatFeed(config, history_s=HISTORY_S)
-    try:
-        deadline = time.monotonic() + config.read_timeout.total_seconds()
-        while not pulse.caught_up:
-            pulse.read(0.05)
-            if time.monotonic() > deadline:
-                raise Unavailable("Kafka did not return the heartbeats in time; try again")
-    finally:
-        pulse.close()
-    return process_views(pulse, now)
+    tables = read_tables(config, {"heartbeats": now - round(HISTORY_S * 1000)})
+    return process_views(tables.nodes, now)
 
 
 def process_views(table: NodeTable, now: int) -> list[ProcessView]:
@@ -95,17 +85,13 @@ def read_nodes(
     config: Config, processes: list[ProcessView] | None = None
 ) -> dict[str, ProcessView]:
     """All nodes by id, from the heartbeats of the last minute and the routes."""
-    from headwater.fleet.routes import Routes
+    from headwater.fleet.routes import read_routes
 
     processes = read_processes(config) if processes is None else processes
     found = {view.node_id: view for view in processes if view.role is ProcessRole.NODE}
-    routes = Routes(config)
-    try:
-        routes.wait()
-        for node_id in routes.nodes():
-            found.setdefault(node_id, ProcessView(node_id)).routes = routes.on(node_id)
-    finally:
-        routes.close()
+    routes = read_routes(config)
+    for node_id in routes.nodes():
+        found.setdefault(node_id, ProcessView(node_id)).routes = routes.on(node_id)
     return dict(sorted(found.items()))
 
 

@@ -76,6 +76,8 @@ class SharedConsumer:
     def __init__(
         self, config: Config, tuning: dict[str, Any], queued_bytes: int = _QUEUED_BYTES
     ) -> None:
+        self.arrived = threading.Event()
+        """Set whenever a queue gets messages or an error."""
         self._config = config
         self._tuning = tuning
         self._queued_bytes = queued_bytes
@@ -120,6 +122,7 @@ class SharedConsumer:
         self._error = error
         for queue in self._queues.copy().values():
             queue.fail(error)
+        self.arrived.set()
 
     def _poll(self, consumer: AssignedConsumer) -> None:
         queues, client = self._queues.copy(), consumer.client
@@ -140,6 +143,8 @@ class SharedConsumer:
             # Without a topic, these are errors of the consumer itself.
             for queue in [queues[topic]] if topic else queues.values():
                 queue.put(batch)
+        if messages:
+            self.arrived.set()
 
     def _adjust(self, consumer: AssignedConsumer, queues: Mapping[str, TopicQueue]) -> None:
         if new := [topic for topic in queues if topic not in self._assigned]:

@@ -212,7 +212,7 @@ def test_up_continues_without_the_extra(monkeypatch, capsys):
 def tables_with(routes, **beat):
     """Tables with these routes, and one live node."""
     tables = FleetTables()
-    tables._nodes.take(
+    tables.nodes.take(
         ReceivedHeartbeat(
             record=Heartbeat(
                 node_id="n", incarnation=b"1", sequence=1, lease_ms=3000, sent_at=tables.as_of,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from datetime import timedelta
 from types import SimpleNamespace
@@ -9,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from consumers.strategies import fleet_view
 from consumers.strategies.fleet_view import FleetView
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import Unavailable
+from headwater.fleet import tables
 from headwater.fleet.records import Command, CommandAgent, CommandKind, Route, RouteStatus
 
 ROUTE = Route(agent_id="x", kind="K", node_id="dead", status=RouteStatus.RUNNING, updated_at=1)
@@ -32,8 +33,6 @@ class OldRecords:
             SimpleNamespace(key=lambda: b"x", value=each.encode, partition=lambda: 0)
             for each in records.get(topic, ())
         ]
-        self.latest: dict[str, Any] = {}
-        self.others: dict[bytes, Any] = {}
 
     @property
     def caught_up(self) -> bool:
@@ -50,16 +49,15 @@ class OldRecords:
 
 @pytest.fixture(autouse=True)
 def no_consumer(monkeypatch):
-    unused = SimpleNamespace(start=lambda: None, close=lambda: None)
-    monkeypatch.setattr(fleet_view, "shared_consumer", lambda _: unused)
+    unused = SimpleNamespace(arrived=threading.Event(), start=lambda: None, close=lambda: None)
+    monkeypatch.setattr(tables, "shared_consumer", lambda _: unused)
 
 
 def test_a_started_agent_is_found_though_its_node_restarted_before_this_instance(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node's new process is known from older heartbeats, which may be read first."""
-    monkeypatch.setattr(fleet_view, "Feed", OldRecords)
-    monkeypatch.setattr(fleet_view, "HeartbeatFeed", OldRecords)
+    monkeypatch.setattr(tables, "Feed", OldRecords)
     restarted_s = suspended_clock()
     view = FleetView(Config(bootstrap_servers="none:1"))
     try:
@@ -83,8 +81,7 @@ def test_an_instance_that_does_not_know_the_fleet_does_not_start(
         def caught_up(self) -> bool:
             return not self.unreadable
 
-    monkeypatch.setattr(fleet_view, "Feed", Unreadable)
-    monkeypatch.setattr(fleet_view, "HeartbeatFeed", Unreadable)
+    monkeypatch.setattr(tables, "Feed", Unreadable)
     view = FleetView(Config(bootstrap_servers="none:1", read_timeout=timedelta(seconds=0.2)))
     try:
         with pytest.raises(Unavailable, match="routes: not read to the end"):
