@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from headwater._compat import former_attribute
 from headwater.client import Client
 from headwater.clock import suspended_clock, wall_ms
@@ -335,9 +337,9 @@ class RecoveryContext:
         return any(reply.final for reply in self.fleet.replies(command.command_id))
 
     def publish_route(self, route: Route) -> None:
-        """Write a route, and wait until it is in the log."""
+        """Note a route's status in the agent's log, write the route, and wait for both."""
         self.check()
-        self._shared.sender.put("routes", route.agent_id, route)
+        self.client._directory.set_route(msgspec.structs.replace(route, updated_at=wall_ms()))
 
 
 def unanswered(commands: Sequence[Command], replies: Mapping[str, Sequence[CommandReply]]) -> str:

@@ -294,10 +294,10 @@ class NodeFailureStrategy:
             for agent in detail["agents"]:
                 route = context.fleet.route(agent)
                 if route is not None and route.needs_node and not mover.elsewhere(agent):
-                    _tell_parent(context, agent, f"it is quarantined: {why}")
                     context.publish_route(
                         msgspec.structs.replace(route, status=RouteStatus.QUARANTINED, reason=why)
                     )
+                    _tell_parent(context, agent, f"it is quarantined: {why}")
                     context.note("agent.quarantined", f"agent {agent}: {why}", agent_id=agent)
             return detail
 

@@ -15,6 +15,7 @@ from headwater.crash import crash_point
 from headwater.errors import Unprovable
 from headwater.log.checkpoints import POLICY_KEY, checkpoint_key, encode_checkpoint
 from headwater.log.deadletters import encode_letter
+from headwater.log.lives import LIFE_KEY
 from headwater.log.sealing import Sealed, seal
 from headwater.log.snapshots import (
     FULL,
@@ -234,6 +235,8 @@ class Commit:
         counts.index_entries += len(plans)
         for key, own in self._batch.policies.items():
             store.put_index(POLICY_KEY + key, own or None)
+        for key, life in self._batch.lives.items():
+            store.put_index(LIFE_KEY + key, life)
 
     def _write_checkpoints(self, plans: list[SnapshotPlan]) -> None:
         for plan in plans:

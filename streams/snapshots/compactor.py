@@ -39,8 +39,10 @@ from headwater.text import Throttle
 from .commit import CommitSettings, Counts
 from .isolation import IsolatedNodes
 from .lag import Lag
+from .ledger import Ledger
 from .partition import Bounds, Partition, Timing
 from .planner import Limits
+from .reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
 from .strategy import Outweigh, SnapshotStrategy
 
@@ -135,6 +137,7 @@ class Compactor:
         self._read_errors = Throttle(_REPORT_S)
         self._partitions = 0
         self._reported = 0
+        self.reconciler: Reconciler | None = None
         self.ran_s: float | None = None
         """When its loop last ran, by ``suspended_clock``."""
 
@@ -161,6 +164,8 @@ class Compactor:
             self._config.node_id, self._partitions, self._timing.commit_s * 1000,
         )  # fmt: skip
         self._isolated.start()
+        self.reconciler = Reconciler(self._config, self._partitions, self._ledgers)
+        self.reconciler.start()
         try:
             while not stop.is_set():
                 self._dispatch(self._poll())
@@ -185,6 +190,9 @@ class Compactor:
                 lag=max(0, end - committed) if end is not None and committed is not None else None,
             )
         return CompactorStats(counts=counts, partitions=shown)
+
+    def _ledgers(self) -> dict[int, Ledger]:
+        return {n: ledger for n, each in self._live.copy().items() if (ledger := each.ledger)}
 
     def _join(self) -> GroupMember:
         return GroupMember(
@@ -437,6 +445,8 @@ class Compactor:
         self._retire(gone)
         self._member.close()
         self._isolated.close()
+        if self.reconciler is not None:
+            self.reconciler.close()
         self._pool.shutdown(wait=True)
         self._readers.close()
         log.info("compactor %s stopped", self._config.node_id)

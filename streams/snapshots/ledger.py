@@ -25,16 +25,19 @@ from headwater.log.fold import (
     PATCHING,
     RESETTING,
     Admission,
+    Head,
     genesis,
     is_in_parts,
 )
 from headwater.log.large import decode_large
+from headwater.log.lives import LIFE_HEADER, RUNTIME_MARK
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
-from headwater.log.records import NO_PATCH, SKIPPED, StateChange, parse
+from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.skips import Skip
 from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.text import Throttle
 
+from .lives import LifeTable
 from .policy import OFF, Schedule, triggered
 from .tracked import Batch, Chain, Position, Tracked
 
@@ -85,10 +88,12 @@ class Ledger:
         policies: CheckpointPolicies = OFF,
         skips: Mapping[int, Skip] | None = None,
         own_policies: dict[bytes, bytes] | None = None,
+        lives: dict[bytes, bytes] | None = None,
     ) -> None:
         self.partition = partition
         self.parked: Parked | None = None
         self.gap: int | None = None
+        self.lives = LifeTable(partitions, lives or {}, self._head_of)
         self._sought = position.next_offset
         self._partitions = partitions
         self._position = position
@@ -120,7 +125,8 @@ class Ledger:
     def has_pending(self) -> bool:
         """Whether there are changes to commit."""
         pending = self._pending
-        return self._position.next_offset > pending.start or bool(pending.agents)
+        has_changed = bool(pending.agents or self.lives.pending)
+        return self._position.next_offset > pending.start or has_changed
 
     def take(self, messages: Iterable[Message]) -> None:
         """Process records in order, until one parks the partition."""
@@ -151,6 +157,8 @@ class Ledger:
                 if not agent.dirty:
                     agent.dirty = True
                     pending.agents.append(agent)
+                if RUNTIME_MARK in patch:
+                    self.lives.take_patch(agent.key, patch)
                 if watching:
                     self._look_at(agent, patch)
             else:
@@ -189,6 +197,7 @@ class Ledger:
         """Make the checkpoints that are due at ``now_ms`` (ms since 1970), also of idle agents.
         Those of agents on ``isolated`` nodes wait for another interval.
         """
+        self.lives.adopt_proposed(self.next_offset)
         if now_ms - self._swept_ms >= _SWEEP_MS:
             self._swept_ms = now_ms
             self._sweep(now_ms)
@@ -238,6 +247,7 @@ class Ledger:
         pending = self._pending
         position = replace(self._position)
         self._pending = _Pending(position.next_offset)
+        lives, self.lives.pending = self.lives.pending, {}
         for agent in pending.agents:
             agent.marked_at = agent.marked_at or now_ms
             if agent.version > agent.marked_version:
@@ -253,6 +263,7 @@ class Ledger:
             size_bytes=pending.size_bytes,
             skips=self._skipped,
             policies=pending.policies,
+            lives=lives,
         )
 
     def _take_slowly(
@@ -260,6 +271,7 @@ class Ledger:
     ) -> bool:
         """Decode and process a record. False if it parks the partition."""
         change: StateChange | None = None
+        headers = None
         try:
             change = parse(key, value, self._skipped)
             if change.kind == SKIPPED:
@@ -273,8 +285,12 @@ class Ledger:
                 self._set_policy(self._agent(change), own)
             elif change.patch:
                 self._note(self._agent(change), change)
+            elif change.agent_id != READERS:
+                headers = _headers(message)
+                if note := dict(headers).get(LIFE_HEADER):
+                    self.lives.take_note(self._agent(change).head, change, note)
         except UndecodableRecord as error:
-            self._add_dead_letter(message, offset, str(error))
+            self._add_dead_letter(message, offset, str(error), headers=headers)
         except UnsupportedFormat as error:
             command = (
                 f"skip-record {self.partition}@{offset} --reason TEXT"
@@ -312,6 +328,14 @@ class Ledger:
             return Tracked(key, head, Chain((), 0, head.hash, head))
         return agent
 
+    def _head_of(self, key: bytes) -> Head | None:
+        """None also for an undecodable entry, which parks the partition at its own next event."""
+        try:
+            agent = self._agents.get(key) or self._load(key)
+        except UnsupportedFormat:
+            return None
+        return None if agent is None else agent.head
+
     def _load(self, key: bytes) -> Tracked | None:
         value = self._entries.get(key)
         if value is None:
@@ -327,19 +351,20 @@ class Ledger:
         return agent
 
     def _admit(self, agent: Tracked, change: StateChange, value: bytes, offset: int) -> None:
-        before = agent.hash
+        before = agent.head
         if change.kind in RESETTING and agent.patches:
             agent.seal(offset)
         admission = agent.take(change, value)
         if admission is not Admission.ADMITTED:
             self._refuse(admission, change, offset)
             return
-        agent.prev = before if change.kind == "CLAIM" else None
+        agent.prev = before.hash if change.kind == "CLAIM" else None
         self._agents[agent.key] = agent
         patch = change.patch if change.kind in PATCHING else b""
         large = decode_large(patch, offset)
         if large is None and is_in_parts(patch):
             patch = NO_PATCH
+        self.lives.take(before, agent.head, change, patch if large is None else large.summary)
         if change.kind in RESETTING:
             agent.begin_anew(offset, patch)
             if (deletion := deletion_mark(agent.head, change)) is not None:
@@ -397,7 +422,13 @@ class Ledger:
             )  # fmt: skip
 
     def _add_dead_letter(
-        self, message: Message, offset: int, reason: str, *, whole: bool = False
+        self,
+        message: Message,
+        offset: int,
+        reason: str,
+        *,
+        whole: bool = False,
+        headers: tuple[Header, ...] | None = None,
     ) -> None:
         letter = dead_letter(
             topic=message.topic() or "",
@@ -406,7 +437,7 @@ class Ledger:
             reason=reason,
             key=message.key(),
             value=message.value(),
-            headers=_headers(message),
+            headers=_headers(message) if headers is None else headers,
             found_at=0,  # set by `harvest`, which knows the time
             whole=whole,
         )

@@ -97,6 +97,13 @@ class CompactorMetrics:
         yield gauge("compactor_lag_records", "Events not yet in snapshots.", lags, "partition")
         yield gauge("compactor_lag_seconds", "Age of the oldest of them.", ages, "partition")
         yield gauge("compactor_parked", "Whether the partition is parked.", parked, "partition")
+        if (reconciler := self._compactor.reconciler) is not None:
+            yield counter(
+                "compactor_lives_settled", "Lives that were reconciled.", reconciler.settled
+            )
+            yield gauge(
+                "compactor_lives_unsettled", "Lives that still differ.", reconciler.unsettled
+            )
 
 
 def _parked(number: int, stats: PartitionStats) -> Condition:

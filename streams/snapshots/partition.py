@@ -126,6 +126,11 @@ class Partition:
         return self._ledger.next_offset if self._ledger is not None else None
 
     @property
+    def ledger(self) -> Ledger | None:
+        """The heads and lives, while the partition is taken over. Any thread may ask."""
+        return self._ledger
+
+    @property
     def parked(self) -> bool:
         """Whether the partition is blocked, by an unreadable record or by deleted ones."""
         return self._ledger is not None and self._ledger.parked is not None
@@ -246,6 +251,7 @@ class Partition:
             self._writing.policies,
             committed.skips,
             committed.policies,
+            committed.lives,
         )
         self.phase = Phase.RUNNING
         self.committed_offset = committed.position.next_offset

@@ -21,6 +21,7 @@ from headwater.kafka.reader import ReaderPool, runs
 from headwater.kafka.writer import TransactionalWriter
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.deadletters import MESSAGE_BYTES
+from headwater.log.lives import LIFE_KEY
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
@@ -45,13 +46,14 @@ _RUNS = clients.SCANS | {
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
     """The content of an index partition: position, entries by agent id, the decisions to skip
-    records by offset, and agents' own settings for checkpoints.
+    records by offset, and agents' own settings for checkpoints and life entries.
     """
 
     position: Position
     entries: dict[bytes, bytes]
     skips: dict[int, Skip] = field(default_factory=dict)
     policies: dict[bytes, bytes] = field(default_factory=dict)
+    lives: dict[bytes, bytes] = field(default_factory=dict)
 
 
 def committed_in(index: dict[bytes, bytes]) -> Committed:
@@ -63,12 +65,17 @@ def committed_in(index: dict[bytes, bytes]) -> Committed:
         position=decode_position(position) if position else Position(),
         entries=index,
         skips={skip.offset: skip for skip in skips},
-        policies={
-            key.removeprefix(POLICY_KEY): value
-            for key, value in own.items()
-            if value and key.startswith(POLICY_KEY)
-        },
+        policies=_under(POLICY_KEY, own),
+        lives=_under(LIFE_KEY, own),
     )
+
+
+def _under(prefix: bytes, values: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    return {
+        k.removeprefix(prefix): value
+        for k, value in values.items()
+        if value and k.startswith(prefix)
+    }
 
 
 class SnapshotStore(Protocol):

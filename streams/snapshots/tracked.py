@@ -197,7 +197,8 @@ class Batch:
 
     ``events`` were processed, and ``refused`` of them not admitted; ``size_bytes`` is that of the
     others. ``skips`` are the digests of records that operators decided to skip. ``policies`` are
-    the agents' own settings for checkpoints that changed; empty ones were removed.
+    the agents' own settings for checkpoints that changed; empty ones were removed. ``lives``
+    are the life entries that changed.
     """
 
     start: int
@@ -209,3 +210,4 @@ class Batch:
     size_bytes: int
     skips: frozenset[bytes] = frozenset()
     policies: dict[bytes, bytes] = field(default_factory=dict)
+    lives: dict[bytes, bytes] = field(default_factory=dict)

@@ -412,8 +412,8 @@ _ALL = (
     Mutation(
         name="outcome-without-key",
         # A child that is repeated after its report sends it again.
-        module="headwater.client.lives",
-        replace={"key=key, sender": "sender"},
+        module="headwater.client.children",
+        replace={"key=report_key(agent_id), sender": "sender"},
         seeds=60,
         only=("children", "crashes", "pauses", "slow"),
     ),

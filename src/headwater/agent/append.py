@@ -17,7 +17,7 @@ from headwater.clock import wall_ms
 from headwater.errors import InDoubt
 from headwater.kafka.errors import to_headwater
 from headwater.log.chain import record_digest
-from headwater.log.fold import Admission, Head
+from headwater.log.fold import PATCHING, Admission, Head
 from headwater.log.records import Encoder, StateChange
 from headwater.recovery.followed import FollowedAgent
 from headwater.threads import current_caller
@@ -87,6 +87,8 @@ class Appender(FollowedAgent):
     def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> Pending:
         """Send a record that extends the head. After one of Headwater's errors it was not sent."""
         context = self._context
+        if self.head.deleted and kind in PATCHING:
+            context.inboxes.renew(self.head)
         patch = in_one_record(context, self._agent_id, patch, block=True)
         self._check_open()
         pending, value = self._encoder.extend(self.head, kind, patch, now_ms or wall_ms())

@@ -95,6 +95,8 @@ class Claimer:
         self._recovery = recovery
         self._lease = lease
         self.claims = claims
+        self.before_revival: Callable[[Head], None] = lambda _: None
+        """Called before a claim gives a deleted id a new life."""
 
     def doubt_leaders(self) -> None:
         """A record was acknowledged late or not at all: ask for the leaders before all else."""
@@ -220,8 +222,8 @@ class _Probe:
 
 class Takeover:
     """Claims agents as they become free. ``tracker``: one that the caller feeds; None: this reads
-    the heartbeats itself. ``objection`` says why an agent without an owner is not to be claimed; no
-    other claim can come between its answer and this one.
+    the heartbeats itself. ``objection`` says why an agent is not to be claimed; no other claim
+    can come between its answer and this one.
     """
 
     def __init__(
@@ -316,7 +318,7 @@ class Takeover:
             return AgentOwned(moved, head.epoch)
         if ours and not self._claimer.is_leftover(head):
             return owned_by(head, "another session has it")
-        if self._objection and not head.owned and (why := self._objection(head)):
+        if self._objection and (why := self._objection(head)):
             return AgentOwned(f"agent {head.agent_id!r} {why}", head.epoch)
         return None
 
@@ -364,6 +366,9 @@ class Takeover:
 
     def _claim(self, free: list[_Wanted]) -> Iterator[Taken]:
         """Claim all of these; an agent that another process claimed first stays wanted."""
+        for w in free:
+            if w.head.deleted:
+                self._claimer.before_revival(w.head)
         generation = self._lease.start()
         nonces = {w.who.agent_id: secrets.token_bytes(_NONCE_BYTES) for w in free}
         values: dict[str, bytes] = {}

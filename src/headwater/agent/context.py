@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -18,17 +18,18 @@ from headwater.config import Config
 from headwater.fleet.directory import AgentDirectory
 from headwater.recovery import Recovery
 from headwater.recovery.follower import Replica
-from headwater.state.life import StartRecord
 from headwater.state.model import Document
+from headwater.state.spawns import Spawn
 
 
 class Lives(Protocol):
     """What a session does to other agents."""
 
-    def start_child(
-        self, agent_id: str, start: StartRecord, task: Any, version: int | None
-    ) -> None:
-        """Start a child, with its task in the stored form, unless that was done."""
+    def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
+        """Start those that a parent's outbox had at ``version``, unless that was done."""
+
+    def has_version(self, agent_id: str, version: int) -> bool:
+        """Whether the id has not been deleted since it had this version."""
 
     def report(self, agent_id: str, document: Document, error: str = "") -> None:
         """Send a child's outcome to its parent, once; ``error`` if it has not finished."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
@@ -31,6 +32,7 @@ from headwater.log.inboxes import (
     InboxChange,
     InboxLimits,
     inbox_id,
+    may_be_successors,
     messages_of,
     predates,
 )
@@ -45,11 +47,18 @@ _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
 """Each time an inbox has grown by so much, its sender reads which messages were taken."""
 _BATCH_BYTES = 512 << 10
 
-_Outgoing = QueuedWrite[tuple[StoredMessage, InboxLimits | None]]
+
+class _Letter(NamedTuple):
+    message: StoredMessage
+    limits: InboxLimits | None
+    life: int | None
+
+
+_Outgoing = QueuedWrite[_Letter]
 _Outcomes = dict[_Outgoing, int | HeadwaterError]
 
 
-class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
+class InboxWriter(GroupCommit[_Letter]):
     """Writes to one inbox. Thread-safe: one caller at a time writes the messages of all that wait,
     in one record. If that caller is interrupted, the next one reads the record back.
     """
@@ -67,6 +76,8 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
         """Those that hold if the record that was sent is admitted."""
         self._creates = False
         """Whether that record creates the inbox."""
+        self._born: tuple[int, int] = -1, 0
+        """The ``step`` of an inbox, and the version of the deletion that came before its life."""
         self.used_s = time.monotonic()
         self.next_offset = 0
         """After the last message that this writer has acknowledged."""
@@ -78,9 +89,11 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
         """The size of the payloads that it keeps in memory."""
         return sum(len(each.payload) for each in self.messages)
 
-    def send(self, message: StoredMessage, limits: InboxLimits | None) -> int:
-        """Store a message, and return its id."""
-        message_id: int = self._write_all([(message, limits)])[0]
+    def send(
+        self, message: StoredMessage, limits: InboxLimits | None, life: int | None = None
+    ) -> int:
+        """Store a message, and return its id; see ``InboxStore.send``."""
+        message_id: int = self._write_all([_Letter(message, limits, life)])[0]
         return message_id
 
     def _choose(self, waiting: list[_Outgoing]) -> Sequence[_Outgoing]:
@@ -88,7 +101,7 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
             return list(self._outcomes)
         size_bytes = 0
         for count, each in enumerate(waiting[:MAX_BATCH]):
-            size_bytes += len(each.write[0].payload)
+            size_bytes += len(each.write.message.payload)
             if count and size_bytes > _BATCH_BYTES:
                 return waiting[:count]
         return waiting[:MAX_BATCH]
@@ -141,10 +154,26 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
         """The change, its outcomes, and whether taken messages should be removed first."""
         change = InboxChange(self._agent_id, self._inbox.agent, self._cursor)
         before = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
-        outcomes: _Outcomes = {each: change.add(*each.write) for each in batch}
+        outcomes: _Outcomes = {each: self._add(change, each.write) for each in batch}
         after = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
         is_full = any(isinstance(outcome, InboxFull) for outcome in outcomes.values())
         return change, outcomes, is_full or after != before
+
+    def _add(self, change: InboxChange, letter: _Letter) -> int | HeadwaterError:
+        if letter.life is not None and letter.life < self._born_version():
+            return AgentNotFound(f"agent {self._agent_id!r} was deleted")
+        return change.add(letter.message, letter.limits)
+
+    def _born_version(self) -> int:
+        """Read after the inbox, whose head a later life moves before it begins."""
+        inbox = self._inbox.agent
+        if not may_be_successors(inbox):
+            return 0
+        step = inbox.document["step"] if inbox.head.exists else -1
+        if step < 0 or step != self._born[0]:
+            last = self._context.recovery.deletions.last(self._agent_id)
+            self._born = step, 0 if last is None else last.version
+        return self._born[1]
 
     def _read_cursor(self) -> None:
         try:
@@ -196,7 +225,7 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
             except AgentNotFound:
                 if last := recovery.deletions.last(self._agent_id):
                     self._context.inboxes.delete(self._agent_id, last.version, erase=last.erases)
-        except HeadwaterError as error:  # the next agent of this id deletes it
+        except HeadwaterError as error:  # the compactor deletes it
             log.debug("agent %s: its new inbox was not checked: %s", self._agent_id, error)
 
     def delete(self, version: int, *, erase: bool) -> None:
@@ -207,6 +236,20 @@ class InboxWriter(GroupCommit[tuple[StoredMessage, InboxLimits | None]]):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
             self._append("DELETE", ERASES if erase else KEEPS)
+            if self._is_admitted():
+                return
+
+    def renew(self, version: int) -> None:
+        """Append a DELETE, unless a life after the agent's deletion at ``version`` has an inbox
+        already. Not thread-safe.
+        """
+        deadline_s = time.monotonic() + self._timeout_s
+        self._sync()
+        last = self._inbox.head.sequence and self._context.recovery.deletions.last(self._agent_id)
+        while not self._inbox.head.exists or predates(self._inbox.agent, version):
+            if time.monotonic() >= deadline_s:
+                raise self._timed_out()
+            self._append("DELETE", ERASES if last and last.erases else KEEPS)
             if self._is_admitted():
                 return
 

@@ -20,7 +20,8 @@ from headwater.agent.receiving import Notify, call_all
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge
-from headwater.log.inboxes import InboxLimits, inbox_id, predates, wake_of
+from headwater.log.fold import Head
+from headwater.log.inboxes import InboxLimits, has_key, inbox_id, is_inbox, predates, wake_of
 from headwater.log.records import IdLike, as_id
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
@@ -66,7 +67,7 @@ def _as_name(value: object, name: str) -> str:
 
 
 def delete_inherited_inbox(context: Context, found: Recovered) -> None:
-    """Before a deleted agent's id is used again: delete the inbox, if a crash has left it."""
+    """After a claim that may have revived an id: delete the inbox, if a crash has left it."""
     recovery, agent_id = context.recovery, found.agent_id
     if not found.version or found.agent.document["session_id"]:
         return
@@ -128,11 +129,22 @@ class Inboxes:
         key: IdLike | int | None = None,
         sender: IdLike = "",
         unlimited: bool = False,
+        life: int | None = None,
     ) -> int:
         """See :class:`InboxStore`."""
         message = new_message(self.context.recovery.types, payload, topic, key, sender, wall_ms())
         limits = None if unlimited else limits_for(self.context.config, agent_id, message)
-        return self._writer(agent_id).send(message, limits)
+        return self._writer(agent_id).send(message, limits, life)
+
+    def has_key(self, agent_id: str, key: str) -> bool:
+        """See :class:`InboxStore`."""
+        recovery = self.context.recovery
+        return has_key(recovery.look(inbox_id(agent_id, recovery.partitions)).agent.document, key)
+
+    def renew(self, deleted: Head) -> None:
+        """See :class:`InboxStore`."""
+        if not is_inbox(deleted.agent_id):
+            InboxWriter(self.context, self.barriers, deleted.agent_id).renew(deleted.version)
 
     def request(self, agent_id: str, request: StoredMessage) -> None:
         """See :class:`InboxStore`."""

@@ -26,7 +26,7 @@ def own(
     otherwise after ``timeout_s``. ``"steal"`` first asks the owner's node to release it.
 
     A claim revives a deleted agent. If it was deleted after the version ``seen``, this raises
-    :class:`AgentNotFound` instead.
+    :class:`AgentNotFound` instead, also if another agent has the id by now.
     """
 
     def refuse_deleted(head: Head) -> str:
@@ -49,11 +49,32 @@ def own(
         if taken.claim is None:
             assert taken.error is not None
             raise taken.error
-        return Session(context, who, taken.claim)
+        session = Session(context, who, taken.claim)
+        if seen is not None and session.version != seen:
+            _check_life(session, seen)
+        return session
     except BaseException:
         if tried := takeover.tried[agent_id]:
             context.claims.give_up(agent_id, tried, late=True)
         raise
+
+
+def _check_life(session: Session, seen: int) -> None:
+    last = session._context.recovery.deletions.last(session.agent_id)
+    if last is not None and last.version > seen:
+        undo_claim(session)
+        raise AgentNotFound(f"agent {session.agent_id!r} was deleted")
+
+
+def undo_claim(session: Session) -> None:
+    """End a session that has not written. If its claim has revived a deleted agent, whose owner's
+    DELETE came just before, delete that again.
+    """
+    last = session._context.recovery.deletions.last(session.agent_id)
+    if last is not None and last.sequence + 1 == session.recovered.head.sequence:
+        session._in_turn(session._write_deletion, last.erases)
+    else:
+        session.release()
 
 
 def release_or_log(session: Session | UnclaimedSession) -> None:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from headwater.errors import HeadwaterError
+from headwater.log.fold import Head
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.threads import in_session_thread, waker
 
@@ -65,8 +66,17 @@ class InboxStore(Protocol):
         key: str | None = None,
         sender: str = "",
         unlimited: bool = False,
+        life: int | None = None,
     ) -> int:
-        """Store a message, if ``unlimited`` even in a full inbox; returns its id."""
+        """Store a message, if ``unlimited`` even in a full inbox; returns its id. Raises
+        `AgentNotFound` if the agent was deleted after its version ``life``.
+        """
+
+    def has_key(self, agent_id: str, key: str) -> bool:
+        """Whether an inbox holds or remembers a message with this key."""
+
+    def renew(self, deleted: Head) -> None:
+        """Before an id is used again: delete its inbox, so that no stalled sender adds to it."""
 
     def request(self, agent_id: str, request: StoredMessage) -> None:
         """Store an ``InboxRequest``, even in a full inbox."""

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from headwater.agent.session import Session
+from headwater.agent.writing import WritingSession
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed
@@ -286,7 +287,7 @@ class StepCycle:
         self._idle = True
 
 
-def complete_step(session: Session) -> None:
+def complete_step(session: WritingSession) -> None:
     """Start the children that the agent spawned, and send its outcome to its parent."""
     session.flush()
     session._start_children()

@@ -32,6 +32,7 @@ from headwater.agent.claim import Claimant, owned_by, same_session
 from headwater.agent.context import Context
 from headwater.agent.inputs import InputGaps, TransactionInput
 from headwater.agent.notes import outside_record
+from headwater.agent.owning import releasing
 from headwater.agent.pending import Flight, Pending
 from headwater.agent.session import Session
 from headwater.agent.turns import Turn
@@ -105,6 +106,8 @@ class FreeAgent(SessionBase):
 
     def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
         """The record for a patch, which extends the agent's head."""
+        if self._head.deleted:
+            self._context.inboxes.renew(self._head)
         encoder = AttemptEncoder(self._context.lease, self._who)
         return encoder.extend(self._head, "CHANGE", patch, wall_ms())
 
@@ -152,6 +155,16 @@ class FreeAgent(SessionBase):
         """Take in the outcome of the record."""
         if committed:
             self._close_draft()
+
+    def _follow_up(self) -> None:
+        """After the commit: start its children. Raises nothing; the compactor completes the rest."""
+        try:
+            found = self._context.recovery.look(self.agent_id)
+        except HeadwaterError as error:
+            log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
+            return
+        with releasing(UnclaimedSession(self._context, self._who, found)) as session:
+            session._follow_up()
 
 
 Member = Session | FreeAgent
@@ -454,6 +467,12 @@ class Transaction:
             raise
         finally:
             self.abandon()
+        self._follow_up()
+
+    def _follow_up(self) -> None:
+        for member, _ in self._members.values():
+            if self.committed and member._has_follow_up:
+                member._follow_up()
 
     def _pack(self) -> Patches:
         patches = []
@@ -486,6 +505,7 @@ class Transaction:
         self.abandon()
         if self._deciding is not None:
             self._find_outcome(self._deciding)
+            self._follow_up()
         return bool(self.committed)
 
     def _find_outcome(self, name: str) -> bool:

@@ -32,10 +32,11 @@ from headwater.state.diff import diff
 from headwater.state.draft import StateView
 from headwater.state.inbox import WakeRequest, as_topics, note_failure
 from headwater.state.ledger import replace_ledger
-from headwater.state.life import OUTBOX, VERSIONS, StartRecord, needs_redelivery, note_started
+from headwater.state.life import needs_redelivery
 from headwater.state.model import AgentState, Document, document_of
 from headwater.state.patch import encode_patch
-from headwater.state.runtime import keep_runtime, runtime_of
+from headwater.state.runtime import keep_runtime
+from headwater.state.spawns import Spawn, cross_off, spawns_of
 from headwater.state.values import pack
 from headwater.threads import Caller, current_caller, in_session_thread
 from headwater.tracing import is_tracing, span
@@ -248,25 +249,21 @@ class WritingSession(SessionBase, ABC):
 
     def _start_children(self) -> None:
         """Start the children of the changes that count, and then take them out of the outbox."""
-        if not (outbox := self._in_turn(self._settled_outbox)):
+        version, spawns = self._in_turn(self._settled_outbox)
+        if not spawns:
             return
         crash_point("spawn.before_start")
-        for agent_id, (entry, task, version) in outbox.items():
-            start = StartRecord(**entry)._replace(parent=self.agent_id)
-            self._context.lives.start_child(agent_id, start, task, version)
+        self._context.lives.start_children(self.agent_id, version, spawns)
         crash_point("spawn.after_start")
         with self.change(level=EVENTUAL) as state:
-            for agent_id in outbox:
-                note_started(state._recorder, agent_id)
+            cross_off(state._recorder, spawns)
 
-    def _settled_outbox(self) -> dict[str, Any]:
+    def _settled_outbox(self) -> tuple[int, dict[str, Spawn]]:
         self._settle_all()
-        runtime = runtime_of(self._document)
-        outbox, versions = runtime.get(OUTBOX, {}), runtime.get(VERSIONS, {})
-        return {name: (*entry, versions.get(name)) for name, entry in outbox.items()}
+        return self.version, spawns_of(self._document)
 
     def _follow_up(self) -> None:
-        """Raises nothing, since the caller's change counts; the next change tries again."""
+        """Raises nothing, since the caller's change counts; the compactor completes the rest."""
         try:
             if self._is_marked:
                 self._in_turn(self._update_mark)
@@ -336,6 +333,11 @@ class WritingSession(SessionBase, ABC):
             return await in_session_thread(call, *args)
 
     # What differs with and without a claim; see also Changeable.
+
+    @property
+    @abstractmethod
+    def version(self) -> int:
+        """Version of the state."""
 
     @property
     @abstractmethod

@@ -1,26 +1,24 @@
 """Starts and stops hosted agents, with or without a running node.
 
-A start has three writes: the agent's first change, which decides between rival starts; its labels;
-and a route without a node, which nodes pick up. A repeated start makes those that are missing.
+The act of a start is the agent's first change, which decides between rival starts. Its labels, and a
+route without a node, which nodes pick up, are derived from that.
 """
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from hashlib import sha256
 from typing import Any
 
 from headwater.agent.claim import ask_for_release, same_session
 from headwater.agent.context import Context
-from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step
 from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.children import Children, ParentVersion
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentExists,
@@ -29,21 +27,22 @@ from headwater.errors import (
     ConfigError,
     Conflict,
     TerminalError,
-    TooLarge,
     Unprovable,
     describe,
 )
+from headwater.fleet.deriving import FAILED_REASON, route_without_node
 from headwater.fleet.records import Route, RouteStatus
+from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.recovery import Recovered
+from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import Message
 from headwater.state.life import (
     FRESH,
     NODES_VERSION,
-    REPORTED,
+    SPAWNED,
     START,
     STRICT,
-    AgentOutcome,
     StartRecord,
     needs_redelivery,
     outcome_of,
@@ -51,11 +50,9 @@ from headwater.state.life import (
     start_of,
 )
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of, set_runtime
-from headwater.state.types import Stored
+from headwater.state.runtime import set_runtime
+from headwater.state.spawns import Spawn
 from headwater.threads import check_cancelled
-
-log = logging.getLogger("headwater.client")
 
 _ASK_AGAIN_S = 2.0
 _WAKES_AT_ONCE = 16
@@ -68,6 +65,7 @@ class AgentLives:
         self._context = context
         self.state_versions: dict[str, int | None] = {}
         """Of the kinds that this process runs."""
+        self.children = Children(context, self.start)
 
     def start(
         self,
@@ -76,6 +74,8 @@ class AgentLives:
         task: Any,
         version: int | None = None,
         former: Collection[str] = (),
+        *,
+        parent_version: ParentVersion | None = None,
     ) -> bool:
         """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
         names.
@@ -84,7 +84,9 @@ class AgentLives:
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
         # Before the state, so that a route that says DONE is not newer than it.
         route = context.directory.route(agent_id)
-        created, document = self._create(agent_id, start, task, version, route)
+        created, head, document = self._create(
+            agent_id, start, task, version, route, parent_version
+        )
         crash_point("start.after_create")
         first = start_of(document)
         present = None if created else present_route(route, document)
@@ -96,37 +98,50 @@ class AgentLives:
             raise AgentExists(f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}")
         if outcome_of(document) is not None:
             return False
-        if present is None:
-            if (labels := (first or start).labels) or route is not None:
-                context.directory.set_labels(agent_id, labels)
-        elif start.parent is not None or not _is_resumable(present, first):
-            return False
-        crash_point("start.before_route")
-        epoch = max(route.epoch if route else 0, first.epoch if first else 0)
-        context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, epoch)
+        if first is not None and present is None and (created or head.epoch <= first.epoch):
+            self._derive_start(agent_id, first, route)
+        elif start.parent is None and (present is None or _is_resumable(present, first)):
+            context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
 
+    def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> None:
+        directory = self._context().directory
+        if start.labels or stale is not None:
+            directory.derive_labels(agent_id, start.labels)
+        crash_point("start.before_route")
+        epoch = max(stale.epoch if stale else 0, start.epoch)
+        route = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
+        directory.write(agent_id, {agent_id: route})
+
     def _create(
-        self, agent_id: str, start: StartRecord, task: Any, version: int | None, route: Route | None
-    ) -> tuple[bool, Document]:
+        self,
+        agent_id: str,
+        start: StartRecord,
+        task: Any,
+        version: int | None,
+        route: Route | None,
+        parent_version: ParentVersion | None,
+    ) -> tuple[bool, Head, Document]:
         """Write the start into a new agent, or into one that never ran on a node. Returns whether
-        this call did, and the state.
+        this call did, the head that it read, and the state.
         """
         context = self._context()
         while True:
             found = context.recovery.look(agent_id)
             head, document = found.head, found.agent.document
-            if head.exists and (route or start.parent or start_of(document)):
-                return False, document
+            if head.exists and (start.parent or start_of(document) or self.is_routed(found, route)):
+                return False, head, document
+            spawned = parent_version(found) if parent_version else None
             # A rival start that has come first meanwhile is found in the next round.
             with suppress(Conflict), releasing(self._open_for_start(found)) as session:
                 if start_of(session._document) is not None:
                     continue
                 try:
-                    self._write_start(session, start._replace(epoch=head.epoch), task, version)
+                    first = start._replace(epoch=max(head.epoch, session.epoch - 1))
+                    self._write_start(session, first, task, version, spawned)
                 except AgentOwned:
                     continue
-                return True, session._document
+                return True, head, session._document
 
     def _write_start(
         self,
@@ -134,6 +149,7 @@ class AgentLives:
         start: StartRecord,
         task: Any,
         version: int | None,
+        spawned: int | None = None,
     ) -> None:
         """A new state gets the kind's state version, or else the connection's."""
         if version == NODES_VERSION:
@@ -148,44 +164,63 @@ class AgentLives:
             if task is not None:
                 state.task = task
             set_runtime(state._recorder, START, start._asdict())
+            set_runtime(state._recorder, SPAWNED, spawned)
 
     def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
         context, who = self._context(), same_session(found)
         if found.head.owned:  # by a program, which may have died
             return own(context, who, "wait", _patience_s(found))
-        delete_inherited_inbox(context, found)
         return UnclaimedSession(context, who, found)
 
-    def start_child(
-        self, agent_id: str, start: StartRecord, task: Any, version: int | None
-    ) -> None:
-        """Start a child, with its task in the stored form; if it cannot exist, tell the parent."""
-        try:
-            self.start(agent_id, start, Stored(task), version)
-        except (AgentExists, TooLarge) as error:
-            self._send(agent_id, start, AgentOutcome(None, str(error)))
+    def has_version(self, agent_id: str, version: int) -> bool:
+        """See :class:`Lives`."""
+        last = self._context().recovery.deletions.last(agent_id)
+        return last is None or last.version <= version
+
+    def has_epoch(self, found: Recovered, epoch: int) -> bool:
+        """Whether a claim of this epoch was made in the agent's present life."""
+        start = start_of(found.agent.document)
+        if not found.head.exists or (start is not None and epoch > start.epoch):
+            return found.head.exists
+        last = self._context().recovery.deletions.last(found.agent_id)
+        return last is None or epoch > last.epoch
+
+    def is_routed(self, found: Recovered, route: Route | None) -> bool:
+        """Whether a route is that of the agent's present life."""
+        if route is None or not found.head.exists:
+            return False
+        if route.node_id and not route.epoch:  # from a backup of format 3
+            return True
+        start = start_of(found.agent.document)
+        if start is not None and not route.node_id and route.epoch == start.epoch:
+            return route.kind == start.kind and route.needs_node
+        return self.has_epoch(found, route.epoch)
+
+    def forget(self, agent_id: str, *, with_labels: bool = True) -> None:
+        """Remove from ``routes`` what a deleted agent has left, and nothing of its successor."""
+        context, directory = self._context(), self._context().directory
+        route, labels = directory.route(agent_id), with_labels and directory.labels(agent_id)
+        if with_labels:
+            directory.unmark_set_aside(agent_id)
+        if route is None and not labels:
+            return
+        if self.is_routed(context.recovery.look(agent_id), route):
+            return
+        if labels:
+            directory.derive_labels(agent_id, {})
+        directory.forget(agent_id)
+        # Those may have been the route and labels of a successor that has just been started.
+        document = context.recovery.look(agent_id).agent.document
+        if (start := start_of(document)) is not None and outcome_of(document) is None:
+            self._derive_start(agent_id, start, None)
+
+    def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
+        """See :class:`Lives`."""
+        self.children.start(parent, version, spawns)
 
     def report(self, agent_id: str, document: Document, error: str = "") -> None:
-        """Send a child's outcome to its parent, once; ``error`` if it has not finished."""
-        start = start_of(document)
-        if start is None or REPORTED in runtime_of(document):
-            return
-        try:
-            self._send(agent_id, start, outcome_of(document) or AgentOutcome(None, error))
-        except TooLarge as problem:
-            self._send(agent_id, start, AgentOutcome(None, f"its result was not sent: {problem}"))
-
-    def _send(self, agent_id: str, start: StartRecord, outcome: AgentOutcome) -> None:
-        if start.parent is None:
-            return
-        payload = Stored({"agent_id": agent_id, "value": outcome.value, "error": outcome.error})
-        key = f"child:{sha256(agent_id.encode()).hexdigest()[:32]}"
-        try:
-            self._context().inboxes.send(
-                start.parent, payload, topic=start.topic, key=key, sender=agent_id, unlimited=True
-            )
-        except AgentNotFound:
-            log.info("agent %s has ended after its parent was deleted", agent_id)
+        """See :class:`Lives`."""
+        self.children.report(agent_id, document, error)
 
     def wake_all(self, agent_ids: Sequence[str], *, missing_ok: bool = False) -> list[str]:
         """:meth:`wake` for several at once. A terminal error of one is raised after the others."""
@@ -245,47 +280,69 @@ class AgentLives:
     def stop(self, agent_id: str, timeout_s: float, reason: str = "") -> None:
         """See ``Client.stop``."""
         route = self._context().directory.route(agent_id)
-        if route is None:
+        if (
+            route is None
+            and start_of(self._context().recovery.look(agent_id).agent.document) is None
+        ):
             raise AgentNotFound(f"agent {agent_id!r} was never started")
-        if route.needs_node:
+        if route is None or route.needs_node:
             self.seize(agent_id, timeout_s, reason).release()
 
-    def seize(self, agent_id: str, timeout_s: float, reason: str = "") -> Session:
+    def seize(
+        self, agent_id: str, timeout_s: float, reason: str = "", seen: int | None = None
+    ) -> Session:
         """Own an agent, and see to it that no node claims it after this session. One that
-        raises :class:`Unprovable` is stopped, too.
+        raises :class:`Unprovable` is stopped, too. ``seen`` is as in :func:`own`.
         """
-        directory = self._context().directory
+        context, directory = self._context(), self._context().directory
         try:
-            session = self._steal(agent_id, timeout_s)
+            session = self._steal(agent_id, timeout_s, seen)
         except Unprovable:
             if (route := directory.route(agent_id)) is not None and route.needs_node:
-                directory.set_status(agent_id, route.kind, RouteStatus.STOPPED, route.epoch, reason)
-                ask_for_release(self._context().config, agent_id, route.node_id)
+                epoch = max(route.epoch, head_of(context.recovery, agent_id).epoch)
+                directory.set_status(agent_id, route.kind, RouteStatus.STOPPED, epoch, reason)
+                ask_for_release(context.config, agent_id, route.node_id)
             raise
         try:
-            route = directory.route(agent_id)
-            if route is not None and route.needs_node:
-                status = RouteStatus.STOPPED
-                if outcome_of(session._document) is not None:
-                    complete_step(session)
-                    status = RouteStatus.DONE
-                directory.set_status(agent_id, route.kind, status, session.epoch, reason)
+            self._stop_owned(session, reason)
         except BaseException:
             session.release_soon()
             raise
         return session
 
-    def _steal(self, agent_id: str, timeout_s: float) -> Session:
+    def _stop_owned(self, session: Session, reason: str) -> None:
+        directory, agent_id = self._context().directory, session.agent_id
+        route, start = directory.route(agent_id), start_of(session._document)
+        if not self.is_routed(session.recovered, route):
+            route = None  # it is late, or the topic was lost
+        if (named := route or start) is None or (route is not None and not route.needs_node):
+            return
+        if outcome_of(session._document) is None:
+            directory.set_status(agent_id, named.kind, RouteStatus.STOPPED, session.epoch, reason)
+            return
+        complete_step(session)
+        reason = done_reason(session._document) or reason
+        done = route_without_node(agent_id, named.kind, RouteStatus.DONE, session.epoch, reason)
+        directory.write(agent_id, {agent_id: done})
+
+    def _steal(self, agent_id: str, timeout_s: float, seen: int | None) -> Session:
         """Ask each owner in turn, since the agent may move meanwhile."""
         context, deadline_s = self._context(), time.monotonic() + timeout_s
         while True:
             found = context.recovery.recover(agent_id)
+            seen = found.version if seen is None else seen
             left_s = min(deadline_s - time.monotonic(), _patience_s(found))
             try:
-                return own(context, same_session(found), "steal", left_s, found.version)
+                return own(context, same_session(found), "steal", left_s, seen)
             except AgentOwned:
                 if time.monotonic() >= deadline_s:
                     raise
+
+
+def done_reason(document: Document) -> str:
+    """The reason in the route of an agent that has finished."""
+    outcome = outcome_of(document)
+    return "" if outcome is None or outcome.error is None else FAILED_REASON
 
 
 def _patience_s(found: Recovered) -> float:
@@ -296,8 +353,10 @@ def _patience_s(found: Recovered) -> float:
 def present_route(route: Route | None, document: Document) -> Route | None:
     """The route, unless it was left by a deleted agent with the same id."""
     start = start_of(document)
-    if route is None or start is None or route.pending:
+    if route is None or start is None:
         return route
+    if route.pending and route.epoch >= start.epoch:
+        return route if route.epoch > start.epoch or route.kind == start.kind else None
     return None if 0 < route.epoch <= start.epoch else route  # a restored route has epoch 0
 
 

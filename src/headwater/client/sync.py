@@ -130,7 +130,7 @@ class Client:
         self._claims = Claims(config, self.partitions, self._lease)
         self._lease.report = self._claims.report
         self._inboxes = Inboxes(lambda: self._context)
-        self._directory = AgentDirectory(config, self._recovery.scans)
+        self._directory = AgentDirectory(config, self._recovery.scans, self.partitions)
         self._lives = AgentLives(lambda: self._context)
         self._deleter = AgentDeleter(lambda: self._context)
         self._context: Context = Context(
@@ -148,6 +148,7 @@ class Client:
             delete=self._deleter.delete_owned,
             state_version=migrations.current if migrations is not None else None,
         )
+        self._context.claimer.before_revival = self._inboxes.renew
         self._writers = TransactionWriters(self._context)
         self._reads = Reads(self._context, migrations)
         self._repairer = Repairer(self._context)

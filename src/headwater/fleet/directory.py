@@ -1,33 +1,129 @@
-"""A client's access to the routes topic: where agents run, and their labels.
+"""A client's access to the routes topic, and the notes in the log from which that is derived.
 
-An agent's labels are a Route of their own (`LABELS`), so that every release can read the topic and
-every backup holds them.
+An agent's labels are a Route of their own (`LABELS`), so that every release can read the topic.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
+from confluent_kafka import Message
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import AuthenticationFailed
+from headwater.crash import crash_point
+from headwater.errors import AuthenticationFailed, HeadwaterError, Unavailable
+from headwater.fleet.deriving import DERIVED_HEADERS, labels_record, set_aside_record, status_note
+from headwater.fleet.deriving import route_without_node as route_without_node
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
-from headwater.kafka import clients
+from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.identity import topic_id
 from headwater.kafka.reader import ReaderPool
-from headwater.kafka.topics import connect_fleet, partition_counts
+from headwater.kafka.topics import connect_fleet, connect_topics
+from headwater.log.chain import partition_of
+from headwater.log.lives import LIFE_HEADER, LifeNote, encode_life
+from headwater.log.records import Kind, encode_outside
 
 _TOPIC = "routes"
 _STALE_S = 3600.0
 """A copy that is older is read from the beginning: brokers remove tombstones after a day."""
-_NO_LEASE_MS = 2**31 - 1
-"""Detectors of format 2 report a route's node as failed only after its lease."""
+_IDENTITY_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class _NoteRecord:
+    value: bytes
+
+    def encode(self) -> bytes:
+        return self.value
+
+
+@dataclass(frozen=True, slots=True)
+class NoteWriter:
+    """Appends life notes to ``events``, which has so many ``partitions``, for one process."""
+
+    partitions: int
+    node_id: str
+    incarnation: bytes = bytes(16)
+
+    def send(self, sender: Sender, agent_id: str, note: LifeNote) -> DeliveryReport:
+        """Send a note without waiting."""
+        value = encode_outside(
+            agent_id, Kind.BARRIER, b"",
+            node_id=self.node_id, incarnation=self.incarnation, created_at=note.at,
+        )  # fmt: skip
+        return sender.send(
+            "events", agent_id, _NoteRecord(value), headers=[(LIFE_HEADER, encode_life(note))],
+            partition=partition_of(agent_id.encode(), self.partitions),
+        )  # fmt: skip
+
+
+class RoutesTopic:
+    """Which topic of this name exists, as of some seconds ago. Thread-safe."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self._known: tuple[str | None, float] = None, -math.inf
+
+    def identity(self) -> str | None:
+        """Its id; None if there is none now."""
+        found, asked_s = self._known
+        now_s = suspended_clock()
+        if found is None or now_s - asked_s > _IDENTITY_S:
+            self._known = (found := topic_id(self.config, _TOPIC)), now_s
+        return found
+
+    def doubt(self) -> None:
+        """Ask again at the next call."""
+        self._known = None, -math.inf
+
+
+class RoutesCursor:
+    """A position in one partition of ``routes``. For one thread at a time."""
+
+    def __init__(self, topic: RoutesTopic, readers: ReaderPool, partition: int) -> None:
+        self._topic = topic
+        self._readers = readers
+        self._partition = partition
+        self._identity = topic.identity()
+        self._position = 0
+        self._read_s = suspended_clock()
+        self.is_doubted = False
+        """Whether the last read has shown that it is void."""
+
+    def is_void(self) -> bool:
+        """Whether to begin again with a new cursor: what this one has read may no longer hold."""
+        is_old = suspended_clock() - self._read_s > _STALE_S
+        return is_old or self._identity != self._topic.identity()
+
+    def read(self) -> Iterator[Message]:
+        """The records up to the end. It may be void afterwards."""
+        if self._identity is None:
+            return
+        began_s, name = suspended_clock(), self._topic.config.topic(_TOPIC)
+        try:
+            with self._readers.lend() as reader:
+                first, end = reader.range(name, self._partition)
+                if end < self._position:
+                    raise Unavailable(f"the leader of {name} lacks records; try again")
+                if (start := max(first, self._position)) < end:
+                    for _, messages, _ in reader.scan_many(name, {self._partition: (start, end)}):
+                        for message in messages:
+                            yield message
+                            self._position = (message.offset() or 0) + 1
+        except HeadwaterError:
+            self._topic.doubt()
+            if not self.is_void():
+                raise
+            self.is_doubted = True
+        else:
+            self._position, self._read_s = end, began_s
 
 
 @dataclass(slots=True)
@@ -49,20 +145,24 @@ class DirectoryTable:
 
 @dataclass(slots=True)
 class _PartitionCopy(DirectoryTable):
-    position: int = 0
+    cursor: RoutesCursor | None = None
     read_s: float = -math.inf
     lock: threading.RLock = field(default_factory=threading.RLock)
 
 
 class AgentDirectory:
-    """Routes and labels. Each call reads what was written since the last one. Thread-safe."""
+    """Routes and labels. Each call reads what was written since the last one. An act is noted in
+    the log first. Thread-safe.
+    """
 
-    def __init__(self, config: Config, readers: ReaderPool) -> None:
+    def __init__(self, config: Config, readers: ReaderPool, partitions: int = 0) -> None:
         self._config = config
         self._readers = readers
+        self._partitions = partitions
         self._copies = [_PartitionCopy() for _ in range(partitions_of(_TOPIC))]
-        self._exists = False
+        self._topic = RoutesTopic(config)
         self._sender: Sender | None = None
+        self._warm: set[tuple[str, str | None]] = set()
         self._lock = threading.Lock()
 
     def route(self, agent_id: str, max_age_s: float = 0.0) -> Route | None:
@@ -109,8 +209,7 @@ class AgentDirectory:
 
     def mark_set_aside(self, agent_id: str, kind: str) -> None:
         """List an agent for a message that is set aside."""
-        key = SET_ASIDE + agent_id
-        self._put(key, route_without_node(key, kind, RouteStatus.STOPPED, 0, "{}"))
+        self.write(agent_id, {SET_ASIDE + agent_id: set_aside_record(agent_id, kind)})
 
     def unmark_set_aside(self, agent_id: str) -> None:
         """Undo :meth:`mark_set_aside`."""
@@ -118,32 +217,61 @@ class AgentDirectory:
         with copy.lock:
             is_marked = agent_id in copy.routes.set_aside
         if is_marked:
-            self._put(key, None)
+            self.write(agent_id, {key: None})
 
     def set_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
         """Replace an agent's labels."""
         if labels != self.labels(agent_id):
-            key, text = LABELS + agent_id, msgspec.json.encode(labels).decode()
-            self._put(
-                key, route_without_node(key, "", RouteStatus.STOPPED, 0, text) if labels else None
-            )
+            record = labels_record(agent_id, labels)
+            note = LifeNote(at=record.updated_at if record else wall_ms(), labels=dict(labels))
+            self.write(agent_id, {LABELS + agent_id: record}, note)
+
+    def derive_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
+        """Repeat the labels that the log has."""
+        if labels != self.labels(agent_id):
+            self.write(agent_id, {LABELS + agent_id: labels_record(agent_id, labels)})
 
     def set_status(
         self, agent_id: str, kind: str, status: RouteStatus, epoch: int, reason: str = ""
     ) -> None:
-        """Write a route without a node. Any claim after ``epoch`` supersedes it."""
-        self._put(agent_id, route_without_node(agent_id, kind, status, epoch, reason))
+        """Say whether an agent should run, by a route without a node."""
+        self.set_route(route_without_node(agent_id, kind, status, epoch, reason))
+
+    def set_route(self, route: Route) -> None:
+        """:meth:`set_status` for any route."""
+        self.write(route.agent_id, {route.agent_id: route}, status_note(route))
 
     def forget(self, agent_id: str) -> None:
-        """Remove the route and the labels of a deleted agent."""
-        self.set_labels(agent_id, {})
+        """Remove the route of a deleted agent."""
         route = self.route(agent_id)
         try:
             if route is not None:
-                self._put(agent_id, None)
+                self.write(agent_id, {agent_id: None})
         except AuthenticationFailed:
             # Rights that predate start() suffice to delete: no node claims a deleted agent.
             if route is not None and not route.node_id:
+                raise
+
+    def write(self, agent_id: str, records: Mapping[str, Route | None], *notes: LifeNote) -> None:
+        """Write notes, and then the records of ``routes`` that repeat them. Without notes, the
+        records are derived from what the log has already.
+        """
+        if records and not self._has_topic():
+            connect_fleet(self._config)
+        if notes:
+            sender = self._sender_for("events", None)
+            self._partitions = self._partitions or connect_topics(self._config)
+            writer = NoteWriter(self._partitions, self._config.node_id)
+            sender.settle(*(writer.send(sender, agent_id, note) for note in notes))
+            crash_point("life.after_note")
+        if records:
+            sender = self._sender_for(_TOPIC, self._topic.identity())
+            headers = None if notes else DERIVED_HEADERS
+            try:
+                sent = [sender.send(_TOPIC, *each, headers=headers) for each in records.items()]
+                sender.settle(*sent)
+            except HeadwaterError:
+                self._topic.doubt()
                 raise
 
     def close(self) -> None:
@@ -151,59 +279,31 @@ class AgentDirectory:
         if self._sender is not None:
             self._sender.disconnect()
 
-    def _put(self, key: str, route: Route | None) -> None:
+    def _sender_for(self, topic: str, identity: str | None) -> Sender:
         with self._lock:
-            if self._sender is None:
-                if not self._has_topic():
-                    connect_fleet(self._config)
-                sender = Sender(self._config)
-                sender.warm(_TOPIC)
-                self._sender, self._exists = sender, True
-        self._sender.put(_TOPIC, key, route)
+            self._sender = self._sender or Sender(self._config)
+            if (topic, identity) not in self._warm:
+                self._sender.warm(topic)
+                self._warm.add((topic, identity))
+            return self._sender
 
     def _has_topic(self) -> bool:
-        if not self._exists:
-            config = self._config
-            self._exists |= config.topic(_TOPIC) in partition_counts(clients.admin(config), config)
-        return self._exists
+        return self._topic.identity() is not None
 
     def _read(self, partition: int, max_age_s: float = 0.0) -> _PartitionCopy:
         copy, since_s = self._copies[partition], suspended_clock() - max_age_s
         with copy.lock:
             now_s = suspended_clock()
             # Callers that waited for the lock share a read that began after their calls.
-            if copy.read_s > since_s or not self._has_topic():
-                return copy
-            if now_s - copy.read_s > _STALE_S:
-                copy.routes, copy.labels, copy.position = RouteTable(), {}, 0
-            self._read_to_end(partition, copy)
-            copy.read_s = now_s
-        return copy
-
-    def _read_to_end(self, partition: int, copy: _PartitionCopy) -> None:
-        topic = self._config.topic(_TOPIC)
-        with self._readers.lend() as reader:
-            first, end = reader.range(topic, partition)
-            if (start := max(first, copy.position)) >= end:
-                return
-            for _, messages, _ in reader.scan_many(topic, {partition: (start, end)}):
-                for message in messages:
+            while copy.read_s <= since_s:
+                if copy.cursor is None or copy.cursor.is_void():
+                    copy.routes, copy.labels = RouteTable(), {}
+                    copy.cursor = RoutesCursor(self._topic, self._readers, partition)
+                for message in copy.cursor.read():
                     route = decoded(Route, message)
                     if route is not None or message.value() is None:
                         copy.take((message.key() or b"").decode(errors="replace"), route)
-                    copy.position = (message.offset() or 0) + 1
-        copy.position = end
-
-
-def route_without_node(key: str, kind: str, status: RouteStatus, epoch: int, reason: str) -> Route:
-    """A route that any claim after ``epoch`` supersedes."""
-    return Route(
-        agent_id=key,
-        kind=kind,
-        node_id="",
-        epoch=epoch,
-        status=status,
-        reason=reason,
-        updated_at=wall_ms(),
-        lease_ms=_NO_LEASE_MS,
-    )
+                if not copy.cursor.is_doubted:
+                    copy.read_s = now_s
+                    break
+        return copy

@@ -22,6 +22,7 @@ from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.reader import Reader
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
+from headwater.kafka.writer import Headers
 from headwater.log.chain import partition_of
 
 log = logging.getLogger("headwater.fleet")
@@ -157,16 +158,24 @@ class Sender:
         self._producer = clients.LastingProducer(config, linger_ms=linger_ms)
 
     def send(
-        self, topic: str, key: str, record: Encodable | None, *, by: str = ""
+        self,
+        topic: str,
+        key: str,
+        record: Encodable | None,
+        *,
+        by: str = "",
+        headers: Headers = None,
+        partition: int | None = None,
     ) -> DeliveryReport:
         """Send a record, or a tombstone for None, without waiting. ``by`` selects the partition if
-        the key does not.
+        the key does not; a topic that is not the fleet's needs ``partition``.
         """
         sent = DeliveryReport(f"writing to {topic}")
         value = None if record is None else record.encode()
-        partition = partition_for(topic, by or key)
+        partition = partition_for(topic, by or key) if partition is None else partition
+        name, options = self._config.topic(topic), {"headers": headers} if headers else {}
         with mapped(sent.doing):
-            self._producer.produce(self._config.topic(topic), value, key.encode(), partition, sent)
+            self._producer.produce(name, value, key.encode(), partition, sent, **options)
         return sent
 
     def settle(self, *sents: DeliveryReport) -> None:

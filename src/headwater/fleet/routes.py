@@ -66,7 +66,7 @@ class RouteTable:
         else:
             self._routes[agent_id] = route
             self._by_node[route.node_id].add(agent_id)
-            if route.pending:
+            if route.needs_node and not route.node_id:
                 self._pending[agent_id] = route
         return route
 
@@ -113,6 +113,8 @@ class Routes(RouteTable):
         self._feed = Feed(config, "routes", via=via)
         self.outdated: list[str] = []
         """Agents of which an older route was read after a newer one."""
+        self.first: list[Route] = []
+        """The routes of the last read that had no predecessor."""
 
     @property
     def caught_up(self) -> bool:
@@ -132,10 +134,14 @@ class Routes(RouteTable):
         return self._take(self._feed.read(timeout_s))
 
     def _take(self, messages: Iterable[Message]) -> list[Route]:
-        changed = []
-        for route in filter(None, map(self.take_message, messages)):
+        changed, self.first = [], []
+        for message in messages:
+            known = self.get((message.key() or b"").decode(errors="replace"))
+            if (route := self.take_message(message)) is None:
+                continue
             if self.get(route.agent_id) is route:
                 changed.append(route)
+                self.first += [route] * (known is None)
             elif not route.agent_id.startswith(LABELS):
                 self.outdated.append(route.agent_id)
         return changed

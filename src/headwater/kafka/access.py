@@ -148,8 +148,9 @@ NODE = Role(
 COMPACTOR = Role(
     name="compactor",
     about="headwater compact, skip-record",
-    reads=(*_STATES, OUTCOMES),
-    writes=(SNAPSHOTS, INDEX, CHECKPOINTS, DEAD_LETTERS, COMMITS, AUDIT),
+    # It completes starts, reports and deletions as a client does.
+    reads=(*CLIENT.reads, OUTCOMES),
+    writes=(*CLIENT.writes, SNAPSHOTS, INDEX, CHECKPOINTS, COMMITS),
     group="compactor",
     transactions="compactor",
 )

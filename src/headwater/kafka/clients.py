@@ -179,15 +179,15 @@ class LastingProducer:
         self._stranded = stranded_check(config)
         self.client = self._make()
 
-    def produce(self, *args: Any) -> None:
+    def produce(self, *args: Any, **options: Any) -> None:
         """As that of librdkafka's producer."""
         client = self.client
         try:
-            client.produce(*args)
+            client.produce(*args, **options)
         except KafkaException as error:
             if not self.replace(client, error):
                 raise
-            self.produce(*args)
+            self.produce(*args, **options)
 
     def replace(self, client: Producer, error: KafkaException) -> bool:
         """Replace the client that raised this error, if it can send nothing more; whether that is

@@ -5,7 +5,8 @@
 ``step``     the agent's version when the inbox was created
 ``messages`` the fields of each `StoredMessage`, oldest first; senders remove taken ones
 ``data``     by the digest of a key, the id and time of the message that was sent with it
-``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``
+``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``;
+             ``reused``: True if the id had an inbox, or another life, before
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -13,7 +14,7 @@ Requests are not among the messages, where older releases would hand them to the
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
 from itertools import count, groupby, starmap
@@ -37,7 +38,7 @@ KEYS_KEEP_MS = 24 * 3_600_000
 MAX_KEYS = 10_000
 
 _KEY_PREFIX = INBOX_PREFIX.encode()
-_WAKE, _REDELIVER = "wake", "redeliver"
+_WAKE, _REDELIVER, _REUSED = "wake", "redeliver", "reused"
 
 
 class InboxRequest(StoredMessage):
@@ -88,6 +89,22 @@ def wake_of(inbox: Document) -> WakeRequest:
 def predates(inbox: Agent, version: int) -> bool:
     """Whether an inbox exists, and was created before this version of its agent."""
     return inbox.head.exists and bool(inbox.document["step"] < version)
+
+
+def may_be_successors(inbox: Agent) -> bool:
+    """Whether an inbox may belong to a later life of its id than the first."""
+    return inbox.head.deleted or _REUSED in inbox.document["metadata"]
+
+
+def has_key(inbox: Document, key: str) -> bool:
+    """Whether an inbox holds or remembers a message with this key."""
+    return _digest(key) in inbox["data"] or any(each.key == key for each in messages_of(inbox))
+
+
+def agent_of_inbox(ops: Iterable[Op]) -> str | None:
+    """The agent that an inbox's first patch names."""
+    names = (op[2] for op in ops if type(op) is tuple and op[:2] == (SET, ["task"]) and op[2:])
+    return next((name for name in names if type(name) is str), None)
 
 
 class InboxLimits(NamedTuple):
@@ -161,6 +178,7 @@ class InboxChange:
             fields = {"session_id": "inbox", "status": "inbox", "task": self._agent_id}
             ops += [(SET, (name,), value) for name, value in fields.items()]
             ops.append((SET, ("step",), agent_version))
+            ops += [(SET, ("metadata", _REUSED), True)] * self._inbox.head.deleted
         for message in self._added:
             ops.append((APPEND, ("messages",), list(message[:-1])))
             if message.key is not None:

@@ -15,6 +15,7 @@ import msgspec
 
 from headwater.errors import UndecodableRecord, Unprovable
 from headwater.log.fold import PATCHING, Admission, Head, admit, is_in_parts
+from headwater.log.lives import acts_in
 from headwater.log.records import NO_PATCH, StateChange, parse
 from headwater.state.patch import SET, decode_patch, encode_patch
 from headwater.wire.compression import LIMIT_BYTES
@@ -33,8 +34,8 @@ class LargePatch(msgspec.Struct, frozen=True, kw_only=True):
     """The reference that a record has in place of a patch in parts.
 
     ``parts`` are the offsets of the parts, in order; ``size`` (bytes) and ``digest`` (SHA-256) are
-    those of the whole patch. ``summary`` has its operations that set status or step, so that
-    checkpoint policies need not read the parts.
+    those of the whole patch. ``summary`` has its operations that set status or step, and its
+    acts, so that the compactor need not read the parts for checkpoint policies and lives.
     """
 
     parts: tuple[int, ...]
@@ -67,9 +68,11 @@ def encode_large(patch: bytes, offsets: Sequence[int]) -> bytes:
 
 
 def _summary(patch: bytes) -> bytes:
-    ops = [op for op in decode_patch(patch) if op[0] == SET and op[1] in _SUMMARY_FIELDS]
-    packed = encode_patch(ops)
-    return packed if len(packed) <= _SUMMARY_BYTES else _NO_OPERATIONS
+    ops = decode_patch(patch)
+    fields = [op for op in ops if op[0] == SET and op[1] in _SUMMARY_FIELDS]
+    acts = {op[1][-1]: op for op in acts_in(ops)}
+    fits = len(encode_patch(fields)) <= _SUMMARY_BYTES
+    return encode_patch([*(fields if fits else ()), *acts.values()])
 
 
 def decode_large(patch: bytes, offset: int) -> LargePatch | None:

@@ -16,9 +16,10 @@ from msgspec.structs import replace
 from headwater.errors import UndecodableRecord
 from headwater.log.fold import Head
 from headwater.state.inbox import CURSOR
-from headwater.state.life import OUTBOX, REPORTED, START
+from headwater.state.life import REPORTED, START
 from headwater.state.patch import REMOVE, SET, Op
 from headwater.state.runtime import NEXT, RUNTIME
+from headwater.state.spawns import OUTBOX
 
 LIFE_KEY = b"!life/"
 """Before an agent's id: the key of its entry in the index."""
@@ -28,7 +29,8 @@ RUNTIME_MARK = msgspec.msgpack.encode(RUNTIME)
 """A patch without these bytes has no act."""
 
 DONE, FAILED = "done", "failed"
-_RUNNING, _FINISHED = "RUNNING", "DONE"
+_RUNNING, _STOPPED, _QUARANTINED, _FINISHED = "RUNNING", "STOPPED", "QUARANTINED", "DONE"
+_STATUSES = (_RUNNING, "PAUSED", _STOPPED, _QUARANTINED, _FINISHED)
 _PATH = ["tool_contexts", RUNTIME]
 _NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR)
 
@@ -64,9 +66,12 @@ class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class DeletionNote(msgspec.Struct, frozen=True, kw_only=True):
-    """Deletes the agent that had ``version``, with its relatives. ``how`` is of `DELETIONS`."""
+    """Deletes an agent with its relatives, if it is still at this version and epoch. ``how`` is of
+    `DELETIONS`.
+    """
 
     version: int
+    epoch: int
     how: str
 
 
@@ -85,7 +90,8 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The present life of an id. It began after the deletion at ``born_version`` and
     ``born_epoch``. ``kind`` is empty unless nodes run it; ``status``, ``reason`` and ``epoch`` are
-    those of the last note. ``outcome`` is `DONE`, `FAILED` or empty. ``owed`` has values of `Duty`.
+    those of the last note. ``outcome`` is `DONE`, `FAILED` or empty. ``owed`` has values of `Duty`;
+    a deletion among them was noted in ``deletion_epoch``.
 
     ``status_at`` and ``labels_at`` are the latest times of such notes, counted or not. ``revision``
     rises with each duty, so that two entries are equal only if none was added in between.
@@ -105,6 +111,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     status_at: int = 0
     labels_at: int = 0
     owed: tuple[str, ...] = ()
+    deletion_epoch: int = 0
     revision: int = 0
 
     def owing(self, duty: str) -> LifeEntry:
@@ -154,37 +161,82 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         if not note.is_imported or note.at > life.labels_at:
             life = replace(life, labels=note.labels)
         life = replace(life, labels_at=max(life.labels_at, note.at))
-    if (status := note.status) is not None:
-        is_fenced = (
-            status.by_owner and status.epoch < head.epoch and incarnation != head.incarnation
-        )
-        is_late = status.epoch < life.epoch or (note.is_imported and note.at <= life.status_at)
-        if head.exists and life.has_epoch(status.epoch) and not (is_fenced or is_late):
-            fields = {"status": status.status, "reason": status.reason, "epoch": status.epoch}
-            life = replace(life, kind=status.kind, **fields)
+    if note.status is not None:
+        if _counts(life, note.status, head, incarnation) and (
+            not note.is_imported or note.at > life.status_at
+        ):
+            life = _with_status(life, note.status)
         life = replace(life, status_at=max(life.status_at, note.at))
+        if note.is_imported and not life.has_start:
+            life = life.owing(Duty.REVIEW)
     deletion = note.deletion
-    if deletion is not None and head.sequence and deletion.version >= life.born_version:
-        life = life.owing(deletion.how)
+    if deletion is not None and (deletion.version, deletion.epoch) == (head.version, head.epoch):
+        is_valid = head.exists and deletion.how in DELETIONS
+        life = replace(life.owing(deletion.how), deletion_epoch=head.epoch) if is_valid else life
     return life
 
 
-def after_deletion(life: LifeEntry, version: int, epoch: int, at: int) -> LifeEntry:
-    """The entry after a DELETE. It stays, so that late notes are known to be late."""
+def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -> bool:
+    if note.by_owner and note.epoch < head.epoch and incarnation != head.incarnation:
+        return False
+    is_current = head.exists and life.has_epoch(note.epoch) and note.epoch >= life.epoch
+    return is_current and note.status in _STATUSES and not (life.outcome and life.kind)
+
+
+def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
+    life = replace(life, kind=note.kind, status=note.status, reason=note.reason, epoch=note.epoch)
+    return life.owing(Duty.REPORT) if life.is_child and note.status == _QUARANTINED else life
+
+
+def after_deletion(
+    life: LifeEntry, version: int, epoch: int, at: int, *, erases: bool = True
+) -> LifeEntry:
+    """The entry after a DELETE. It stays, so that late notes are known to be late. An erasure is
+    still owed if a plain deletion has come first.
+    """
+    is_owed = Duty.ERASE in life.owed and not erases and life.has_epoch(life.deletion_epoch)
     return LifeEntry(
         born_version=version,
         born_epoch=epoch,
         status_at=max(at, life.status_at),
         labels_at=max(at, life.labels_at),
+        owed=(Duty.ERASE,) * is_owed,
+        deletion_epoch=life.deletion_epoch * is_owed,
         revision=life.revision + 1,
     )
 
 
-def after_patch(life: LifeEntry, ops: Iterable[Op], at: int) -> LifeEntry:
+def after_missed_deletion(life: LifeEntry, version: int, epoch: int, at: int) -> LifeEntry:
+    """The entry with the id's last deletion, which a compactor of format 3 may have passed over."""
+    if version <= life.born_version:
+        return life
+    if life.born_epoch >= epoch > 0 or life.epoch > epoch:  # a later start or note was seen
+        return replace(life, born_version=version, born_epoch=max(epoch, life.born_epoch))
+    labels = life.labels if life.labels_at > at else {}
+    return replace(after_deletion(life, version, epoch, at), labels=labels).owing(Duty.INBOX)
+
+
+def after_release(life: LifeEntry) -> LifeEntry:
+    """The status of a finished agent stays DONE when a restore removes the outcome: it then waits
+    for a start.
+    """
+    return replace(life, status=_FINISHED, reason="") if life.outcome and life.kind else life
+
+
+def after_restore(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
+    """The entry after a RESTORE. An agent whose deletion it undoes waits for a start, unless its
+    parent waits for it.
+    """
+    restored = after_patch(life, ops).owing(Duty.REVIEW)
+    is_undone = restored.kind and not life.kind and life.born_version and not restored.is_child
+    return replace(restored, status=_STOPPED) if is_undone else restored
+
+
+def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
     """The entry after an admitted patch."""
     for _, (*_, name), value in acts_in(ops):
         if name == START and value is not None:
-            life = _started(life, value, at)
+            life = _started(life, value)
         elif name == NEXT:
             life = _with_outcome(life, value)
         elif name == OUTBOX:
@@ -196,29 +248,27 @@ def after_patch(life: LifeEntry, ops: Iterable[Op], at: int) -> LifeEntry:
     return life
 
 
-def with_runtime(life: LifeEntry, runtime: Mapping[str, Any], at: int) -> LifeEntry:
+def with_runtime(life: LifeEntry, runtime: Mapping[str, Any]) -> LifeEntry:
     """The entry of an agent whose state has these runtime entries."""
-    return after_patch(life, [(SET, _PATH, runtime)], at)
+    return after_patch(life, [(SET, _PATH, runtime)])
 
 
-def _started(life: LifeEntry, start: Mapping[str, Any], at: int) -> LifeEntry:
+def _started(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
     if life.has_start:
         return life
     life = replace(life, has_start=True, is_child=start.get("parent") is not None)
     if life.kind:  # notes have come first, and say more
         return life
-    if start["labels"]:
-        life = replace(life, labels=start["labels"], labels_at=max(at, life.labels_at))
+    life = replace(life, labels=start["labels"] or life.labels)
     born_epoch = max(life.born_epoch, start.get("epoch", 0))
     return replace(life, kind=start["kind"], status=_RUNNING, born_epoch=born_epoch)
 
 
 def _with_outcome(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
-    """The status stays DONE when a restore removes the outcome: the agent waits for a start."""
-    if entry is None or "topics" in entry:
+    if entry is None:
         return replace(life, outcome="") if life.outcome else life
     outcome = DONE if entry.get("error") is None else FAILED
-    life = replace(life, outcome=outcome, status=_FINISHED if life.kind else "", reason="")
+    life = replace(life, outcome=outcome)
     return life.owing(Duty.REPORT) if life.is_child else life
 
 
@@ -228,9 +278,7 @@ def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
     """
     for op in ops:
         try:
-            found = [
-                (SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)
-            ]
+            found = [(SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)]
         except (TypeError, ValueError, LookupError, AttributeError):
             continue
         yield from found

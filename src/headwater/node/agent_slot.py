@@ -154,6 +154,7 @@ class AgentSlot:
         "claiming",
         "counted_version",
         "done",
+        "end_reason",
         "ending",
         "failed_steps",
         "failure",
@@ -164,6 +165,7 @@ class AgentSlot:
         "last_error",
         "next_claim_s",
         "next_step_s",
+        "noted",
         "pause_reason",
         "paused",
         "read_only",
@@ -189,6 +191,8 @@ class AgentSlot:
         """The session of the last run, if there is no newer one."""
         self.ending: RouteStatus | None = None
         """Its route's next status, if the agent is to be released as soon as that is possible."""
+        self.noted: RouteStatus | None = None
+        """The status that the agent's log has for its kind, as far as this node knows."""
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
         self.waiting = False
@@ -208,7 +212,7 @@ class AgentSlot:
         self.restarts = 0
         self.failed_steps = self.terminal_steps = 0
         """Steps in a row, since it was resumed, that failed; and that raised a terminal error."""
-        self.last_error = self.pause_reason = ""
+        self.last_error = self.pause_reason = self.end_reason = ""
         self.counted_version: int | None = None
 
     @property

@@ -38,6 +38,10 @@ class FleetFollower:
         self.start_requested = threading.Event()
         self.on_outdated: Callable[[str], None] = lambda _: None
         """Called with an agent of which an older route was written after a newer one."""
+        self.on_derived: Callable[[Route], None] = lambda _: None
+        """Called with each new route without a node."""
+        self.on_late: Callable[[str], None] = lambda _: None
+        """Called with an agent whose route by this process may have followed its deletion."""
 
     def follow_heartbeats(self, stop: threading.Event) -> None:
         """Read heartbeats until the event is set."""
@@ -62,8 +66,13 @@ class FleetFollower:
             self._routes = routes
             self.routes_read.set()
             while not stop.is_set():
-                if any(route.pending for route in routes.read(0.25)):
-                    self.start_requested.set()
+                for route in routes.read(0.25):
+                    if not route.node_id:
+                        self.on_derived(route)
+                        self.start_requested.set()
+                for route in routes.first:
+                    if route.incarnation == self._incarnation:
+                        self.on_late(route.agent_id)
                 while routes.outdated:
                     self.on_outdated(routes.outdated.pop())
         finally:

@@ -16,12 +16,15 @@ from types import MappingProxyType
 from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
+from headwater.agent.owning import undo_claim
 from headwater.agent.session import Session
 from headwater.client import Client
 from headwater.client.aio import AsyncSession
+from headwater.client.lives import done_reason
 from headwater.clock import suspended_clock
 from headwater.config.levels import EVENTUAL
 from headwater.errors import (
+    AgentNotFound,
     AgentOwned,
     EffectUnknown,
     Fenced,
@@ -38,10 +41,11 @@ from headwater.node.agent_slot import AgentRun, AgentSlot, needs_other_code
 from headwater.node.background import TaskPool
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
 from headwater.node.outbox import Outbox
+from headwater.node.routing import RouteChecks
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
-from headwater.state.life import BLOCKS, needs_redelivery, parent_of
+from headwater.state.life import BLOCKS, needs_redelivery, outcome_of, parent_of
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.text import clean_text, error_text
 
@@ -53,6 +57,7 @@ _LONGEST_WAIT_S = 0.3
 _POLL_S = 0.01
 _LONGEST_REASON = 600
 _MOST_BLOCKS = 3
+_STOP_GRACE_S = 5.0
 _BLOCKED = "it blocked the event loop, and its node had to restart"
 
 
@@ -106,6 +111,9 @@ class AgentHost:
         self.on_stolen: Callable[[str, int], None] = lambda *_: None
         self.known_route: Callable[[str], Route | None] = lambda _: None
         self.strained: Callable[[], bool] = lambda: False
+        self.routes = RouteChecks(
+            client, self.kinds_by_name, lambda name: self.known_route(name), tasks
+        )
         self._heartbeats = heartbeats
         self._tasks = tasks
         self.wakes = TaskPool(1)
@@ -217,7 +225,12 @@ class AgentHost:
     ) -> Iterator[ClaimResult]:
         if not slots:
             return
-        left = dict(slots)
+        left, heads = dict(slots), dict[str, Head]()
+
+        def objection(head: Head) -> str:
+            heads[head.agent_id] = head
+            return self.routes.objection(head)
+
         try:
             receivers = [name for name, slot in slots.items() if self._receives(slot)]
             _inboxes = self.client._inboxes.prefetch(receivers)  # they load during the claims
@@ -227,7 +240,7 @@ class AgentHost:
                 replicas=self.replicas(slots),
                 heartbeats=self._heartbeats,
                 ours=again,
-                objection=None if explicit else self._objection,
+                objection=None if explicit else objection,
                 owner=owner,
             )
             for number, each in enumerate(opened, 1):
@@ -235,6 +248,10 @@ class AgentHost:
                 if each.session is None:
                     assert each.error is not None
                     yield self._claim_failed(slot, each.error, again=again)
+                elif not (again or explicit) and (
+                    refusal := self._check_life(slot, each.session, heads, is_kept=bool(owner))
+                ):
+                    yield self._claim_failed(slot, refusal, again=False)
                 else:
                     if slot.paused and not again:
                         self.outbox.agent_still_paused(slot)
@@ -250,21 +267,34 @@ class AgentHost:
             for slot in left.values():  # the caller stopped iterating
                 self._claim_failed(slot, SessionClosed("the claim was cancelled"), again=again)
 
+    def check_route(self, agent_id: str) -> None:
+        """Remove a route that this node wrote after the agent had been deleted."""
+        if agent_id not in self.slots:
+            self.routes.remove_if_void(agent_id)
+
     def _receives(self, slot: AgentSlot) -> bool:
         return slot.kind.is_async or slot.kind.name in self._receiving
 
-    def _objection(self, head: Head) -> str:
-        """Why not to claim an agent without an owner. A program that stops an agent claims it, and
-        writes the route before it releases it.
+    def _check_life(
+        self, slot: AgentSlot, session: Session, heads: Mapping[str, Head], *, is_kept: bool
+    ) -> HeadwaterError | None:
+        """Give up a claim that no route of the agent's present life asks for. One that ``is_kept``
+        for the process that owned it needs none: a program may name a kind.
         """
-        if head.deleted:
-            return "was deleted"
-        if not head.epoch:
-            return ""
-        route = self.known_route(head.agent_id)
-        if route is None or route.epoch < head.epoch or not route.needs_node:
-            route = self.client._directory.route(head.agent_id)
-        return "was stopped" if route and not (route.node_id or route.needs_node) else ""
+        found, before = session.recovered, heads.get(slot.agent_id)
+        try:
+            route = self.routes.route_for(found, slot.kind, before)
+            if route is not None:
+                slot.noted = route.status if route.kind == slot.kind.name else None
+                return None
+            if is_kept and self.client._lives.has_epoch(found, session.epoch - 1):
+                return None
+            undo_claim(session)
+        except HeadwaterError as error:
+            session.release_soon()
+            return error
+        self.routes.remove_if_void(slot.agent_id)
+        return AgentNotFound(f"agent {slot.agent_id!r} was deleted, or is no longer started")
 
     def _back_off_under_load(self) -> None:
         """Wait for a moment if heartbeats are slow: starting many agents at once could cost the
@@ -349,7 +379,7 @@ class AgentHost:
             self.remove(slot)
             slot.claim_failed()
             if slot.ending is not None:  # its release had arrived
-                self.outbox.route(slot, slot.ending, slot.pause_reason)
+                self.outbox.route(slot, slot.ending, slot.end_reason)
             elif again and not self.draining:
                 self._tasks.submit(lambda: self.on_lost(slot))
         return ClaimResult(
@@ -388,9 +418,10 @@ class AgentHost:
                     raise Unavailable(f"agent {slot.agent_id!r} is being claimed; try again")
                 self.remove(slot)  # if the claim succeeds, it is released at once
                 return
+            publish = None if status is None else self.outbox.ending(slot, status, reason)
             self._release(slot)
-            if status is not None:
-                self.outbox.route(slot, status, reason)
+            if publish is not None:
+                publish()
             self.remove(slot)
 
     def _release(self, slot: AgentSlot) -> None:
@@ -554,12 +585,32 @@ class AgentHost:
             status = RouteStatus.PAUSED if slot.paused else RouteStatus.RUNNING
             self.outbox.route(slot, status, slot.pause_reason)
 
+    def follow_route(self, route: Route) -> None:
+        """Do as a route without a node says, if the node has the agent: an act is in its log, whose
+        caller did not reach this node.
+        """
+        slot = self.slots.get(route.agent_id)
+        if slot is None or slot.claiming or slot.ending is not None or route.epoch < slot.epoch:
+            return
+        if not route.needs_node:
+            self._tasks.submit(partial(self.release, slot, _STOP_GRACE_S, None, route.reason))
+            return
+        if (paused := route.status is RouteStatus.PAUSED) != slot.paused:
+            slot.set_mode(paused=paused, reason=route.reason)
+            self.schedule(slot)
+        slot.noted = route.status if route.kind == slot.kind.name else None
+        self.publish_route(route.agent_id)
+
     def _release_soon(self, slot: AgentSlot, status: RouteStatus) -> None:
         """Release an agent that takes no more steps here; again after each claim, until the log has
         it.
         """
         slot.ending = status
-        self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.pause_reason))
+        session = slot.run.session if slot.run is not None else slot.abandoned
+        slot.end_reason = slot.pause_reason
+        if status is RouteStatus.DONE and session is not None and outcome_of(session._document):
+            slot.noted, slot.end_reason = status, done_reason(session._document)
+        self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.end_reason))
 
     def _restart_or_pause(self, slot: AgentSlot, error: str, *, terminal: bool) -> None:
         """After a failed step: pause an agent that has no attempts left. The node keeps it."""

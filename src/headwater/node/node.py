@@ -101,7 +101,7 @@ class Node:
         self.client = Client(config, follow_index=True, types=types)
         self.lease = self.client.lease
         self._sender = Sender(config, linger_ms=_LINGER_MS)
-        self.outbox = Outbox(self._sender, self.lease)
+        self.outbox = Outbox(self._sender, self.lease, self.client.partitions)
         self.tasks = TaskPool()
         self.fleet = FleetFollower(config, self.lease.incarnation)
         self.host = AgentHost(
@@ -133,6 +133,8 @@ class Node:
         self.host.replicas = self.replicas.take
         self.host.on_lost = self.orphans.claim_lost
         self.fleet.on_outdated = self.host.publish_route
+        self.fleet.on_derived = self.host.follow_route
+        self.fleet.on_late = self.host.check_route
         self.host.strained = lambda: self.lease.strained
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
         self.meter = ResourceMeter(settings.data_dir)

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
 from headwater.errors import HeadwaterError
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
-from headwater.fleet.directory import route_without_node
+from headwater.fleet.deriving import DERIVED_HEADERS, route_without_node, status_note
+from headwater.fleet.directory import NoteWriter
 from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
@@ -23,6 +27,9 @@ from headwater.state.ledger import RecordedEffect
 log = logging.getLogger("headwater.node")
 
 _MOST = 10_000
+_ORDERED = ("events", "routes")
+
+_Send = Callable[[], DeliveryReport]
 
 
 class Outbox:
@@ -30,18 +37,53 @@ class Outbox:
     is complete after an outage of the brokers.
     """
 
-    def __init__(self, sender: Sender, lease: Lease) -> None:
+    def __init__(self, sender: Sender, lease: Lease, partitions: int = 1) -> None:
+        self._notes = NoteWriter(partitions, lease.node_id, lease.incarnation)
         self._sender = sender
         self._node_id = lease.node_id
         self._incarnation = lease.incarnation
         self._lease_ms = lease.lease_ms
-        self._in_flight: deque[tuple[DeliveryReport, str, str, Any, str]] = deque(maxlen=_MOST)
-        self._routes: dict[str, Route] = {}
+        self._in_flight: deque[tuple[DeliveryReport, str, str, _Send]] = deque(maxlen=_MOST)
+        self._newest: dict[tuple[str, str], _Send] = {}
+        """By topic and agent, the last note or route in flight: an older one must not follow it."""
         self.address = ""
 
     def route(self, slot: AgentSlot, status: RouteStatus, reason: str = "") -> None:
-        """Publish an agent's route to this node."""
-        route = Route(
+        """Publish an agent's route to this node, with a note if its log has another status. A pause
+        is noted in each epoch, since the note of an earlier one may have been void.
+        """
+        route = self._route_of(slot, status, reason)
+        is_act = status is not slot.noted or status is RouteStatus.PAUSED
+        if is_act:
+            self._note(slot, route)
+        self._publish(route, is_act=is_act)
+
+    def ending(self, slot: AgentSlot, status: RouteStatus, reason: str) -> Callable[[], None]:
+        """Before a release: note the agent's status, while no other process can claim it. Returns
+        the function that publishes its route afterwards.
+        """
+        if status is slot.noted:
+            return partial(self.route, slot, status, reason)
+        route = self._route_of(slot, status, reason)
+        try:
+            self._sender.settle(*filter(None, [self._note(slot, route)]))
+        except HeadwaterError as error:  # the compactor takes it from the route
+            log.warning("agent %s: its status may not be in its log: %s", slot.agent_id, error)
+            route = replace(route, updated_at=route.updated_at + 1)
+        return lambda: self._publish(replace(route, epoch=slot.epoch), is_act=True)
+
+    def _note(self, slot: AgentSlot, route: Route) -> DeliveryReport | None:
+        slot.noted, note = route.status, status_note(route, by_owner=True)
+        send = partial(self._notes.send, self._sender, slot.agent_id, note)
+        return self._dispatch("events", slot.agent_id, send)
+
+    def _publish(self, route: Route, *, is_act: bool = False) -> None:
+        key, headers = route.agent_id, None if is_act else DERIVED_HEADERS
+        send = partial(self._sender.send, "routes", key, route, headers=headers)
+        self._dispatch("routes", key, send)
+
+    def _route_of(self, slot: AgentSlot, status: RouteStatus, reason: str) -> Route:
+        return Route(
             agent_id=slot.agent_id,
             kind=slot.kind.name,
             node_id=self._node_id,
@@ -53,8 +95,6 @@ class Outbox:
             updated_at=wall_ms(),
             lease_ms=self._lease_ms,
         )
-        self._routes[slot.agent_id] = route
-        self._send("routes", slot.agent_id, route)
 
     def leave_to_newer(self, slot: AgentSlot, epoch: int, state_version: int) -> str:
         """Publish a route without a node for an agent whose state is too new; returns why."""
@@ -65,8 +105,9 @@ class Outbox:
         route = route_without_node(
             slot.agent_id, slot.kind.name, RouteStatus.RUNNING, epoch, reason
         )
-        self._routes[slot.agent_id] = route
-        self._send("routes", slot.agent_id, route)
+        if is_act := slot.noted is not RouteStatus.RUNNING:
+            self._note(slot, route)
+        self._publish(route, is_act=is_act)
         return reason
 
     def reply(self, reply: CommandReply) -> None:
@@ -151,16 +192,16 @@ class Outbox:
         self._sender.poll()
         for _ in range(len(self._in_flight)):
             entry = self._in_flight.popleft()
-            sent, topic, key, record, by = entry
+            sent, topic, key, send = entry
+            is_newest = self._newest.get((topic, key)) is send
             if not sent.done:
                 self._in_flight.append(entry)
             elif sent.error is not None:
                 log.warning("writing to %s failed, will be retried: %s", topic, sent.error)
-                # An older route must not follow a newer one of the same agent.
-                if topic != "routes" or self._routes.get(key) is record:
-                    self._send(topic, key, record, by=by)
-            elif topic == "routes" and self._routes.get(key) is record:
-                del self._routes[key]
+                if is_newest or topic not in _ORDERED:
+                    self._dispatch(topic, key, send)
+            elif is_newest:
+                del self._newest[topic, key]
 
     def flush(self) -> bool:
         """Wait until all records are acknowledged; whether they were in time."""
@@ -172,11 +213,17 @@ class Outbox:
         return True
 
     def _send(self, topic: str, key: str, record: Any, *, by: str = "") -> None:
+        self._dispatch(topic, key, partial(self._sender.send, topic, key, record, by=by))
+
+    def _dispatch(self, topic: str, key: str, send: _Send) -> DeliveryReport | None:
+        if topic in _ORDERED:
+            self._newest[topic, key] = send
         try:
-            sent = self._sender.send(topic, key, record, by=by)
+            sent = send()
         except (HeadwaterError, BufferError) as error:
             log.warning(
                 "a record for %s was dropped: %s", topic, str(error) or "the buffer is full"
             )
-            return
-        self._in_flight.append((sent, topic, key, record, by))
+            return None
+        self._in_flight.append((sent, topic, key, send))
+        return sent

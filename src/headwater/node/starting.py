@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from headwater.clock import back_off, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.placement import starting_node
-from headwater.fleet.records import NodeMode, Route
+from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.recovery import Recovered
@@ -87,7 +87,10 @@ class PendingStarts:
         for agent_id in kinds.keys() & host.slots.keys():
             host.publish_route(agent_id)
             del kinds[agent_id]
-        for result in host.claim(kinds, _CLAIM_S, reason="it was started", routed_first=True):
+        routes = (each.route for each in chosen)
+        paused = {r.agent_id: r.reason for r in routes if r.status is RouteStatus.PAUSED}
+        why = "it was started"
+        for result in host.claim(kinds, _CLAIM_S, paused=paused, reason=why, routed_first=True):
             if result.error:
                 log.info("agent %s was not started here: %s", result.agent_id, result.error)
         for each in chosen:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from headwater.errors import ChangeRejected, ConfigError, describe
 from headwater.state.model import Document
 from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runtime
+from headwater.state.spawns import REPORT_PREFIX, cross_off
 from headwater.state.types import Types
 from headwater.state.values import unpack
 
@@ -173,6 +174,7 @@ class Inbox:
         if messages:
             cursor.advance(stored, [each.id for each in messages])
             cursor.store(draft)
+            cross_off(draft, (m.sender for m in found if (m.key or "").startswith(REPORT_PREFIX)))
             counted = {each.id: each.attempts for each in messages if not each.set_aside}
             draft.taken = (draft.taken or {}) | counted
         return messages

@@ -6,6 +6,7 @@ next       `StoredWait` or `AgentOutcome`: what follows its last step
 children   the kind of each child, by id
 outbox     the children that may not have been started yet: their start and task, by id
 versions   the state version of those among them that have one, by id
+spawned    of a child: a version of its parent, which names the life that gets the outcome
 reported   True once the parent has the outcome
 fresh      the version of the start, if that left the state version to the node
 strict     True once a kind with upgrades has had it: no kind ignores its state version
@@ -31,9 +32,11 @@ from headwater.state.runtime import (
     runtime_of,
     set_runtime,
 )
+from headwater.state.spawns import OUTBOX as OUTBOX
+from headwater.state.spawns import VERSIONS
 
-START, CHILDREN, OUTBOX, REPORTED = "start", "children", "outbox", "reported"
-VERSIONS, FRESH, STRICT, BLOCKS = "versions", "fresh", "strict", "blocks"
+START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
+FRESH, STRICT, BLOCKS = "fresh", "strict", "blocks"
 
 NODES_VERSION = 0
 """As the state version of a new agent: that of the node that takes its first step."""
@@ -232,13 +235,6 @@ def add_child(
                 set_runtime(draft, name, {})
             _entries(draft)[name][agent_id] = value
     return agent_id
-
-
-def note_started(draft: RuntimeDraft, agent_id: str) -> None:
-    """Remove a child from the outbox."""
-    for name in (OUTBOX, VERSIONS):
-        if agent_id in runtime_of(draft.document).get(name, ()):
-            del _entries(draft)[name][agent_id]
 
 
 def _entries(draft: RuntimeDraft) -> Any:

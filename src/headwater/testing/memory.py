@@ -16,11 +16,12 @@ from headwater.agent.operations import OperationRecorder
 from headwater.agent.pending import Pending
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
+from headwater.client.children import ParentVersion
 from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
 from headwater.log.fold import Agent, Head, apply_all, fold, new_agent
-from headwater.log.inboxes import InboxChange, InboxLimits, messages_of, wake_of
+from headwater.log.inboxes import InboxChange, InboxLimits, has_key, messages_of, wake_of
 from headwater.log.large import joined
 from headwater.log.records import READERS, StateChange, parse
 from headwater.recovery import Recovered
@@ -289,6 +290,10 @@ class _MemoryLives(AgentLives):
     def mark_set_aside(self, agent_id: str, document: Document) -> None:
         """There are no alerts."""
 
+    def has_version(self, agent_id: str, version: int) -> bool:
+        """No process stalls."""
+        return True
+
     def start(
         self,
         agent_id: str,
@@ -296,6 +301,8 @@ class _MemoryLives(AgentLives):
         task: Any,
         version: int | None = None,
         former: Collection[str] = (),
+        *,
+        parent_version: ParentVersion | None = None,
     ) -> bool:
         process, cluster = self._process, self._process.cluster
         process.reach(f"before agent {agent_id!r} is started")
@@ -306,7 +313,8 @@ class _MemoryLives(AgentLives):
         if first is not None and first.kind not in (start.kind, *former):
             raise AgentExists(f"agent {agent_id!r} is of kind {first.kind!r}, not {start.kind!r}")
         if first is None:
-            self._write_start(MemoryProcess(cluster).open(agent_id), start, task, version)
+            spawned = parent_version(found) if parent_version else None
+            self._write_start(MemoryProcess(cluster).open(agent_id), start, task, version, spawned)
             if found.head.deleted:
                 cluster.inboxes.pop(agent_id, None)
         process.reach(f"after agent {agent_id!r} is started")
@@ -332,11 +340,19 @@ class _MemoryInboxes:
         key: str | None = None,
         sender: str = "",
         unlimited: bool = False,
+        life: int | None = None,
     ) -> int:
         cluster = self._cluster
         message = new_message(cluster.types, payload, topic, key, sender, cluster.now_ms)
         limits = None if unlimited else limits_for(cluster.config, agent_id, message)
         return self._add(agent_id, message, limits)
+
+    def has_key(self, agent_id: str, key: str) -> bool:
+        inbox = self._cluster.inboxes.get(agent_id)
+        return inbox is not None and has_key(inbox.document, key)
+
+    def renew(self, deleted: Head) -> None:
+        self._cluster.inboxes.pop(deleted.agent_id, None)
 
     def request(self, agent_id: str, request: StoredMessage) -> None:
         self._add(agent_id, request, None)

@@ -75,6 +75,19 @@ class AdminClient(Client):
 
         return {name: request(name) for name in topics}
 
+    def describe_topics(
+        self, topics: Any, request_timeout: float = _TIMEOUT_S, **_: Any
+    ) -> dict[str, Future[Any]]:
+        def describe(name: str) -> Any:
+            if name not in self.cluster.topics:
+                return KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
+            return SimpleNamespace(topic_id=self.cluster.topic_ids[name])
+
+        def request(name: str) -> Future[Any]:
+            return self._future(lambda: self._request(lambda: describe(name), request_timeout))
+
+        return {name: request(name) for name in topics.topic_names}
+
     def describe_configs(
         self, resources: Iterable[Any], request_timeout: float = _TIMEOUT_S, **_: Any
     ) -> dict[Any, Future[Any]]:

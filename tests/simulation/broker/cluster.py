@@ -86,6 +86,7 @@ class Cluster:
         self.calm = True
         """Whether all brokers answer each other."""
         self.topics: dict[str, list[Partition]] = {}
+        self.topic_ids: dict[str, int] = {}
         self.transactions: dict[str, Transaction] = {}
         self.groups: dict[str, Group] = {}
         self.clients: list[Client] = []
@@ -112,6 +113,7 @@ class Cluster:
         """Make a topic."""
         nodes = [*self.brokers, *self.brokers]
         known_at = {node: kernel.sim.now + self.latency() for node in self.brokers}
+        self.topic_ids[name] = self.topic_ids.get(name, 0) + 1
         self.topics[name] = [
             Partition(self, name, n, nodes[n % 3 : n % 3 + replication], settings, known_at)
             for n in range(partitions)

@@ -93,7 +93,7 @@ def client() -> FakeClient:
 def host(client: FakeClient) -> Iterator[AgentHost]:
     outbox: Any = SimpleNamespace(
         route=lambda *_: None, agent_restarted=lambda *_: None, agent_paused=lambda *_: None,
-        effects_unknown=lambda *_: None,
+        effects_unknown=lambda *_: None, ending=lambda *_: lambda: None,
     )  # fmt: skip
     tasks: Any = SimpleNamespace(submit=lambda _: None)
     kind = kind_of(Worker)

@@ -1,0 +1,122 @@
+"""Starts an agent's children, and sends their outcomes to it. Any number of processes may do both
+at once: each child runs once, and its parent gets one report.
+
+A child is created by compare-and-set on its own chain. If that has a past, the spawn may have been
+done, and the child deleted since. But a child reports before its DELETE, and the change that takes
+a report crosses the spawn off. So the parent's inbox and then its state tell.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Protocol
+
+from headwater.agent.context import Context
+from headwater.errors import AgentExists, AgentNotFound, TooLarge
+from headwater.recovery import Recovered
+from headwater.state.life import (
+    REPORTED,
+    SPAWNED,
+    AgentOutcome,
+    StartRecord,
+    outcome_of,
+    start_of,
+)
+from headwater.state.model import Document
+from headwater.state.runtime import runtime_of
+from headwater.state.spawns import Spawn, report_key, spawns_of
+from headwater.state.types import Stored
+
+log = logging.getLogger("headwater.client")
+
+ParentVersion = Callable[[Recovered], int]
+"""Given the child as it was read, a version of its parent's life. Raises `AgentNotFound` if the
+spawn is done, or void.
+"""
+
+
+class StartChild(Protocol):
+    """``AgentLives.start``."""
+
+    def __call__(
+        self,
+        agent_id: str,
+        start: StartRecord,
+        task: Stored,
+        version: int | None,
+        *,
+        parent_version: ParentVersion,
+    ) -> bool:
+        """Start an agent."""
+
+
+class Children:
+    """Spawns and reports for one client. Thread-safe."""
+
+    def __init__(self, context: Callable[[], Context], start: StartChild) -> None:
+        self._context = context
+        self._start = start
+
+    def complete(self, found: Recovered) -> None:
+        """Start the children in an agent's outbox, and report its outcome. Changes no state."""
+        document = found.agent.document
+        self.start(found.agent_id, found.version, spawns_of(document))
+        if outcome_of(document) is not None:
+            self.report(found.agent_id, document)
+
+    def start(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
+        """Start the children that a parent's outbox had at ``version``. If one cannot exist, the
+        parent gets that as its report.
+        """
+        for agent_id, spawn in spawns.items():
+            start = StartRecord(**spawn.start)._replace(parent=parent)
+            check = partial(self._parent_version, parent, version)
+            try:
+                self._start(
+                    agent_id, start, Stored(spawn.task), spawn.version, parent_version=check
+                )
+            except AgentNotFound as error:
+                log.debug("agent %s is not started again: %s", agent_id, error)
+            except (AgentExists, TooLarge) as error:
+                self.send_report(agent_id, start, AgentOutcome(None, str(error)), version)
+
+    def _parent_version(self, parent: str, version: int, child: Recovered) -> int:
+        if not child.head.sequence:
+            return version
+        context, agent_id = self._context(), child.agent_id
+        if context.inboxes.has_key(parent, report_key(agent_id)):
+            raise AgentNotFound(f"agent {agent_id!r} has reported to its parent")
+        found = context.recovery.look(parent)
+        if agent_id not in spawns_of(found.agent.document):
+            raise AgentNotFound(f"agent {agent_id!r} is no longer in its parent's outbox")
+        if found.version != version and not context.lives.has_version(parent, version):
+            raise AgentNotFound(f"the parent of agent {agent_id!r} was deleted")
+        return version
+
+    def report(self, agent_id: str, document: Document, error: str = "") -> None:
+        """Send a child's outcome to its parent, once; ``error`` if it has not finished."""
+        start, runtime = start_of(document), runtime_of(document)
+        if start is None or REPORTED in runtime:
+            return
+        send = partial(self.send_report, agent_id, start, parent_version=runtime.get(SPAWNED))
+        try:
+            send(outcome_of(document) or AgentOutcome(None, error))
+        except TooLarge as problem:
+            send(AgentOutcome(None, f"its result was not sent: {problem}"))
+
+    def send_report(
+        self, agent_id: str, start: StartRecord, outcome: AgentOutcome, parent_version: int | None
+    ) -> None:
+        """Send to the life of the parent that had ``parent_version``, which format 3 omits."""
+        if start.parent is None:
+            return
+        payload = Stored({"agent_id": agent_id, "value": outcome.value, "error": outcome.error})
+        try:
+            self._context().inboxes.send(
+                start.parent, payload, topic=start.topic, key=report_key(agent_id), sender=agent_id,
+                unlimited=True, life=parent_version,
+            )  # fmt: skip
+        except AgentNotFound:
+            log.info("agent %s has ended after its parent was deleted", agent_id)

@@ -1,0 +1,91 @@
+"""Does what one agent's life entry owes: the reconciler's work, by the code that callers run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from headwater.agent.claim import Claimant
+from headwater.agent.owning import releasing
+from headwater.agent.steps import complete_step
+from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.sync import Client
+from headwater.errors import AgentOwned, Conflict, Unprovable
+from headwater.fleet.deriving import RecordedRoutes
+from headwater.fleet.records import RouteStatus
+from headwater.log.deletions import Deletion
+from headwater.log.fold import Head
+from headwater.log.lives import (
+    DELETIONS,
+    Duty,
+    LifeEntry,
+    after_missed_deletion,
+    after_release,
+    with_runtime,
+)
+from headwater.recovery import Recovered
+from headwater.recovery.checkpoints import head_of
+from headwater.state.runtime import runtime_of
+
+
+def settle_life(
+    client: Client,
+    agent_id: str,
+    life: LifeEntry,
+    recorded: RecordedRoutes,
+    propose: Callable[[LifeEntry, int], None],
+    *,
+    leave_to_owner: bool = False,
+) -> None:
+    """Take the next steps towards an entry that owes nothing and agrees with ``recorded``.
+
+    The entry may lack what a compactor of format 3 has passed over, so it is checked against the
+    state. ``propose`` gets the new one, and the offset below which it has seen the log.
+    """
+    recovery, directory = client._recovery, client._directory
+    try:
+        found = recovery.look(agent_id)
+    except Unprovable:  # its duties wait for a repair; its routes need not
+        _derive(client, life, head_of(recovery, agent_id), recorded)
+        raise
+    head, last = found.head, recovery.deletions.last(agent_id)
+    if last is not None and last.version > head.version:
+        return  # it is changing right now
+    if last is not None:
+        life = after_missed_deletion(life, last.version, last.epoch, last.at)
+    if notes := recorded.unseen(life, head):
+        propose(life, found.next_offset)
+        directory.write(agent_id, {}, *notes)
+        return
+    life = with_runtime(life, runtime_of(found.agent.document))
+    life = life if head.owned else after_release(life)
+    if how := next((each for each in reversed(DELETIONS) if each in life.owed), None):
+        if client._deleter.complete(found, how, life):
+            return
+    directory.write(agent_id, recorded.corrections(life, head))
+    if not (leave_to_owner and head.owned):
+        _do_duties(client, found, life, last)
+        propose(life.without(*Duty), found.next_offset)
+
+
+def _derive(client: Client, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> None:
+    notes = recorded.unseen(life, head)
+    records = {} if notes else recorded.corrections(life, head)
+    client._directory.write(head.agent_id, records, *notes)
+
+
+def _do_duties(client: Client, found: Recovered, life: LifeEntry, last: Deletion | None) -> None:
+    context, document = client._context, found.agent.document
+    if Duty.INBOX in life.owed and (last is not None or found.head.deleted):
+        version = found.version if last is None else last.version
+        context.inboxes.delete(found.agent_id, version, erase=last is not None and last.erases)
+    if not (found.head.exists and set(life.owed) - {Duty.INBOX}):
+        return
+    client._lives.children.complete(found)
+    if life.status == RouteStatus.QUARANTINED and not life.outcome:
+        client._lives.report(found.agent_id, document, f"it is quarantined: {life.reason}")
+    if not found.head.owned and document["session_id"]:  # no owner would note that this is done
+        ids = {name: document[name] for name in ("session_id", "request_id")}
+        session = UnclaimedSession(context, Claimant(agent_id=found.agent_id, **ids), found)
+        with suppress(Conflict, AgentOwned), releasing(session):
+            complete_step(session)

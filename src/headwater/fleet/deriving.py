@@ -1,0 +1,225 @@
+"""What ``routes`` should hold for a life, and what it holds that the log has not seen. Pure.
+
+An agent has up to three records there: its route, its labels, and the mark of a message that is set
+aside. One with the header `DERIVED` repeats the log; any other is an act, as all of format 3 are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from headwater.clock import wall_ms
+from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.routes import LABELS, SET_ASIDE
+from headwater.kafka.writer import Headers
+from headwater.log.fold import Head
+from headwater.log.lives import FAILED, LifeEntry, LifeNote, StatusNote
+
+DERIVED = "derived"
+DERIVED_HEADERS: Headers = [(DERIVED, b"")]
+FAILED_REASON = "it has failed"
+"""The reason in the route, which says DONE, of an agent that returned ``Failed``."""
+
+_NO_LEASE_MS = 2**31 - 1
+"""Detectors of format 2 report a route's node as failed only after its lease."""
+
+
+def route_without_node(key: str, kind: str, status: RouteStatus, epoch: int, reason: str) -> Route:
+    """A route that any claim after ``epoch`` supersedes."""
+    return Route(
+        agent_id=key,
+        kind=kind,
+        node_id="",
+        epoch=epoch,
+        status=status,
+        reason=reason,
+        updated_at=wall_ms(),
+        lease_ms=_NO_LEASE_MS,
+    )
+
+
+def labels_record(agent_id: str, labels: Mapping[str, str]) -> Route | None:
+    """The record with an agent's labels; None if there are none."""
+    text = msgspec.json.encode(labels).decode()
+    return (
+        route_without_node(LABELS + agent_id, "", RouteStatus.STOPPED, 0, text) if labels else None
+    )
+
+
+def set_aside_record(agent_id: str, kind: str) -> Route:
+    """The mark of a message that is set aside."""
+    return route_without_node(SET_ASIDE + agent_id, kind, RouteStatus.STOPPED, 0, "{}")
+
+
+def labels_in(record: Route | None) -> dict[str, str]:
+    """The reverse of :func:`labels_record`."""
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(record.reason, type=dict[str, str]) if record else {}
+    return {}
+
+
+def agent_of(key: str) -> str:
+    """The agent that a key of ``routes`` is about."""
+    return key.removeprefix(SET_ASIDE).removeprefix(LABELS)
+
+
+def status_note(route: Route, *, by_owner: bool = False) -> LifeNote:
+    """The act that a route repeats."""
+    status = StatusNote(
+        kind=route.kind,
+        status=route.status.value,
+        epoch=route.epoch,
+        reason=route.reason,
+        by_owner=by_owner,
+    )
+    return LifeNote(at=route.updated_at, status=status)
+
+
+def derived_routes(agent_id: str, life: LifeEntry, epoch: int) -> dict[str, Route | None]:
+    """An agent's three records by key; None for one that should not exist. The route has no node;
+    ``epoch`` is that of the agent's head.
+    """
+    route = None
+    if life.kind:
+        route = route_without_node(agent_id, life.kind, _status(life), epoch, _reason(life))
+    mark = set_aside_record(agent_id, life.kind) if _is_marked(life) else None
+    labels = labels_record(agent_id, life.labels)
+    return {agent_id: route, LABELS + agent_id: labels, SET_ASIDE + agent_id: mark}
+
+
+def _status(life: LifeEntry) -> RouteStatus:
+    return RouteStatus.DONE if life.outcome else RouteStatus(life.status)
+
+
+def _reason(life: LifeEntry) -> str:
+    return (FAILED_REASON if life.outcome == FAILED else "") if life.outcome else life.reason
+
+
+def _is_marked(life: LifeEntry) -> bool:
+    return life.has_set_aside and not life.outcome
+
+
+def _belongs(route: Route, life: LifeEntry) -> bool:
+    """A start has the epoch of the deletion before it, and a restored route may have none."""
+    is_start = not route.node_id and route.epoch == life.born_epoch
+    return life.has_epoch(route.epoch) or is_start or bool(route.node_id and not route.epoch)
+
+
+def _agrees(route: Route | None, life: LifeEntry) -> bool:
+    if route is None or not life.kind:
+        return route is None and not life.kind
+    if life.outcome and (route.reason == FAILED_REASON) != (life.outcome == FAILED):
+        return False
+    is_kind = route.kind == life.kind or bool(life.outcome)
+    return _belongs(route, life) and route.status is _status(life) and is_kind
+
+
+class _Act(NamedTuple):
+    record: Route | None
+    at: int
+
+
+class RecordedRoutes:
+    """The records of ``routes``, to be compared with lives. One thread adds to it."""
+
+    def __init__(self) -> None:
+        self._current: dict[str, Route] = {}
+        self._acts: dict[str, _Act] = {}
+        self._shadowed: set[str] = set()
+        """Keys whose last record, which compaction keeps, has an outdated epoch."""
+
+    def take(self, key: str, record: Route | None, *, is_derived: bool, at: int) -> None:
+        """Apply a record or a tombstone, with its time in ms since 1970."""
+        known = self._current.get(key)
+        if record is not None and known is not None and record.epoch < known.epoch:
+            self._shadowed.add(key)
+            return
+        self._shadowed.discard(key)
+        if record is None:
+            self._current.pop(key, None)
+        else:
+            self._current[key] = record
+        if not (record or key.startswith(LABELS)):
+            self._acts.pop(key, None)  # only a DELETE ends a life
+        elif not is_derived:
+            self._acts[key] = _Act(record, record.updated_at if record else at)
+
+    def of(self, agent_id: str) -> RecordedRoutes:
+        """A copy with the records of one agent."""
+        copy, keys = RecordedRoutes(), {agent_id, LABELS + agent_id, SET_ASIDE + agent_id}
+        copy._current = {key: self._current[key] for key in keys if key in self._current}
+        copy._acts = {key: self._acts[key] for key in keys if key in self._acts}
+        copy._shadowed = keys & self._shadowed
+        return copy
+
+    def settle(self, agent_id: str, life: LifeEntry) -> bool:
+        """Whether the records are those of this life. If so, their acts are forgotten."""
+        if self._status_act(agent_id, life) or self._labels_act(agent_id, life):
+            return False
+        if self._differing(agent_id, life):
+            return False
+        for key in (agent_id, LABELS + agent_id, SET_ASIDE + agent_id):
+            self._acts.pop(key, None)
+        return True
+
+    def _differing(self, agent_id: str, life: LifeEntry) -> list[str]:
+        get, labels, mark = self._current.get, LABELS + agent_id, SET_ASIDE + agent_id
+        agreeing = {
+            agent_id: _agrees(get(agent_id), life) and agent_id not in self._shadowed,
+            labels: labels_in(get(labels)) == life.labels,
+            mark: (mark in self._current) == _is_marked(life),
+        }
+        return [key for key, agrees in agreeing.items() if not agrees]
+
+    def _status_act(self, agent_id: str, life: LifeEntry) -> Route | None:
+        """Also a derived route counts for a life of which a compactor has seen no start."""
+        route = self._current.get(agent_id)
+        if life.kind:
+            route, at = self._acts.get(agent_id, (None, 0))
+            if life.outcome or at <= life.status_at:
+                return None
+        if route is None or _agrees(route, life) or 0 < route.epoch < life.epoch:
+            return None
+        is_restored = not route.epoch and route.updated_at > life.status_at
+        return route if life.has_epoch(route.epoch) or is_restored else None
+
+    def _labels_act(self, agent_id: str, life: LifeEntry) -> _Act | None:
+        act, record = self._acts.get(LABELS + agent_id), self._current.get(LABELS + agent_id)
+        if record is not None and not (act or life.labels_at or life.has_start):
+            act = _Act(record, record.updated_at)
+        is_new = act and act.at > life.labels_at and labels_in(act.record) != life.labels
+        return act if is_new else None
+
+    def unseen(self, life: LifeEntry, head: Head) -> list[LifeNote]:
+        """The notes that bring the acts into the log which only ``routes`` has."""
+        notes = []
+        route = self._status_act(head.agent_id, life)
+        if route is not None and head.exists:
+            at = max(route.updated_at, life.status_at + 1)
+            epoch = route.epoch or head.epoch
+            if life.has_epoch(epoch):
+                notes.append(status_note(replace(route, epoch=epoch, updated_at=at)))
+        if (act := self._labels_act(head.agent_id, life)) is not None:
+            notes.append(LifeNote(at=act.at, labels=labels_in(act.record)))
+        return [replace(note, is_imported=True) for note in notes]
+
+    def corrections(self, life: LifeEntry, head: Head) -> dict[str, Route | None]:
+        """The records to write, by key, once no act is unseen."""
+        agent_id = head.agent_id
+        route = self._current.get(agent_id)
+        wanted = derived_routes(agent_id, life, max(head.epoch, route.epoch if route else 0))
+        writes = {key: wanted[key] for key in self._differing(agent_id, life)}
+        if agent_id not in writes or route is None or not (life.kind and _belongs(route, life)):
+            return writes
+        if _agrees(route, life):
+            writes[agent_id] = route
+        elif life.outcome and route.status is RouteStatus.DONE:
+            writes[agent_id] = replace(route, reason=_reason(life))
+        elif life.outcome and head.owned and route.needs_node:
+            del writes[agent_id]  # a node has yet to release it
+        return writes

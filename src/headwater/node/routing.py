@@ -1,0 +1,72 @@
+"""Checks that an agent which a node claims on its own is the one that its route is about."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from headwater.client import Client
+from headwater.fleet.records import Route
+from headwater.log.fold import Head
+from headwater.node.background import TaskPool
+from headwater.node.hosted import AgentKind
+from headwater.recovery import Recovered
+from headwater.state.life import start_of
+
+
+class RouteChecks:
+    """``known`` returns the last route that the node has read. Thread-safe."""
+
+    def __init__(
+        self,
+        client: Client,
+        kinds: Mapping[str, AgentKind],
+        known: Callable[[str], Route | None],
+        tasks: TaskPool,
+    ) -> None:
+        self._client = client
+        self._kinds = kinds
+        self._known = known
+        self._tasks = tasks
+
+    def objection(self, head: Head) -> str:
+        """Why not to claim an agent. A program that stops an agent claims it, and writes the route
+        before it releases it.
+        """
+        if head.deleted:
+            self.remove_if_void(head.agent_id)
+            return "was deleted"
+        if head.owned or not head.epoch:
+            return ""
+        route = self._known(head.agent_id)
+        if route is None or route.epoch < head.epoch or not route.needs_node:
+            route = self._client._directory.route(head.agent_id)
+        return "was stopped" if route and not (route.node_id or route.needs_node) else ""
+
+    def route_for(self, found: Recovered, kind: AgentKind, before: Head | None) -> Route | None:
+        """After a claim, which followed the head ``before``: the route by which this life runs as
+        ``kind``, if there is one.
+        """
+        route = self._known(found.agent_id)
+        if not self._fits(route, found, kind, before):
+            route = self._client._directory.route(found.agent_id)
+            return route if self._fits(route, found, kind, before) else None
+        return route
+
+    def _fits(
+        self, route: Route | None, found: Recovered, kind: AgentKind, before: Head | None
+    ) -> bool:
+        if route is None or self._kinds.get(route.kind) is not kind:
+            return False
+        is_routes = before and (before.incarnation, before.epoch) == (
+            route.incarnation,
+            route.epoch,
+        )
+        document = found.agent.document
+        if is_routes and document["session_id"] and start_of(document) is None:
+            return True  # the route's process had it until this claim, and has not deleted it
+        return self._client._lives.is_routed(found, route)
+
+    def remove_if_void(self, agent_id: str) -> None:
+        """Soon: remove an agent's route if it is that of a deleted life."""
+        self._tasks.submit(partial(self._client._lives.forget, agent_id, with_labels=False))

@@ -1,0 +1,48 @@
+"""The outbox: children that an agent has spawned, and that may not have been started yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from headwater.state.model import Document
+from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of
+
+OUTBOX, VERSIONS = "outbox", "versions"
+REPORT_PREFIX = "child:"
+"""How the key of a child's report begins."""
+
+
+class Spawn(NamedTuple):
+    """The fields of a child's `StartRecord`, its task in the stored form, and its state version."""
+
+    start: dict[str, Any]
+    task: Any
+    version: int | None
+
+
+def spawns_of(document: Document) -> dict[str, Spawn]:
+    """The outbox, by the child's id."""
+    runtime = runtime_of(document)
+    outbox, versions = runtime.get(OUTBOX, {}), runtime.get(VERSIONS, {})
+    return {name: Spawn(start, task, versions.get(name)) for name, (start, task) in outbox.items()}
+
+
+def report_key(agent_id: str) -> str:
+    """The key of a child's message to its parent."""
+    return f"{REPORT_PREFIX}{sha256(agent_id.encode()).hexdigest()[:32]}"
+
+
+def cross_off(draft: RuntimeDraft, agent_ids: Iterable[str]) -> None:
+    """Remove children from the outbox. It goes as a whole with its last child, which tells the
+    compactor that nothing is owed.
+    """
+    started = set(agent_ids)
+    for name in (OUTBOX, VERSIONS):
+        held = runtime_of(draft.document).get(name, {})
+        if held and held.keys() <= started:
+            del draft.view.tool_contexts[RUNTIME][name]
+            continue
+        for agent_id in sorted(started & held.keys()):
+            del draft.view.tool_contexts[RUNTIME][name][agent_id]

@@ -1,0 +1,244 @@
+"""Completes the acts that their callers have left unfinished, and keeps ``routes`` as the log says.
+
+One thread compares life entries with ``routes``, which needs no state. Only for an agent that
+differs or owes something does a worker read the state, and run the code that callers run.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+
+from confluent_kafka import Message
+
+from headwater.client import Client
+from headwater.client.settling import settle_life
+from headwater.clock import back_off
+from headwater.config import Config
+from headwater.errors import HeadwaterError, RetryableError
+from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
+from headwater.fleet.directory import RoutesCursor, RoutesTopic
+from headwater.fleet.feed import decoded, partitions_of
+from headwater.fleet.records import Route
+from headwater.kafka import clients
+from headwater.kafka.outcomes import raw_headers
+from headwater.kafka.reader import ReaderPool
+from headwater.log.chain import partition_of
+from headwater.log.lives import Duty, LifeEntry
+from headwater.text import Throttle
+
+from .ledger import Ledger
+
+log = logging.getLogger("headwater.reconciler")
+
+GRACE_S = 1.0
+"""For so long after its last change, an agent is left to the caller."""
+_LONGEST_GRACE_S = 10.0
+_TICK_S = 0.25
+_ROUTES_S = 3.0
+"""How often ``routes`` is read while no entry changes."""
+_LONGEST_BACK_OFF_S = 60.0
+_WORKERS, _IN_FLIGHT = 4, 256
+_IDLE_CLIENT_S = 60.0
+_REPORT_S = 30.0
+
+
+@dataclass(slots=True)
+class _Suspect:
+    """An agent that may differ. ``until`` is an end of events that was read after ``routes``."""
+
+    partition: int
+    since_s: float
+    due_s: float
+    until: int | None = None
+    attempts: int = 0
+
+
+class Reconciler:
+    """Works on the partitions whose ``ledgers`` this compactor has at the moment."""
+
+    def __init__(
+        self, config: Config, partitions: int, ledgers: Callable[[], Mapping[int, Ledger]]
+    ) -> None:
+        self._config = config
+        self._partitions = partitions
+        self._get_ledgers = ledgers
+        self._ledgers: Mapping[int, Ledger] = {}
+        self._readers = ReaderPool(config, clients.SCANS)
+        self._readers.kept = 1
+        self._topic = RoutesTopic(config)
+        self._cursors: list[RoutesCursor] = []
+        self._recorded = RecordedRoutes()
+        self._suspects: dict[str, _Suspect] = {}
+        self._working: dict[str, Future[None]] = {}
+        self._pool = ThreadPoolExecutor(_WORKERS, "reconciler")
+        self._client: Client | None = None
+        self._read_s = self._used_s = 0.0
+        self._errors = Throttle(_REPORT_S)
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="reconciler", daemon=True)
+        self.settled = 0
+        """How often a worker has completed something, or found nothing to complete."""
+        self.error = ""
+        """The last one that no retry resolves, until nothing differs."""
+
+    def start(self) -> None:
+        """Begin to work."""
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop. The next owner of a partition finds what is left."""
+        self._stop.set()
+        self._thread.join(_REPORT_S)
+
+    @property
+    def unsettled(self) -> int:
+        """The number of agents that were found to differ, and still may."""
+        return sum(each.attempts > 0 for each in list(self._suspects.values()))
+
+    def _run(self) -> None:
+        try:
+            while not self._stop.wait(_TICK_S):
+                try:
+                    self._round(time.monotonic())
+                except Exception as error:  # noqa: BLE001 - the next round starts from the same facts
+                    self._report("lives are not reconciled", error)
+        finally:
+            self._pool.shutdown(wait=False, cancel_futures=True)
+            self._disconnect()
+            self._readers.close()
+
+    def _report(self, what: str, error: BaseException) -> None:
+        if not isinstance(error, RetryableError):
+            self.error = f"{what}: {error}"
+        if (skipped := self._errors.allow()) is not None:
+            unexpected = None if isinstance(error, HeadwaterError) else error
+            log.warning("%s: %s (and %d more before it)", what, error, skipped, exc_info=unexpected)
+
+    def _round(self, now_s: float) -> None:
+        self._follow_ledgers(now_s)
+        self._collect(now_s)
+        if not self._ledgers:
+            return
+        has_due = any(each.due_s <= now_s for each in self._suspects.values())
+        if has_due or now_s - self._read_s >= _ROUTES_S:
+            self._read_routes(now_s)
+            self._check_due(now_s)
+        if not self._working and now_s - self._used_s > _IDLE_CLIENT_S:
+            self._disconnect()
+
+    def _follow_ledgers(self, now_s: float) -> None:
+        before, self._ledgers = self._ledgers, dict(self._get_ledgers())
+        if self._ledgers.keys() - before.keys():
+            self._cursors = []
+        for number, ledger in self._ledgers.items():
+            lives = ledger.lives
+            keys = [] if before.get(number) is ledger else list(lives.entries)
+            keys += [lives.changed.popleft() for _ in range(len(lives.changed))]
+            for key in keys:
+                self._suspect(key.decode(errors="replace"), number, now_s)
+
+    def _suspect(self, agent_id: str, partition: int, now_s: float) -> None:
+        suspect = self._suspects.setdefault(agent_id, _Suspect(partition, now_s, now_s))
+        if now_s < suspect.since_s + _LONGEST_GRACE_S:
+            suspect.due_s, suspect.until = now_s + GRACE_S, None
+        else:
+            suspect.due_s = min(suspect.due_s, now_s + GRACE_S)
+
+    def _read_routes(self, now_s: float) -> None:
+        if not self._cursors or any(each.is_void() for each in self._cursors):
+            numbers = range(partitions_of("routes"))
+            self._cursors = [RoutesCursor(self._topic, self._readers, each) for each in numbers]
+            self._recorded = RecordedRoutes()
+            for number, ledger in self._ledgers.items():
+                for key in list(ledger.lives.entries):
+                    self._suspect(key.decode(errors="replace"), number, now_s)
+        for cursor in self._cursors:
+            for message in cursor.read():
+                self._take(message, now_s)
+        self._read_s = now_s
+
+    def _take(self, message: Message, now_s: float) -> None:
+        key = (message.key() or b"").decode(errors="replace")
+        agent_id = agent_of(key)
+        partition = partition_of(agent_id.encode(), self._partitions)
+        if partition not in self._ledgers or not agent_id or agent_id.startswith("!"):
+            return
+        route = decoded(Route, message)
+        if route is not None or message.value() is None:
+            is_derived = DERIVED in dict(raw_headers(message) or ())
+            self._recorded.take(key, route, is_derived=is_derived, at=message.timestamp()[1])
+            self._suspect(agent_id, partition, now_s)
+
+    def _check_due(self, now_s: float) -> None:
+        if any(each.is_doubted for each in self._cursors):
+            return
+        ends: dict[int, int] = {}
+        for agent_id, suspect in list(self._suspects.items()):
+            if suspect.due_s > now_s or agent_id in self._working:
+                continue
+            ledger = self._ledgers.get(number := suspect.partition)
+            if ledger is None:
+                del self._suspects[agent_id]
+                continue
+            position, life = ledger.next_offset, ledger.lives.get(agent_id.encode())
+            if not life.owed and self._recorded.settle(agent_id, life):
+                del self._suspects[agent_id]
+                continue
+            if suspect.until is None:
+                suspect.until = ends[number] = ends.get(number) or self._end_of(number)
+            if position >= suspect.until and len(self._working) < _IN_FLIGHT:
+                self._submit(agent_id, ledger, life, now_s)
+        if not self._suspects:
+            self.error = ""
+
+    def _end_of(self, partition: int) -> int:
+        with self._readers.lend() as reader:
+            return reader.end(self._config.topic("events"), partition)
+
+    def _submit(self, agent_id: str, ledger: Ledger, life: LifeEntry, now_s: float) -> None:
+        if self._client is None:
+            # Its heartbeats are a client's, and must not pass for the service's.
+            own = self._config.with_(node_id=f"{self._config.node_id}-reconciler")
+            self._client = Client(own, follow_index=True)
+        self._used_s = now_s
+        # An owner with many children takes a while; a dead one's lease has ended by then.
+        is_early = now_s < self._suspects[agent_id].since_s + self._config.timing.lease_ms / 1000
+        patient = is_early and life.owed == (Duty.SPAWN,)
+        job = self._client, agent_id, ledger, life, self._recorded.of(agent_id), patient
+        self._working[agent_id] = self._pool.submit(self._settle, *job)
+
+    def _settle(
+        self,
+        client: Client,
+        agent_id: str,
+        ledger: Ledger,
+        life: LifeEntry,
+        recorded: RecordedRoutes,
+        patient: bool,
+    ) -> None:
+        def propose(after: LifeEntry, offset: int) -> None:
+            ledger.lives.propose(agent_id.encode(), life, after, offset)
+
+        settle_life(client, agent_id, life, recorded, propose, leave_to_owner=patient)
+
+    def _collect(self, now_s: float) -> None:
+        """An agent stays a suspect until a comparison clears it."""
+        for agent_id in [name for name, work in self._working.items() if work.done()]:
+            if (error := self._working.pop(agent_id).exception()) is not None:
+                self._report(f"the life of agent {agent_id!r} is not reconciled", error)
+            else:
+                self.settled += 1
+            if (suspect := self._suspects.get(agent_id)) is not None:
+                suspect.attempts += 1
+                suspect.until = None
+                suspect.due_s = now_s + back_off(suspect.attempts, GRACE_S, _LONGEST_BACK_OFF_S)
+
+    def _disconnect(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            client.close()
