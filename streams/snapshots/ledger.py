@@ -157,10 +157,8 @@ class Ledger:
                 if not agent.dirty:
                     agent.dirty = True
                     pending.agents.append(agent)
-                if RUNTIME_MARK in patch:
-                    self.lives.take_patch(agent.key, patch)
-                if watching:
-                    self._look_at(agent, patch)
+                if watching or RUNTIME_MARK in patch:
+                    self._look_inside(agent, patch)
             else:
                 if not self._take_slowly(message, offset, key, value):
                     return
@@ -225,6 +223,12 @@ class Ledger:
             if entry.head.version > entry.checkpoint_version:
                 last_ms = entry.checkpoint_at or entry.head.updated_at
                 self._schedule.changed(key, min(last_ms, now_ms))
+
+    def _look_inside(self, agent: Tracked, patch: bytes) -> None:
+        if RUNTIME_MARK in patch:
+            self.lives.take_patch(agent.key, patch)
+        if self._watching:
+            self._look_at(agent, patch)
 
     def _look_at(self, agent: Tracked, patch: bytes) -> None:
         found = triggered(self._schedule.policy(agent.key), patch)

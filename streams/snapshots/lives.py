@@ -46,7 +46,7 @@ class LifeTable:
         self._head_of = head_of
         self._proposed: deque[tuple[bytes, LifeEntry, LifeEntry, int]] = deque()
         self._inboxes: dict[str, tuple[bytes, bool]] = {}
-        """Those that are owed a DELETE: their agent, and whether it has to erase."""
+        """The inboxes that are owed a DELETE: their agent, and whether it has to erase."""
 
     def get(self, key: bytes) -> LifeEntry:
         """An agent's entry. A damaged one is derived again, from the state and ``routes``."""

@@ -26,7 +26,7 @@ class Lives(Protocol):
     """What a session does to other agents."""
 
     def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
-        """Start those that a parent's outbox had at ``version``, unless that was done."""
+        """Start the children that a parent's outbox had at ``version``, unless that was done."""
 
     def has_version(self, agent_id: str, version: int) -> bool:
         """Whether the id has not been deleted since it had this version."""

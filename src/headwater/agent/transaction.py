@@ -157,7 +157,7 @@ class FreeAgent(SessionBase):
             self._close_draft()
 
     def _follow_up(self) -> None:
-        """After the commit: start its children. Raises nothing; the compactor completes the rest."""
+        """After the commit: start its children. Raises nothing; the compactor does the rest."""
         try:
             found = self._context.recovery.look(self.agent_id)
         except HeadwaterError as error:

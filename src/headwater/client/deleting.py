@@ -1,7 +1,7 @@
 """Deletes agents with all that belongs to them.
 
 Agents are stopped from the parent down, so that none spawns another, and deleted from the children
-up, so that whoever continues finds what is left. A note before the first of these steps makes the
+up, so that any process finds what is left. A note before the first of these steps makes the
 compactor continue.
 """
 

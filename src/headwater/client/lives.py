@@ -1,7 +1,7 @@
 """Starts and stops hosted agents, with or without a running node.
 
-The act of a start is the agent's first change, which decides between rival starts. Its labels, and a
-route without a node, which nodes pick up, are derived from that.
+The act of a start is the agent's first change, which decides between rival starts. Its labels, and
+a route without a node, which nodes pick up, are derived from that.
 """
 
 from __future__ import annotations

@@ -59,9 +59,9 @@ def settle_life(
         return
     life = with_runtime(life, runtime_of(found.agent.document))
     life = life if head.owned else after_release(life)
-    if how := next((each for each in reversed(DELETIONS) if each in life.owed), None):
-        if client._deleter.complete(found, how, life):
-            return
+    how = next((each for each in reversed(DELETIONS) if each in life.owed), None)
+    if how is not None and client._deleter.complete(found, how, life):
+        return
     directory.write(agent_id, recorded.corrections(life, head))
     if not (leave_to_owner and head.owned):
         _do_duties(client, found, life, last)

@@ -278,7 +278,9 @@ def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
     """
     for op in ops:
         try:
-            found = [(SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)]
+            found = [
+                (SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)
+            ]
         except (TypeError, ValueError, LookupError, AttributeError):
             continue
         yield from found

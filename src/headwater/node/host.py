@@ -109,11 +109,8 @@ class AgentHost:
         self.replicas: Callable[[Iterable[str]], Mapping[str, Recovered]] = lambda _: {}
         self.on_lost: Callable[[AgentSlot], None] = lambda _: None
         self.on_stolen: Callable[[str, int], None] = lambda *_: None
-        self.known_route: Callable[[str], Route | None] = lambda _: None
         self.strained: Callable[[], bool] = lambda: False
-        self.routes = RouteChecks(
-            client, self.kinds_by_name, lambda name: self.known_route(name), tasks
-        )
+        self.routes = RouteChecks(client, self.kinds_by_name, tasks)
         self._heartbeats = heartbeats
         self._tasks = tasks
         self.wakes = TaskPool(1)

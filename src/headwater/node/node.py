@@ -142,7 +142,7 @@ class Node:
         self.commands = CommandQueue(config.node_id, self.outbox, executor)
         self._starts = PendingStarts(self.host, self.fleet, executor.room)
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
-        self.host.on_stolen, self.host.known_route = self._stolen.add, self.fleet.route
+        self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
         ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
         restart = None if on_alive is None else self._restart
         self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)

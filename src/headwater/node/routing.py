@@ -17,16 +17,10 @@ from headwater.state.life import start_of
 class RouteChecks:
     """``known`` returns the last route that the node has read. Thread-safe."""
 
-    def __init__(
-        self,
-        client: Client,
-        kinds: Mapping[str, AgentKind],
-        known: Callable[[str], Route | None],
-        tasks: TaskPool,
-    ) -> None:
+    def __init__(self, client: Client, kinds: Mapping[str, AgentKind], tasks: TaskPool) -> None:
         self._client = client
         self._kinds = kinds
-        self._known = known
+        self.known: Callable[[str], Route | None] = lambda _: None
         self._tasks = tasks
 
     def objection(self, head: Head) -> str:
@@ -38,7 +32,7 @@ class RouteChecks:
             return "was deleted"
         if head.owned or not head.epoch:
             return ""
-        route = self._known(head.agent_id)
+        route = self.known(head.agent_id)
         if route is None or route.epoch < head.epoch or not route.needs_node:
             route = self._client._directory.route(head.agent_id)
         return "was stopped" if route and not (route.node_id or route.needs_node) else ""
@@ -47,7 +41,7 @@ class RouteChecks:
         """After a claim, which followed the head ``before``: the route by which this life runs as
         ``kind``, if there is one.
         """
-        route = self._known(found.agent_id)
+        route = self.known(found.agent_id)
         if not self._fits(route, found, kind, before):
             route = self._client._directory.route(found.agent_id)
             return route if self._fits(route, found, kind, before) else None
