@@ -22,7 +22,7 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
-from headwater.fleet.records import Command, CommandKind, NodeMode, RouteStatus
+from headwater.fleet.records import Command, CommandKind, NodeMode, Route, RouteStatus
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.commands import CommandExecutor
 from headwater.node.host import AgentHost
@@ -100,6 +100,7 @@ def host(client: FakeClient) -> Iterator[AgentHost]:
     fake: Any = client
     heartbeats: Any = None
     host = AgentHost(fake, {kind.name: kind}, outbox, heartbeats, tasks)
+    host.routes.route_for = lambda _, kind, __: Route(agent_id="", kind=kind.name, node_id="")
     yield host
     host.async_steps.stop()
     host.thread_steps.stop()

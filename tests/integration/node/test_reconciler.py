@@ -1,0 +1,235 @@
+"""An act whose caller has died, or stalls, is completed once, and for the life that it was about."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+
+import pytest
+
+import headwater
+from headwater import AgentNotFound, Done, crash
+from headwater.fleet.deriving import FAILED_REASON, labels_record, route_without_node
+from headwater.fleet.feed import Sender
+from headwater.fleet.records import RouteStatus
+from headwater.fleet.routes import LABELS
+from headwater.kafka import clients
+from headwater.log.inboxes import inbox_id
+from headwater.state.life import wait_of
+from headwater.state.spawns import spawns_of
+from tests.support.clusters import fresh_config
+from tests.support.living import Echo, Search, node_in_process, steps
+from tests.support.processes import eventually
+from tests.support.stage import compacting
+
+pytestmark = pytest.mark.kafka
+
+PATIENCE = 60
+
+
+class Died(BaseException):
+    pass
+
+
+def new_config(kafka):
+    return fresh_config(kafka, profile="default", partitions=2, lease=timedelta(seconds=30))
+
+
+@contextmanager
+def installation(config):
+    with node_in_process(config, "n1") as node, compacting(config), headwater.connect(config) as hw:
+        yield hw, node
+
+
+@pytest.fixture(scope="module")
+def running(headwater_kafka):
+    with installation(new_config(headwater_kafka)) as parts:
+        yield parts
+
+
+@pytest.fixture
+def hw(running):
+    return running[0]
+
+
+@contextmanager
+def at(point, then):
+    """Call ``then`` the first time that this thread reaches a point."""
+    thread, before, left = threading.current_thread(), crash.hook, [then]
+
+    def hook(name):
+        if name == point and threading.current_thread() is thread and left:
+            left.pop()()
+
+    crash.hook = hook
+    try:
+        yield
+    finally:
+        crash.hook = before
+    assert not left, f"{point} was not reached"
+
+
+@contextmanager
+def dying_at(point):
+    def die():
+        raise Died
+
+    with at(point, die), pytest.raises(Died):
+        yield
+
+
+def soon(condition, what):
+    def holds():
+        try:
+            return condition()
+        except AgentNotFound:
+            return False
+
+    eventually(holds, PATIENCE, what, step_s=0.1)
+
+
+def waits(hw, name):
+    soon(lambda: wait_of(hw.recover(name).agent.document), f"{name} waits")
+
+
+def reports(hw, name):
+    return [(m.payload["agent_id"], m.payload["value"]) for m in hw.inbox(name)]
+
+
+def as_format_3(hw, key, record):
+    sender = Sender(hw.config)
+    sender.warm("routes")
+    sender.put("routes", key, record)
+    sender.disconnect()
+
+
+def test_acts_are_completed_without_their_callers(hw, running):
+    for name in ("stopped", "family", "erased"):
+        hw.start(name, kind=Echo, labels={"user": name})
+        waits(hw, name)
+    hw.stop("family")
+    hw.stop("erased")
+    hw.send("erased", "private")
+    with hw.agent("family") as agent, agent.change() as state:
+        state.spawn("family/1", kind=Echo)
+
+    with dying_at("start.after_create"):
+        hw.start("started", kind=Search, task="tea", labels={"user": "started"})
+    with dying_at("life.after_note"):
+        hw.set_labels("unwritten", {"user": "unwritten"})
+    with dying_at("life.after_note"):
+        hw.stop("stopped")
+    with dying_at("life.after_note"):
+        hw.delete("family")
+    with dying_at("session.before_inbox_deleted"):
+        hw.delete("erased", erase=True)
+    with dying_at("spawn.before_start"), hw.transaction() as tx:
+        tx.change("order").status = "paid"
+        tx.change("order").spawn("order/1", kind=Search, task="rice")
+    with dying_at("spawn.before_start"), hw.transaction() as tx:
+        tx.change("program").status = "paid"
+        tx.change("program").spawn("program/1", kind="Nobody")
+    soon(lambda: hw.locate("program/1"), "the child is started")
+    with hw.agent("program/1") as agent, agent.change() as state:
+        state.then(Done("by a program"))
+
+    assert hw.result("started", timeout=PATIENCE) == {"found": "tea"}
+    soon(lambda: reports(hw, "order") == [("order/1", {"found": "rice"})], "its child reports")
+    soon(lambda: reports(hw, "program") == [("program/1", "by a program")], "so does this one")
+    soon(lambda: not spawns_of(hw.recover("order").agent.document), "the spawn is crossed off")
+    labelled = ["started", "stopped", "unwritten"]
+    soon(lambda: list(hw.agents(labels={"user": ...})) == labelled, "labels are as noted")
+    soon(lambda: hw.locate("stopped").status == "STOPPED", "it is stopped")
+    soon(lambda: not {"stopped", "family/1"} & running[1].host.slots.keys(), "the node follows")
+    soon(lambda: not hw._recovery.look(inbox_id("erased", 2)).head.exists, "the inbox is gone")
+    soon(lambda: not {"family", "erased"} & {route.agent_id for route in hw.routes()}, "no routes")
+    assert not {"family", "family/1", "erased"} & set(hw.agents())
+
+
+def test_a_stalled_start_does_not_repeat_a_child_that_has_come_and_gone(hw):
+    def meanwhile():
+        with ThreadPoolExecutor(1) as other:
+            other.submit(hw._lives.children.complete, hw.recover("once")).result()
+        assert hw.result("once/1", timeout=PATIENCE) == {"found": "tea"}
+        hw.delete("once/1")
+
+    with hw.agent("once") as agent, at("spawn.before_start", meanwhile), agent.change() as state:
+        state.status = "open"
+        state.spawn("once/1", kind=Search, task="tea")
+    assert "once/1" not in set(hw.agents())
+    assert (steps["once/1"], reports(hw, "once")) == (1, [("once/1", {"found": "tea"})])
+
+
+def test_nothing_stalled_reaches_the_successor_of_a_parent(hw):
+    with dying_at("spawn.before_start"), hw.transaction() as tx:
+        tx.change("twice").status = "open"
+        tx.change("twice").spawn("twice/late", kind="Nobody", task="private")
+    parent = hw.recover("twice")
+    with hw.agent("twice") as agent, agent.change() as state:
+        state.spawn("twice/1", kind="Nobody")
+    child = hw.recover("twice/1")
+    hw.delete("twice", erase=True)
+    with hw.agent("twice") as agent, agent.change() as state:
+        state.status = "new"
+    hw.send("twice", "hello")
+
+    hw._lives.children.complete(parent)
+    hw._lives.report("twice/1", child.agent.document, "late")
+    assert [each for each in hw.agents() if each.startswith("twice")] == ["twice"]
+    assert [each.payload for each in hw.inbox("twice")] == ["hello"]
+
+
+def test_a_late_route_does_not_run_a_successor(hw):
+    hw.start("reused", kind=Echo)
+    waits(hw, "reused")
+    hw.delete("reused", erase=True)
+    with hw.agent("reused") as agent, agent.change() as state:
+        state.status = "plain"
+    version = hw.get("reused").version
+    late = route_without_node("reused", "Echo", RouteStatus.RUNNING, 0, "")
+    hw._directory.write("reused", {"reused": late})
+    soon(lambda: "reused" not in {route.agent_id for route in hw.routes()}, "it is removed")
+    assert hw.get("reused").version == version
+
+
+@pytest.mark.long
+def test_routes_are_derived_again_with_the_acts_of_format_3(headwater_kafka):
+    with installation(config := new_config(headwater_kafka)) as (hw, node):
+        names = ["running", "stopped", "paused", "old"]
+        for name in names:
+            hw.start(name, kind=Echo, labels={"name": name})
+            waits(hw, name)
+        hw.start("failed", kind=Search, task="fail")
+        hw.stop("stopped", reason="for a while")
+        hw.set_labels("running", {"name": "renamed"})
+        slot = node.host.slots["paused"]
+        slot.set_mode(paused=True, reason="by a person")
+        node.outbox.route(slot, RouteStatus.PAUSED, "by a person")
+        epoch = hw.locate("old").epoch
+        as_format_3(hw, "old", route_without_node("old", "Echo", RouteStatus.STOPPED, epoch, "3"))
+        as_format_3(hw, LABELS + "old", labels_record("old", {"name": "older"}))
+        as_format_3(hw, LABELS + "stopped", None)
+
+        def seen():
+            found = {r.agent_id: (r.status, r.reason) for r in hw.routes()}
+            return found, {name: hw.labels(name).get("name") for name in names}
+
+        expected = (
+            {
+                "running": ("RUNNING", ""),
+                "stopped": ("STOPPED", "for a while"),
+                "paused": ("PAUSED", "by a person"),
+                "old": ("STOPPED", "3"),
+                "failed": ("DONE", FAILED_REASON),
+            },
+            {"running": "renamed", "stopped": None, "paused": "paused", "old": "older"},
+        )
+        threading.Event().wait(8)  # for the reconciler's next reading of routes
+        admin = clients.admin(config)
+        admin.delete_topics([config.topic("routes")])[config.topic("routes")].result()
+        soon(lambda: hw._directory._topic.doubt() or hw._directory._has_topic(), "it is made again")
+        soon(lambda: seen() == expected, "all is derived again")
+        hw.send("running", "bye")
+        hw.start("stopped", kind=Echo)
+        hw.send("stopped", "bye")
+        assert [hw.result(name, timeout=PATIENCE) for name in names[:2]] == [["bye"]] * 2
