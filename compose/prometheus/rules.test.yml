@@ -200,3 +200,20 @@ tests:
               summary: Alerts do not reach a webhook or command.
               runbook: docs/monitoring.md#notificationsfailing
       - {alertname: HeadwaterNotificationsFailing, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_agents_failed_total{kind="Chat",node="a"}', values: 0x9 1+1x9 10x30}
+      - {series: 'headwater_agents_failed_total{kind="FirstScrape",node="b"}', values: _x15 1x35}
+      - {series: 'headwater_agents_failed_total{kind="Healthy",node="a"}', values: 0x50}
+    alert_rule_test:
+      - {alertname: HeadwaterAgentFailed, eval_time: 9m}
+      - alertname: HeadwaterAgentFailed
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium, kind: Chat}
+            exp_annotations: &failed
+              summary: An agent has failed in the last ten minutes.
+              runbook: docs/monitoring.md#agentfailed
+          - exp_labels: {severity: medium, kind: FirstScrape}
+            exp_annotations: *failed
+      - {alertname: HeadwaterAgentFailed, eval_time: 30m}

@@ -50,6 +50,17 @@ groups:
         annotations:
           summary: A node has paused an agent.
           runbook: docs/monitoring.md#agentpaused
+      - alert: HeadwaterAgentFailed
+        # The second term is for failures before a node's first scrape, which increase() misses.
+        expr: >-
+          count by (kind) (
+            increase(headwater_agents_failed_total[10m]) > 0
+            or (headwater_agents_failed_total > 0 unless last_over_time(headwater_agents_failed_total[1h] offset 10m))
+          )
+        labels: {severity: medium}
+        annotations:
+          summary: An agent has failed in the last ten minutes.
+          runbook: docs/monitoring.md#agentfailed
       - alert: HeadwaterMessageSetAside
         expr: max(headwater_alerts{alert="MessageSetAside"}) > 0
         labels: {severity: high}

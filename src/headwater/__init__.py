@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from headwater.client.watching import Update
     from headwater.config import Config
     from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
+    from headwater.fleet.status import LifeStatus
     from headwater.node.hosted import DONE, HostedAgent
     from headwater.recovery import Recovered
     from headwater.state.draft import plain
@@ -118,6 +119,7 @@ __all__ = [
     "InvalidState",
     "KeyNotFound",
     "Level",
+    "LifeStatus",
     "LocalKafkaError",
     "Message",
     "Migrations",
@@ -165,6 +167,7 @@ _HOMES = {
     "Inbox": "headwater.state.inbox",
     "Message": "headwater.state.inbox",
     "Level": "headwater.config.levels",
+    "LifeStatus": "headwater.fleet.status",
     "STRONG": "headwater.config.levels",
     "WEAK": "headwater.config.levels",
     "Migrations": "headwater.client.migrations",

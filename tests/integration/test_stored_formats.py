@@ -51,6 +51,8 @@ def test_the_messages_waits_and_children_of_format_3_continue(headwater_kafka):
     with headwater.connect(config) as hw:
         assert sorted(hw.agents()) == ["chat", "done", "first"]
         assert (hw.labels("chat"), hw.result("done")) == ({"user": "u1"}, 7)
+        assert hw.status("done") == "done"
+        assert all(name in hw.agents(status=hw.status(name)) for name in hw.agents())
         assert wait_of(hw.recover("chat").agent.document) == (("user",), 4_102_444_800_000)
         with pytest.raises(headwater.AgentNotFound):
             hw.at("erased", 1)

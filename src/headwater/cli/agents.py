@@ -13,7 +13,7 @@ import click
 from headwater._compat import former_json
 from headwater.cli.connection import reading
 from headwater.cli.errors import Exit, NoTopics
-from headwater.cli.life import label_option
+from headwater.cli.life import label_option, status_option
 from headwater.cli.options import (
     MOMENT,
     MomentCommand,
@@ -38,7 +38,7 @@ from headwater.cli.output import (
 from headwater.errors import AgentNotFound
 
 if TYPE_CHECKING:
-    from headwater.config import Config
+    from headwater.fleet.status import LifeStatus
     from headwater.log.fold import Head
     from headwater.log.snapshots import IndexEntry
     from headwater.recovery import Recovered
@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 class _Row:
     partition: int
     entry: IndexEntry
+    status: LifeStatus
     owner_gone: bool
     labels: dict[str, str]
     prediction: Prediction | None = None
@@ -80,15 +81,22 @@ _SORT_KEYS: dict[str, Callable[[_Row], Any]] = {
 @label_option(
     "Only agents with this label; NAME alone: with any value. Repeat for more.", selects=True
 )
+@status_option
 @json_option
-def agents(long: bool, sort: str, labels: dict[str, Any], as_json: bool) -> None:
+def agents(
+    long: bool, sort: str, labels: dict[str, Any], statuses: frozenset[LifeStatus], as_json: bool
+) -> None:
     """List the agents.
 
     OWNER is the process that owns the agent, or "-"; "(gone)" says that its lease has expired, so
     that another process can claim the agent. With --sort rto or --json, also predicts how long
     recovering each agent would take, which takes a second to measure.
+
+    STATUS is that of the agent's life. Hosted agents are pending (no node has claimed it), running,
+    waiting, failing (its last step failed), read only, down (its node is dead), paused, stopped,
+    quarantined, done or failed. Others are owned, owner gone or idle.
     """
-    rows, fleet = _rows(labels, predicting=as_json or sort == "rto")
+    rows, fleet = _rows(labels, statuses, predicting=as_json or sort == "rto")
     rows.sort(key=lambda row: (_SORT_KEYS[sort](row), row.entry.head.agent_id))
     if as_json:
         emit_json([_agent_json(row) for row in rows])
@@ -96,7 +104,7 @@ def agents(long: bool, sort: str, labels: dict[str, Any], as_json: bool) -> None
         columns = _PREDICTED if fleet else _SHORT
         if long:
             columns = f"{_LONG} {_PREDICTION}" if fleet else _LONG
-        emit_columns(columns, map(_agent_cells, rows), _NUMBERS)
+        emit_columns(f"{columns} STATUS", map(_agent_cells, rows), _NUMBERS)
         if fleet is not None:
             say(
                 f"recovering all of them takes about {fleet.seconds:.3g} s and reads "
@@ -106,51 +114,45 @@ def agents(long: bool, sort: str, labels: dict[str, Any], as_json: bool) -> None
         say("no agents")
 
 
-def _rows(labels: dict[str, Any], *, predicting: bool) -> tuple[list[_Row], FleetPrediction | None]:
+def _rows(
+    labels: dict[str, Any], statuses: frozenset[LifeStatus], *, predicting: bool
+) -> tuple[list[_Row], FleetPrediction | None]:
+    from headwater.client.status import StatusReader
     from headwater.fleet.directory import AgentDirectory
-    from headwater.recovery.bulk import agent_heads
     from headwater.recovery.calibrate import Predictor
     from headwater.state.life import as_selector
 
     try:
         # Predict for a client that follows the index, as every node does.
         with reading(follow_index=predicting) as recovery:
-            labelled = AgentDirectory(recovery.config, recovery.scans).find(as_selector(labels))
-            entries = [
-                e for e in agent_heads(recovery) if not labels or e.head.agent_id in labelled
-            ]
+            directory = AgentDirectory(recovery.config, recovery.scans, recovery.partitions)
+            labelled = directory.find(as_selector(labels))
+            listed = StatusReader(recovery, directory).listed(labelled if labels else None)
+            found = [each for each in listed if not statuses or each.status in statuses]
+            entries = [each.entry for each in found]
             fleet = Predictor(recovery).fleet(entries) if predicting and entries else None
             predictions = fleet.agents if fleet else [None] * len(entries)
-            heads = [entry.head for entry in entries]
-            live = _live_owners(recovery.config) if any(head.owned for head in heads) else set()
             return [
                 _Row(
                     partition=recovery.partition_of(e.head.agent_id),
                     entry=e,
                     labels=labelled.get(e.head.agent_id, {}),
-                    owner_gone=e.head.owned and e.head.incarnation not in live,
+                    status=status,
+                    owner_gone=owner_gone,
                     prediction=p,
                 )
-                for e, p in zip(entries, predictions, strict=True)
+                for (e, status, owner_gone), p in zip(found, predictions, strict=True)
             ], fleet
     except NoTopics as error:
         say(str(error))
         return [], None
 
 
-def _live_owners(config: Config) -> set[bytes]:
-    """The incarnations of the live processes."""
-    from headwater.fleet.processes import read_processes
-
-    return {
-        each.process.incarnation for each in read_processes(config) if each.is_live and each.process
-    }
-
-
 def _agent_json(row: _Row) -> dict[str, Any]:
     assert row.prediction is not None
     return {
         **_head_json(row.entry.head),
+        "status": row.status.value,
         "owner_gone": row.owner_gone,
         "labels": row.labels,
         "partition": row.partition,
@@ -189,6 +191,7 @@ def _agent_cells(row: _Row) -> dict[str, object]:
         "BYTES": size(row.snapshot_bytes),
         "PARTITION": row.partition,
         "HEAD": head.hash.hex()[:16],
+        "STATUS": row.status.value,
     }
     if prediction is not None:
         cells["RTO_MS"] = f"{prediction.seconds * 1000:.1f}"

@@ -1,4 +1,4 @@
-"""``headwater result``, and the option ``--label``."""
+"""``headwater result``, and the options ``--label`` and ``--status``."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import click
 from headwater.cli.connection import connected
 from headwater.cli.options import agent_argument, duration_option, json_option
 from headwater.cli.output import emit_json, emit_text, emit_value
+from headwater.errors import ConfigError
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -32,6 +33,25 @@ def label_option(text: str, *, selects: bool = False) -> Callable[[Any], Any]:
     return click.option(
         "--label", "labels", metavar="NAME=VALUE", multiple=True, callback=parse, help=text
     )
+
+
+def _statuses(_: click.Context, __: click.Parameter, given: Iterable[str]) -> frozenset[str]:
+    from headwater.fleet.status import as_statuses
+
+    try:
+        return as_statuses(given)
+    except ConfigError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+status_option = click.option(
+    "--status",
+    "statuses",
+    metavar="STATUS",
+    multiple=True,
+    callback=_statuses,
+    help="Only agents with this status, such as failed. Repeat for any of several.",
+)
 
 
 @click.command()

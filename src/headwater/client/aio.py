@@ -27,6 +27,7 @@ from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
 from headwater.config.convert import DurationLike
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Route
+from headwater.fleet.status import LifeStatus, StatusLike
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.records import IdLike
 from headwater.recovery import Failed, Recovered
@@ -240,6 +241,10 @@ class AsyncClient:
         """Wait for a hosted agent's result; see :meth:`Client.result`."""
         return await self._client._result(agent_id, timeout).wait_async()
 
+    async def status(self, agent_id: IdLike) -> LifeStatus:
+        """Where an agent is in its life; see :meth:`Client.status`."""
+        return await in_thread(self._client.status, agent_id)
+
     async def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""
         return await in_thread(self._client.labels, agent_id)
@@ -248,9 +253,11 @@ class AsyncClient:
         """Replace the labels of any agent."""
         await in_thread(self._client.set_labels, agent_id, labels)
 
-    def agents(self, *, labels: LabelsLike | None = None) -> AsyncIterator[str]:
-        """The ids of all agents, or of those with these labels; see :meth:`Client.agents`."""
-        return stepped(lambda: self._client.agents(labels=labels))
+    def agents(
+        self, *, labels: LabelsLike | None = None, status: StatusLike | None = None
+    ) -> AsyncIterator[str]:
+        """The ids of all agents, or of the matching ones; see :meth:`Client.agents`."""
+        return stepped(lambda: self._client.agents(labels=labels, status=status))
 
     async def send(
         self,

@@ -45,6 +45,7 @@ from headwater.client.migrations import Migrations, upgrade_session
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.repair import Reconstructed, Repaired, Repairer
 from headwater.client.results import ResultWatch
+from headwater.client.status import StatusReader
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
@@ -67,6 +68,7 @@ from headwater.errors import (
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
 from headwater.fleet.routes import follow_routes
+from headwater.fleet.status import LifeStatus, StatusLike, as_statuses
 from headwater.kafka.clients import flush_log
 from headwater.kafka.topics import connect_topics
 from headwater.log.checkpoints import Checkpoint
@@ -131,6 +133,7 @@ class Client:
         self._lease.report = self._claims.report
         self._inboxes = Inboxes(lambda: self._context)
         self._directory = AgentDirectory(config, self._recovery.scans, self.partitions)
+        self._statuses = StatusReader(self._recovery, self._directory)
         self._lives = AgentLives(lambda: self._context)
         self._deleter = AgentDeleter(lambda: self._context)
         self._context: Context = Context(
@@ -517,6 +520,13 @@ class Client:
         agent_id = check_agent_id(agent_id)
         return ResultWatch(self._context, self._check, agent_id, optional_timeout(timeout))
 
+    def status(self, agent_id: IdLike) -> LifeStatus:
+        """Where an agent is in its life, such as "running", "failing", "done" or "failed". Not
+        ``state.status``, which its own code sets. Raises :class:`AgentNotFound`.
+        """
+        self._check()
+        return self._statuses.status(check_agent_id(agent_id))
+
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""
         self._check()
@@ -527,14 +537,21 @@ class Client:
         self._check()
         self._directory.set_labels(check_agent_id(agent_id), as_labels(labels))
 
-    def agents(self, *, labels: LabelsLike | None = None) -> Iterator[str]:
+    def agents(
+        self, *, labels: LabelsLike | None = None, status: StatusLike | None = None
+    ) -> Iterator[str]:
         """The ids of all agents, partition by partition; or, sorted, of those that have all these
         ``labels``, where ``...`` matches any value. Recovers no state.
+
+        With ``status``, only agents with this :meth:`status`, or with one of several. That recovers
+        only the agents whose outcome the index cannot tell.
         """
         self._check()
+        statuses = None if status is None else as_statuses(status)
         if labels is not None and (wanted := as_selector(labels)):
-            return iter(self._directory.find(wanted))
-        return agent_ids(self._recovery)
+            ids = self._directory.find(wanted)
+            return iter(ids if statuses is None else sorted(self._statuses.having(statuses, ids)))
+        return agent_ids(self._recovery) if statuses is None else self._statuses.having(statuses)
 
     def predict(self, agent_id: IdLike) -> Prediction:
         """What recovering the agent now would read, and the time that this predicts.

@@ -18,6 +18,7 @@ from headwater.errors import ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
 from headwater.fleet.components import agent_component, effects_component
 from headwater.fleet.effects import STARTED, effect_status
+from headwater.fleet.status import life_of
 from headwater.log.fold import Head
 from headwater.log.records import check_agent_id
 from headwater.recovery import Recovered
@@ -31,6 +32,7 @@ from headwater.state.runtime import RUNTIME
 from headwater.state.tags import CONTAINERS
 
 _ITEMS = 100
+_CHILDREN = 20
 _CHARACTERS = 50_000
 
 
@@ -41,9 +43,10 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
     tabs = AgentTabs(cluster.reads, here, head)
     components = agent_component(head.agent_id), effects_component(head.agent_id)
     moment, tab = here.get("at"), as_choice(here.get("tab", "conversation"), "tab", TABS)
+    facts = AgentFacts(cluster.tables, cluster.partitions)
     page: PageData = {
         "head": head,
-        "facts": AgentFacts(cluster.tables),
+        "facts": facts,
         "open": [i for i in cluster.tables.incidents() if i.component in components and i.open],
         "alerts": cluster.tables.alerts(),
         "unescalated": [a for a in cluster.tables.unescalated() if a.component in components],
@@ -61,7 +64,22 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
         page["content"] = page["content"] or TABS[tab](tabs)
     except HeadwaterError as error:
         page["error"] = error
-    return page | {"tab": tab}
+    return page | {"tab": tab} | _statuses(facts, head, page, is_past=bool(moment))
+
+
+def _statuses(facts: AgentFacts, head: Head, page: PageData, *, is_past: bool) -> PageData:
+    """Those of the agent and its newest children now, whichever version the page shows."""
+    children = facts.heads(name for name, _ in page.get("children", ())[-_CHILDREN:])
+    is_present = page["document"] is not None and not is_past
+    return {
+        "mode": facts.status(head, life_of(page["document"]))
+        if is_present
+        else facts.statuses([head])[0],
+        "children_shown": _CHILDREN,
+        "child_statuses": {
+            h.agent_id: each for h, each in zip(children, facts.statuses(children), strict=True)
+        },
+    }
 
 
 class AgentTabs:

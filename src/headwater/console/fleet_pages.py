@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from headwater.console.catalog import ORDERS, STATUSES, AgentFacts, search
+from headwater.console.catalog import ORDERS, AgentFacts, search
 from headwater.console.cluster import ClusterWatch, FollowedCluster
 from headwater.console.markup import PageAddress, PageData
 from headwater.console.plots import plots_of
@@ -14,6 +14,7 @@ from headwater.fleet.incidents import FINISHED, Incident, TimelineEntry, find, t
 from headwater.fleet.metrics import FLEET
 from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole, Severity
+from headwater.fleet.status import LifeStatus
 
 _TIMELINE_ROWS = 200
 
@@ -53,16 +54,22 @@ def _unlisted(cluster: FollowedCluster) -> str:
 def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
     """A page of the agents that match the filters."""
     cluster = watch.cluster()
-    facts, unlisted = AgentFacts(cluster.tables), _unlisted(cluster)
+    facts = AgentFacts(cluster.tables, cluster.partitions, is_offline=watch.problem is not None)
+    unlisted = _unlisted(cluster)
     found = search(cluster.partitions, facts, here.query)
     paging = here.paging(len(found))
     owners = {each.node_id for each in cluster.tables.processes() if each.role not in SERVICES}
     return {
         "heads": paging.of(found),
+        "statuses": facts.statuses(paging.of(found)),
         "paging": paging,
         "facts": facts,
         "unlisted": unlisted,
-        "choices": {"status": STATUSES, "kind": cluster.tables.kinds(), "owner": sorted(owners)},
+        "choices": {
+            "status": list(LifeStatus),
+            "kind": cluster.tables.kinds(),
+            "owner": sorted(owners),
+        },
         "orders": ORDERS,
     }
 

@@ -538,6 +538,7 @@ class AgentHost:
             self._receiving.add(slot.kind.name)
         (self.changed if slot.waiting else self.stepped).add(slot)
         if pause_s is None:
+            slot.kind.statistics.finished(run.session._document)
             self._release_soon(slot, RouteStatus.DONE)
             return False
         return True

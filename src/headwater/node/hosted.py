@@ -24,7 +24,8 @@ from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.state.ledger import RecordedEffect
-from headwater.state.life import STRICT, former_names, kind_name
+from headwater.state.life import STRICT, former_names, kind_name, outcome_of
+from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.text import clean_text, error_text
 
@@ -87,6 +88,7 @@ class StepStatistics:
         self.seconds = 0.0
         self.errors = 0
         self.timeouts = 0
+        self.agents_failed = 0
         self.changes = 0  # updated by the heartbeat's thread
 
     def completed(self, seconds: float) -> None:
@@ -106,6 +108,12 @@ class StepStatistics:
         """Count a step that exceeded its deadline."""
         with self._lock:
             self.timeouts += 1
+
+    def finished(self, document: Document) -> None:
+        """Count an agent after its last step, if it has failed."""
+        if (outcome := outcome_of(document)) is not None and outcome.error is not None:
+            with self._lock:
+                self.agents_failed += 1
 
     def latency(self) -> list[tuple[int, int]]:
         """The histogram of durations: buckets and their counts, shortest first."""

@@ -19,6 +19,7 @@ _COUNTERS = (
     ("steps", "steps", "Steps that completed."),
     ("step_errors", "errors", "Steps that raised an exception."),
     ("step_timeouts", "timeouts", "Steps that exceeded their deadline."),
+    ("agents_failed", "agents_failed", "Agents that returned Failed, or children out of attempts."),
 )
 
 

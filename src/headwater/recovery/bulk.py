@@ -20,8 +20,19 @@ from headwater.errors import (
     UnsupportedFormat,
 )
 from headwater.kafka.reader import LogEndsEarlier
-from headwater.log.fold import Admission, Agent, Head, admit, advance, genesis, new_agent
+from headwater.log.fold import (
+    PATCHING,
+    Admission,
+    Agent,
+    Head,
+    admit,
+    advance,
+    decode_stored,
+    genesis,
+    new_agent,
+)
 from headwater.log.inboxes import is_inbox
+from headwater.log.lives import RUNTIME_MARK, LifeEntry, after_deletion, after_patch
 from headwater.log.records import parse
 from headwater.log.snapshots import (
     PROOF_ERRORS,
@@ -52,19 +63,37 @@ def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> I
     """
     for partition, wanted in recovery.by_partition(agent_ids):
         index, tails, _ = _indexed(recovery, partition, wanted)
-        for key in sorted(index.entries.keys() | tails.keys() if wanted is None else wanted):
-            if wanted is None and is_inbox(key):
-                continue
-            try:
-                entry = index.entry(key) or _no_entry(key)
-            except UndecodableRecord as error:
-                log.warning("agent not listed: %s", error)
-                continue
+        for key, entry in _listed(index, tails, wanted):
             head = entry.head
             for message in tails.get(key, ()):
                 head = next_head(head, message, recovery.skips)
             if head.exists:
                 yield IndexEntry(head, entry.snapshot_hash, entry.snapshots)
+
+
+def agent_lives(
+    recovery: Recovery, partition: int, wanted: set[bytes] | None
+) -> Iterator[tuple[IndexEntry, LifeEntry]]:
+    """Like :func:`agent_heads` for one partition, with lives by :func:`next_life`."""
+    index, tails, _ = _indexed(recovery, partition, wanted)
+    for key, entry in _listed(index, tails, wanted):
+        head, life = entry.head, index.life(key)
+        for message in tails.get(key, ()):
+            head, life = next_life(recovery, head, life, message)
+        if head.exists:
+            yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
+
+
+def _listed(
+    index: IndexPartition, tails: Mapping[bytes, object], wanted: set[bytes] | None
+) -> Iterator[tuple[bytes, IndexEntry]]:
+    for key in sorted(index.entries.keys() | tails.keys() if wanted is None else wanted):
+        if wanted is None and is_inbox(key):
+            continue
+        try:
+            yield key, index.entry(key) or _no_entry(key)
+        except UndecodableRecord as error:
+            log.warning("agent not listed: %s", error)
 
 
 def owned_heads(
@@ -316,6 +345,27 @@ def next_head(head: Head, message: Message, skips: Collection[bytes]) -> Head:
     except (UndecodableRecord, UnsupportedFormat):
         return head
     return advance(head, change) if admit(head, change) is Admission.ADMITTED else head
+
+
+def next_life(
+    recovery: Recovery, head: Head, life: LifeEntry, message: Message
+) -> tuple[Head, LifeEntry]:
+    """:func:`next_head`, and the life after the event. Leaves out notes, which routes reflect."""
+    try:
+        change = parse(message.key(), message.value(), recovery.skips)
+    except (UndecodableRecord, UnsupportedFormat):
+        return head, life
+    if admit(head, change) is not Admission.ADMITTED:
+        return head, life
+    after = advance(head, change)
+    if change.kind == "DELETE":
+        return after, after_deletion(life, after.version, after.epoch, change.created_at)
+    if change.kind in PATCHING:
+        with suppress(Unprovable):  # one damaged agent must not end a listing
+            patch = recovery.joined(head, change, message.offset() or 0).patch
+            if RUNTIME_MARK in patch and type(ops := decode_stored(patch)) is list:
+                life = after_patch(life, ops)
+    return after, life
 
 
 def _indexed(

@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, Message, TopicPartition
@@ -18,6 +18,7 @@ from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, Reader, ReaderPool
+from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 from headwater.wire import codec
@@ -39,12 +40,14 @@ _FURTHER = 4
 class IndexPartition:
     """The newest entries of one index partition, undecoded, and the compactor's position.
 
-    ``skips`` collects the digests of events that operators decided to skip.
+    ``skips`` collects the digests of events that operators decided to skip. ``lives`` has the
+    undecoded life entries by agent.
     """
 
     entries: dict[bytes, bytes] = field(default_factory=dict)
     next_offset: int = 0
     skips: set[bytes] = field(default_factory=set)
+    lives: dict[bytes, bytes] = field(default_factory=dict)
 
     def take(self, messages: Iterable[Message]) -> None:
         """Apply records in order.
@@ -61,6 +64,10 @@ class IndexPartition:
                 self.next_offset = int(codec("Position").decode(value)["next_offset"])
             elif key is not None and value is not None and key.startswith(SKIP_KEY):
                 self.skips.add(decode_skip(value).digest)
+            elif key is not None and key.startswith(LIFE_KEY):
+                self.lives.pop(name := key.removeprefix(LIFE_KEY), None)
+                if value is not None:
+                    self.lives[name] = value
             elif key is None or key.startswith(b"!"):
                 continue
             elif value is None:
@@ -71,6 +78,13 @@ class IndexPartition:
     def entry(self, key: bytes) -> IndexEntry | None:
         """An agent's newest entry, if it has one."""
         return _decoded(key, self.entries.get(key))
+
+    def life(self, key: bytes) -> LifeEntry:
+        """An agent's life entry; an empty one if it has none that can be decoded."""
+        if (value := self.lives.get(key)) is not None:
+            with suppress(UndecodableRecord):
+                return decode_life(value)
+        return NO_LIFE
 
 
 def _decoded(key: bytes, value: bytes | None) -> IndexEntry | None:
@@ -178,7 +192,8 @@ class IndexFollower:
         self.wait()
         with self._lock:
             index = self._partitions[partition]
-            return IndexPartition(dict(index.entries), index.next_offset, index.skips)
+            entries, lives = dict(index.entries), dict(index.lives)
+            return IndexPartition(entries, index.next_offset, index.skips, lives)
 
     def close(self) -> None:
         """Stop following."""

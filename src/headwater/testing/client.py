@@ -24,7 +24,7 @@ class MemoryClient(Client):
         self._migrations = self._blocked = None
         publisher: Any = _ReportingPublisher(process)
         self._context = replace(process.context, publisher=publisher)
-        for name in ("start", "send", "wake", "inbox", "redeliver", "agents", "labels"):
+        for name in ("start", "send", "wake", "inbox", "redeliver", "agents", "labels", "status"):
             setattr(self, name, getattr(harness, name))
 
     def __getattr__(self, name: str) -> NoReturn:

@@ -14,6 +14,8 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Self
 
+from msgspec.structs import replace
+
 from headwater.agent.async_session import AsyncSession
 from headwater.agent.current import as_current
 from headwater.agent.owning import releasing
@@ -31,6 +33,17 @@ from headwater.errors import (
     SessionClosed,
     describe,
 )
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import (
+    AgentMode,
+    AgentReport,
+    Heartbeat,
+    ProcessRole,
+    Route,
+    RouteStatus,
+)
+from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, life_of, life_status
+from headwater.log.fold import Head
 from headwater.log.records import IdLike, check_agent_id
 from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s, needs_other_code
 from headwater.node.host import _terminal_cause
@@ -262,13 +275,29 @@ class Harness:
         """The time that ``agent.now()`` returns."""
         return datetime.fromtimestamp(self._cluster.now_ms / 1000, UTC)
 
-    def agents(self, *, labels: LabelsLike | None = None) -> list[str]:
-        """The ids of all agents, oldest first; with ``labels``, as ``Client.agents``."""
+    def agents(
+        self, *, labels: LabelsLike | None = None, status: StatusLike | None = None
+    ) -> list[str]:
+        """The ids of all agents, oldest first; with a filter, as ``Client.agents``."""
         found = [name for name, agent in self._cluster.agents.items() if agent.head.exists]
         for label, value in as_selector({} if labels is None else labels).items():
             found = [name for name in sorted(found) if label in self.labels(name)]
             found = [name for name in found if value in (None, self.labels(name)[label])]
-        return found
+        statuses = None if status is None else as_statuses(status)
+        return [name for name in found if statuses is None or self.status(name) in statuses]
+
+    def status(self, agent_id: IdLike) -> LifeStatus:
+        """As ``Client.status``."""
+        agent = self._cluster.existing(check_agent_id(agent_id))
+        head, held = agent.head, self._slots.get(agent.head.agent_id)
+        route = None
+        if held is not None and held.slot.paused:  # without a reason, for an unknown effect
+            status = RouteStatus.PAUSED if held.slot.pause_reason else RouteStatus.STOPPED
+            route = Route(agent_id=head.agent_id, kind="", node_id="", status=status)
+        life = life_of(agent.document)
+        if life.has_start and held is None:  # the session that started it is never released
+            head = replace(head, nonce=None)
+        return life_status(head, life, route, _owner(head, held))
 
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """The labels with which an agent was started or spawned."""
@@ -364,6 +393,7 @@ class Harness:
             run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
             held.run = None
             if not self._retry:
+                slot.last_error = error_text(error)
                 raise
             self._back_off(held, error)
 
@@ -406,6 +436,18 @@ class Harness:
             return self._loop.run_until_complete(work)
         with ThreadPoolExecutor(1) as thread:  # the test is a coroutine itself
             return thread.submit(self._loop.run_until_complete, work).result()
+
+
+def _owner(head: Head, held: _HarnessSlot | None) -> NodeProcess:
+    """The process that owns an agent, as its heartbeats would describe it."""
+    role = ProcessRole.CLIENT if held is None else ProcessRole.NODE
+    beat = Heartbeat(node_id="", incarnation=b"", sequence=0, lease_ms=0, sent_at=0, role=role)
+    mode = AgentMode.RUNNING
+    if held is not None and held.run is not None and held.run.cycle.due_in_s() > 0:
+        mode = AgentMode.WAITING
+    restarts = int(held is not None and bool(held.slot.last_error))
+    report = AgentReport(agent_id=head.agent_id, kind="", state=mode, restarts=restarts)
+    return NodeProcess("", head.incarnation, 0, 0.0, 0.0, beat, {head.agent_id: report})
 
 
 async def _cancel_tasks() -> None:

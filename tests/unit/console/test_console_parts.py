@@ -21,6 +21,7 @@ from headwater.console.values import branches, descend, differing, preview
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import ReceivedHeartbeat
 from headwater.fleet.records import AgentReport, Heartbeat, Metric, ProcessRole, Route
+from headwater.log.lives import NO_LIFE
 from headwater.state.types import Types
 from tests.support.runs import find_runs, read_runs
 
@@ -231,7 +232,7 @@ def test_an_agent_is_failing_also_while_its_step_is_retried(restarts, status):
     report = AgentReport(agent_id="a", kind="Chat", restarts=restarts)
     tables = tables_with([Route(agent_id="a", kind="Chat", node_id="n")], agents=[report])
     head = SimpleNamespace(agent_id="a", owned=True, incarnation=b"1")
-    assert AgentFacts(tables).status(head) == status
+    assert AgentFacts(tables, []).status(head, NO_LIFE) == status
 
 
 def test_steps_that_time_out_are_plotted_as_errors():

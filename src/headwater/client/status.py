@@ -1,0 +1,126 @@
+"""Reads what the status of an agent depends on: its log, its route, and its owner's heartbeats."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from typing import NamedTuple
+
+from headwater.agent.lease import heartbeat_partition
+from headwater.clock import suspended_clock, wall_ms
+from headwater.errors import RetryableError, Unprovable
+from headwater.fleet.directory import AgentDirectory
+from headwater.fleet.feed import partitions_of
+from headwater.fleet.nodes import NodeProcess, NodeTable
+from headwater.fleet.processes import HISTORY_S, process_views
+from headwater.fleet.records import Route
+from headwater.fleet.status import LifeStatus, life_of, life_status, needs_state
+from headwater.log.fold import Head
+from headwater.log.lives import LifeEntry
+from headwater.log.snapshots import IndexEntry
+from headwater.recovery import Failed, Recovery
+from headwater.recovery.bulk import agent_lives, look_many
+
+
+class ListedAgent(NamedTuple):
+    """An agent with its head at the end of the log. ``owner_gone``: its owner's lease expired."""
+
+    entry: IndexEntry
+    status: LifeStatus
+    owner_gone: bool
+
+
+@dataclass(slots=True)
+class _HeartbeatCopy:
+    """One partition of the heartbeats, as of ``read_s``."""
+
+    table: NodeTable = field(default_factory=NodeTable)
+    position: int = 0
+    read_s: float = -math.inf
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+class StatusReader:
+    """The statuses of agents. Reads only during calls, and only new heartbeats. Thread-safe."""
+
+    def __init__(self, recovery: Recovery, directory: AgentDirectory) -> None:
+        self._recovery = recovery
+        self._directory = directory
+        self._copies = [_HeartbeatCopy() for _ in range(partitions_of("heartbeats"))]
+
+    def status(self, agent_id: str) -> LifeStatus:
+        """See ``Client.status``."""
+        # Before the state, so that a route that says DONE is not newer than it.
+        route = self._directory.route(agent_id)
+        try:
+            found = self._recovery.recover(agent_id)
+        except Unprovable:  # a damaged agent has a status, too
+            for each in self.listed([agent_id]):
+                return each.status
+            raise
+        head = found.head
+        live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
+        return life_status(head, life_of(found.agent.document), route, live.get(head.incarnation))
+
+    def having(
+        self, statuses: Collection[LifeStatus], agent_ids: Iterable[str] | None = None
+    ) -> Iterator[str]:
+        """The ids of those agents (None: of all) that have one of these statuses."""
+        return (e.entry.head.agent_id for e in self.listed(agent_ids) if e.status in statuses)
+
+    def listed(self, agent_ids: Iterable[str] | None = None) -> Iterator[ListedAgent]:
+        """Those of ``agent_ids`` (None: all) that exist, partition by partition."""
+        for partition, keys in self._recovery.by_partition(agent_ids):
+            found = list(agent_lives(self._recovery, partition, keys))
+            routes = self._routes([entry.head for entry, _ in found])
+            doubted = [
+                entry.head.agent_id
+                for entry, life in found
+                if needs_state(life, routes.get(entry.head.agent_id))
+            ]
+            proved, live = lives_from_states(self._recovery, doubted), cache(self._live)
+            rows = []
+            for entry, life in found:  # not lazily: the heartbeats must be as old as the heads
+                head, name = entry.head, entry.head.agent_id
+                owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
+                owner = owners.get(head.incarnation)
+                status = life_status(head, proved.get(name, life), routes.get(name), owner)
+                rows.append(ListedAgent(entry, status, head.owned and owner is None))
+            yield from rows
+
+    def _routes(self, heads: list[Head]) -> Mapping[str, Route | None]:
+        if not heads or not self._directory._has_topic():
+            return {}
+        began_s, route = suspended_clock(), self._directory.route
+        return {h.agent_id: route(h.agent_id, suspended_clock() - began_s) for h in heads}
+
+    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
+        """The live processes with heartbeats in a partition, by incarnation."""
+        copy, topic = self._copies[partition], self._recovery.config.topic("heartbeats")
+        with copy.lock, self._recovery.scans.lend() as reader:
+            # How long reading takes does not count as silence.
+            now_ms, now_s = wall_ms(), suspended_clock()
+            first, end = reader.range(topic, partition)
+            if now_s - copy.read_s > HISTORY_S or not first <= copy.position <= end:
+                start = reader.first_after(topic, partition, now_ms - round(HISTORY_S * 1000))
+                copy.table, copy.position = NodeTable(), end if start is None else min(start, end)
+            for batch in reader.scan(topic, partition, copy.position, end):
+                for message in batch:
+                    copy.table.take_message(message, now_s)
+            copy.position, copy.read_s = end, now_s
+            views = process_views(copy.table, now_ms)
+            return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
+
+
+def lives_from_states(recovery: Recovery, agent_ids: Iterable[str]) -> dict[str, LifeEntry]:
+    """The lives of these agents, without those whose states are damaged."""
+    lives = {}
+    for found in look_many(recovery, agent_ids):
+        if not isinstance(found, Failed):
+            lives[found.agent_id] = life_of(found.agent.document)
+        elif isinstance(found.error, RetryableError):
+            raise found.error
+    return lives

@@ -1,0 +1,116 @@
+"""The status of an agent's life: one function for programs, the command line and the console."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from headwater.errors import ConfigError, describe
+from headwater.fleet.deriving import FAILED_REASON
+from headwater.fleet.records import AgentMode, NodeMode, ProcessRole, Route, RouteStatus
+from headwater.log.lives import FAILED, NO_LIFE, Duty, LifeEntry, with_runtime
+from headwater.state.runtime import runtime_of
+
+if TYPE_CHECKING:
+    from headwater.fleet.nodes import NodeProcess
+    from headwater.log.fold import Head
+    from headwater.state.model import Document
+
+
+class LifeStatus(StrEnum):
+    """Where an agent is in its life. Each member equals its text, such as ``"failed"``."""
+
+    PENDING = "pending"
+    RUNNING = "running"
+    WAITING = "waiting"
+    FAILING = "failing"
+    READ_ONLY = "read only"
+    DOWN = "down"
+    PAUSED = "paused"
+    STOPPED = "stopped"
+    QUARANTINED = "quarantined"
+    DONE = "done"
+    FAILED = "failed"
+    OWNED = "owned"
+    OWNER_GONE = "owner gone"
+    IDLE = "idle"
+
+
+StatusLike = str | Iterable[str]
+"""A `LifeStatus` or its text, or several of them."""
+
+
+def life_status(
+    head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+) -> LifeStatus:
+    """The status of an existing agent. ``owner`` is the process that owns it, if that is live.
+
+    The log comes first, since a route follows it late; then the route; then the heartbeats.
+    """
+    if life.outcome:
+        return LifeStatus.FAILED if life.outcome == FAILED else LifeStatus.DONE
+    route = _present(route, life)
+    if route is None and not life.has_start:
+        if not head.owned:
+            return LifeStatus.IDLE
+        return LifeStatus.OWNER_GONE if owner is None else LifeStatus.OWNED
+    if route is not None and route.status is RouteStatus.DONE:
+        if life.has_start:  # an earlier version was restored, and waits for a start
+            return LifeStatus.STOPPED
+        return LifeStatus.FAILED if route.reason == FAILED_REASON else LifeStatus.DONE
+    if route is not None and route.status is not RouteStatus.RUNNING:
+        return LifeStatus[route.status.name]
+    return _by_owner(head.agent_id, owner) if head.owned else LifeStatus.PENDING
+
+
+def _by_owner(agent_id: str, owner: NodeProcess | None) -> LifeStatus:
+    """The status of an agent that should run, and has an owner."""
+    if owner is None or owner.mode is NodeMode.FENCED:
+        return LifeStatus.DOWN
+    if owner.beat.role is not ProcessRole.NODE:
+        return LifeStatus.OWNED
+    report = owner.agents.get(agent_id)
+    if report is None or report.state is AgentMode.DONE:  # that report does not say how it ended
+        return LifeStatus.RUNNING
+    is_retried = report.state is AgentMode.RUNNING and report.restarts > 0
+    if is_retried or report.state is AgentMode.BACKING_OFF:
+        return LifeStatus.FAILING
+    return LifeStatus[report.state.name]
+
+
+def _present(route: Route | None, life: LifeEntry) -> Route | None:
+    """The route, unless it was left by a deleted agent with the same id."""
+    if route is None or not life.has_start or not route.epoch:  # a restored route has epoch 0
+        return route
+    return route if life.has_epoch(route.epoch) else None
+
+
+def needs_state(life: LifeEntry, route: Route | None) -> bool:
+    """Whether only the state tells if and how a hosted agent has finished: its entry may be older
+    than the route, or not yet complete for an agent of format 3.
+    """
+    if route is None or life.outcome:
+        return False
+    if life.has_start:
+        return route.status is RouteStatus.DONE
+    is_late = route.status is RouteStatus.DONE and life.status != RouteStatus.DONE
+    return is_late or not life.kind or Duty.REVIEW in life.owed
+
+
+def life_of(document: Document) -> LifeEntry:
+    """What a state says about its agent's life."""
+    return with_runtime(NO_LIFE, runtime_of(document))
+
+
+def as_statuses(wanted: StatusLike) -> frozenset[LifeStatus]:
+    """A filter; ``-`` and ``_`` stand for a space. Raises :class:`ConfigError`."""
+    is_one = isinstance(wanted, str | bytes) or not isinstance(wanted, Iterable)
+    return frozenset(map(_as_status, [wanted] if is_one else wanted))
+
+
+def _as_status(name: object) -> LifeStatus:
+    key = name.upper().replace("-", "_").replace(" ", "_") if isinstance(name, str) else ""
+    if key not in LifeStatus.__members__:
+        raise ConfigError(f"status must be one of {', '.join(LifeStatus)}, not {describe(name)}")
+    return LifeStatus[key]
