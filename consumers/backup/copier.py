@@ -29,7 +29,8 @@ from headwater.backup.merge import (
     next_generation,
     worth_merging,
 )
-from headwater.backup.names import START, Offsets, SegmentName, is_behind
+from headwater.backup.moment import reach_of_moment
+from headwater.backup.names import START, Offsets, SegmentName, is_behind, up_to
 from headwater.backup.pin import BackupPin
 from headwater.backup.relocate import pointed_to
 from headwater.backup.source import encode_replica, replica_key
@@ -70,13 +71,16 @@ _TOMBSTONES_MS = 86_400_000 + 300_000
 
 @dataclass(slots=True)
 class Copies:
-    """Statistics of copying. ``stored_bytes`` is the size of the segments."""
+    """Statistics of copying. ``stored_bytes`` is the size of the segments; ``events`` were copied
+    because they were not compacted yet.
+    """
 
     records: int = 0
     segments: int = 0
     stored_bytes: int = 0
     merges: int = 0
     replicas: int = 0
+    events: int = 0
 
     def add(self, other: Copies) -> None:
         """Add ``other`` in place."""
@@ -229,10 +233,16 @@ class Copier:
         self.copies.stored_bytes += sum(name.size_bytes for name in builder.written)
 
     def tidy(self) -> None:
-        """Merge segments if there are too many."""
-        names = worth_merging(self._segments, self._segment_bytes, self._most_segments)
-        if names:
-            whole = len(names) == len(self._segments)
+        """Merge segments if there are too many; none across the end of the backup's moment."""
+        within, limits = self._segments, (self._segment_bytes, self._most_segments)
+        if not worth_merging(within, *limits):
+            return
+        if (reach := reach_of_moment(self._archive, self._archive.all(self.partition))) is not None:
+            within = up_to(within, reach)
+            if end_of(within) != reach:  # it ends in a segment of another instance
+                return
+        if names := worth_merging(within, *limits):
+            whole = len(names) == len(within)
             merge(self._archive, names, self._segment_bytes, whole=whole)
             self.copies.merges += 1
 

@@ -12,7 +12,8 @@ from contextlib import suppress
 from headwater.backup.archive import Archive
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Item, Kept
 from headwater.backup.merge import clean
-from headwater.backup.names import ROOT, SegmentName
+from headwater.backup.moment import reach_of_moment
+from headwater.backup.names import ROOT, SegmentName, is_behind
 from headwater.backup.source import decode_replica, replica_key
 from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_state_key
@@ -53,10 +54,13 @@ class BackupEraser:
         return bool(self._done) and _is_erased(kept, self._done)
 
     def run(self) -> bool:
-        """Carry out the erasures that the backup's index includes; whether any were pending."""
+        """Carry out the erasures that the backup's moment includes; whether it looked for any."""
         if not self._pending:
             return False
         archive, damage = self._archive, list[CorruptData]()
+        reach = reach_of_moment(archive, archive.all(self._partition))
+        if reach is not None and all(at >= reach.checkpoints for _, at in self._pending.values()):
+            return False
         clean(archive, self._partition)
         indexed: dict[bytes, int] = {}
         affected = []
@@ -66,7 +70,8 @@ class BackupEraser:
             except CorruptData as error:
                 damage.append(error)
                 continue
-            indexed |= {kept.key: _version(kept) or 0 for kept in found if kept.topic == INDEX}
+            if reach is None or not is_behind(reach, name.after):
+                indexed |= {kept.key: _version(kept) or 0 for kept in found if kept.topic == INDEX}
             affected += [name] if found else []
         # An older entry lists snapshots, without which the backup could not be restored.
         due = {key: v for key, (v, _) in self._pending.items() if indexed.get(key, 0) >= v}

@@ -24,6 +24,7 @@ from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 from headwater.tiers import Tier
 
 from .copier import HOLD, Copier, Copies, RouteCopier, SnapshotCopier
+from .moments import MomentTaker
 from .source import Pins, Source, begin, check
 
 log = logging.getLogger("headwater.backup")
@@ -87,6 +88,7 @@ class Backup:
         self._copiers: dict[int, Copier] = {}
         self._lags: dict[int, int] = {}
         self._retired = Copies()
+        self._moments: MomentTaker | None = None
         self._passes = 0
         self._lock = threading.Lock()
         self._failure: BaseException | None = None
@@ -113,6 +115,7 @@ class Backup:
             self._manifest = begin(self._archive, self._source)
             begun()
             self._routes = RouteCopier(self._source, self._archive)
+            self._moments = MomentTaker(self._source, self._archive, self._segment_bytes)
             ended = threading.Event()
             work = threading.Thread(target=self._work, args=(stop, ended), name="backup")
             membership = Membership(
@@ -142,9 +145,12 @@ class Backup:
         shown = {}
         with self._lock:
             copies.add(self._retired)
+            copies.events = sum(self._moments.events) if self._moments else 0
             for number, copier in sorted(self._copiers.items()):
                 copies.add(copier.copies)
                 seen, at = copier.seen, copier.complete_at
+                if self._moments is not None and 0 in self._copiers:
+                    at = min(at, self._moments.complete_at)
                 shown[number] = BackupPartitionStats(
                     indexed=None if seen is None else seen.indexed,
                     snapshots=None if seen is None else seen.snapshots,
@@ -251,6 +257,8 @@ class Backup:
         for copier in copiers:
             with trying_again(f"partition {copier.partition}", self._errors):
                 ends[copier.partition] = self._source.end(INDEX, copier.partition)
+        copied: dict[int, Copier] = {}
+        grown: list[Copier] = []
         for copier in copiers:
             if stop.is_set():
                 return
@@ -262,12 +270,23 @@ class Backup:
                         ends[copier.partition] = self._source.end(INDEX, copier.partition)
                     if compare or not copier.stay_idle(asked_s):
                         copier.copy(ends[copier.partition], asked_s)
-                        copier.tidy()
+                        grown.append(copier)
+                    copied[copier.partition] = copier
                     self._look_at_lag(copier)
-                    copier.erase()
-        if any(copier.partition == 0 for copier in copiers):  # one instance does it for all
+        if self._moments is not None and any(copier.partition == 0 for copier in copiers):
+            # One instance does these for all.
+            with trying_again("the backup's moment", self._errors):
+                self._moments.take(copied, compare=compare or bool(grown))
             with trying_again("the routes of hosted agents", self._errors):
                 self._routes.copy(compare=compare)
+        for copier in copied.values():
+            if stop.is_set():
+                return
+            self._busy_since_s = time.monotonic()
+            with trying_again(f"partition {copier.partition}", self._errors):
+                if copier in grown:
+                    copier.tidy()
+                copier.erase()
 
     def _look_at_lag(self, copier: Copier) -> None:
         ends, seen = self._source.ends(copier.partition), copier.seen
@@ -350,8 +369,8 @@ def run_once(
         begin(archive, source)
         asked_s = time.monotonic()
         ends = [source.end(INDEX, p) for p in range(source.partitions)]
-        done: dict[int, Copies] = {}
-        failed: HeadwaterError | None = None
+        copied: dict[int, Copier] = {}
+        failed: list[HeadwaterError] = []
         for partition, end in enumerate(ends):
             advance(f"partition {partition} of {source.partitions}")
             if time.monotonic() - asked_s > _FRESH_S:
@@ -365,20 +384,33 @@ def run_once(
                 replica=SnapshotCopier(replica, source) if replica is not None else None,
                 hold=hold,
             )
-            try:
+            with _noting(f"partition {partition}", failed):
                 copier.copy(end, asked_s)
+                copied[partition] = copier
+        moments = MomentTaker(source, archive, segment_bytes)
+        with _noting("the backup's moment", failed):
+            moments.take(copied)
+        RouteCopier(source, archive).copy()
+        for partition, copier in copied.items():
+            copier.copies.events = moments.events[partition]
+            with _noting(f"partition {partition}", failed):
                 copier.tidy()
                 copier.erase()
-            except ConfigError:
-                raise
-            except HeadwaterError as error:  # the other partitions are copied nevertheless
-                log.error("partition %d: not copied: %s", partition, error)
-                failed = failed or error
-            done[partition] = copier.copies
-        RouteCopier(source, archive).copy()
-        if failed is not None:
-            raise failed
-        return done
+        if failed:
+            raise failed[0]
+        return {partition: copier.copies for partition, copier in copied.items()}
+
+
+@contextmanager
+def _noting(what: str, failed: list[HeadwaterError]) -> Iterator[None]:
+    """Note the error of one part of a single pass; the others are done nevertheless."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except HeadwaterError as error:
+        log.error("%s: not copied: %s", what, error)
+        failed.append(error)
 
 
 def check_hold(hold: timedelta) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from functools import cached_property
 
 from confluent_kafka import Message
-from confluent_kafka.admin import ClusterMetadata
+from confluent_kafka.admin import AdminClient, ClusterMetadata
 from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
@@ -19,6 +20,7 @@ from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavail
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.layout import topics_created_at
+from headwater.kafka.offsets import LATEST, list_offsets
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
@@ -94,6 +96,33 @@ class Source:
         with self._readers.lend() as reader:
             for batch in reader.scan(self.config.topic("routes"), partition, start, until):
                 yield from batch
+
+    def events(self, partition: int, start: int, until: int) -> Iterator[Message]:
+        """The committed events from ``start`` to before ``until``. Waits for open transactions."""
+        if start < until:
+            with self._readers.lend() as reader:
+                for batch in reader.scan(self.config.topic("events"), partition, start, until):
+                    yield from batch
+
+    def first_event(self, partition: int) -> int:
+        """The offset at which a partition of events begins."""
+        with self._readers.lend() as reader:
+            return reader.range(self.config.topic("events"), partition)[0]
+
+    def stable_events(self) -> list[int]:
+        """The last stable offset of each partition of events."""
+        with self._readers.lend() as reader:
+            return [reader.end(self.config.topic("events"), p) for p in range(self.partitions)]
+
+    def event_ends(self) -> list[int]:
+        """The end of each partition of events, with open transactions, from parallel requests."""
+        topic, timeout_s = self.config.topic("events"), self.config.read_timeout.total_seconds()
+        ends = list_offsets(self._admin, topic, range(self.partitions), LATEST, timeout_s)
+        return [ends[p] for p in range(self.partitions)]
+
+    @cached_property
+    def _admin(self) -> AdminClient:
+        return clients.admin(self.config)
 
     def newest(self, topic: int, partition: int, start: int, until: int) -> dict[bytes, Kept]:
         """The newest record of each key, in the order of their offsets."""

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 
 from headwater.backup.archive import Archive, end_of
 from headwater.backup.format import TOPICS
+from headwater.backup.moment import BackupMoment, load_moment
 from headwater.backup.names import Manifest, Offsets
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.kafka.topics import connect_topics
+from headwater.log.records import READERS
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.tiers import Tier
@@ -55,7 +57,8 @@ def status(config: Config, tier: Tier) -> BackupStatus:
         source = Source(config, connect_topics(config.with_(create_topics=False)))
         try:
             check(archive, source.manifest())
-            parts = [_part(archive, p, source) for p in range(manifest.partitions)]
+            moment = load_moment(archive)
+            parts = [_part(archive, p, source, moment) for p in range(manifest.partitions)]
         finally:
             source.close()
     except Unavailable as error:
@@ -83,10 +86,13 @@ def cluster_versions(config: Config, archive: Archive) -> dict[str, int]:
         recovery.close()
 
 
-def _part(archive: Archive, partition: int, source: Source | None) -> PartitionStatus:
+def _part(
+    archive: Archive, partition: int, source: Source | None, moment: BackupMoment | None = None
+) -> PartitionStatus:
     chain = archive.chain(partition)
     reach = end_of(chain)
-    lag = _lag(source, partition, reach) if source is not None else (None, None)
+    end = None if moment is None else moment.cuts[partition].end
+    lag = _lag(source, partition, reach, end) if source is not None else (None, None)
     return PartitionStatus(
         partition=partition,
         segments=len(chain),
@@ -97,12 +103,21 @@ def _part(archive: Archive, partition: int, source: Source | None) -> PartitionS
     )
 
 
-def _lag(source: Source, partition: int, reach: Offsets) -> tuple[int, float]:
-    """The number of records that the backup lacks, and the age of the oldest in seconds."""
+def _lag(source: Source, partition: int, reach: Offsets, end: int | None) -> tuple[int, float]:
+    """The number of records that the backup lacks, and the age of the oldest in seconds. ``end`` is
+    that of the events in its moment.
+    """
     ends = source.ends(partition)
     count, oldest = 0, None
     for topic in range(len(TOPICS)):
         for kept in source.read(topic, partition, reach[topic], ends[topic]):
             count += 1
             oldest = min(oldest or kept.timestamp, kept.timestamp)
+    if end is not None:
+        stable = source.end_of("events", partition)
+        for event in source.events(partition, max(end, source.first_event(partition)), stable):
+            if event.key() != READERS.encode():
+                count += stable - (event.offset() or 0)
+                oldest = min(oldest or event.timestamp()[1], event.timestamp()[1])
+                break
     return count, 0.0 if oldest is None else max(0.0, time.time() - oldest / 1000)

@@ -235,9 +235,10 @@ def test_a_dry_run_is_refused_like_the_restore(config, hw, grown, headwater_kafk
 
 def test_an_empty_backup_is_not_ok(headwater_kafka, tmp_path):
     new = fresh_config(headwater_kafka, partitions=1, profile="default")
-    with headwater.connect(new) as there, there.agent("a", session="s") as agent:
-        append(agent, "not compacted")
-    once(new, str(tmp_path))
+    with headwater.connect(new) as there:
+        once(new, str(tmp_path))
+        with there.agent("a", session="s") as agent:
+            append(agent, "not backed up")
     result = _invoke(new, "backup", "verify", "--to", str(tmp_path))
     assert result.exit_code == 1
     assert "EMPTY" in result.output and "all ok" not in result.output

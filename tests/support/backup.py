@@ -6,12 +6,16 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import cast
 
+from confluent_kafka import Message
+
 from consumers.backup.copier import Copier
+from consumers.backup.moments import MomentTaker
 from consumers.backup.source import Pins, Source
 from headwater import Config
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Kept
 from headwater.backup.live import Live, live, values
+from headwater.backup.names import Manifest
 from headwater.backup.pin import BackupPin
 from headwater.backup.relocate import Relocation
 from headwater.log.sealing import is_chunk_key
@@ -35,6 +39,7 @@ class MemorySource(Source):
         self.partitions = 1
         self._rig = rig
         self.pins = _Pins()
+        self.events_start = 0
         self._index: list[tuple[bytes, bytes]] = []
         self._known: dict[bytes, bytes] = {}
 
@@ -62,6 +67,20 @@ class MemorySource(Source):
             if start <= offset < until:
                 yield Kept(topic, offset, 1, key, value)
 
+    def events(self, partition: int, start: int, until: int) -> Iterator[Message]:
+        """Those of the rig's log."""
+        return iter(self._rig.store.events[start:until])
+
+    def first_event(self, partition: int) -> int:
+        """Where retention has left them."""
+        return self.events_start
+
+    def event_ends(self) -> list[int]:
+        """The end of the rig's log."""
+        return [len(self._rig.store.events)]
+
+    stable_events = event_ends
+
     def pinned(self, partition: int) -> BackupPin | None:
         """What the last copier has written."""
         return self.pins.written[-1] if self.pins.written else None
@@ -87,6 +106,7 @@ class Bench:
         self.source = MemorySource(rig)
         self.tier = open_tier("memory:")
         self.archive = Archive(self.tier)
+        self.archive.begin(Manifest(partitions=1, prefix="", cluster_id="", created_at=0))
         self.pins = self.source.pins
         self._lost: dict[str, bytes] = {}
         self._sizes = segment_bytes, most_segments
@@ -109,13 +129,17 @@ class Bench:
         self._now_ms += round(days * 86_400_000)
         self._copier = self._started()
 
-    def copy(self, calls: int | None = None) -> None:
+    def copy(self, calls: int | None = None, *, moment: bool = False) -> None:
         """One pass; killed at its ``calls``-th save or delete, and started anew."""
         self.source.follow()
         self.archive.tier = cast("Tier", _Mortal(self.tier, calls))
         try:
             self._copier.copy(self.source.end(INDEX, 0), time.monotonic())
+            if moment:
+                MomentTaker(self.source, self.archive, self._sizes[0]).take([0])
             self._copier.tidy()
+            if moment:
+                self._copier.erase()
         except Killed:
             self._copier = self._started()
         self.archive.tier = self.tier

@@ -12,6 +12,7 @@ from streams.snapshots.commit import Commit, CommitSettings, Counts
 from streams.snapshots.ledger import Ledger
 from streams.snapshots.planner import Limits
 from streams.snapshots.strategy import Outweigh, SnapshotStrategy
+from streams.snapshots.tracked import Batch
 from tests.support.compaction import Author, MemoryStore, messages
 
 
@@ -47,9 +48,9 @@ class Rig:
         log += messages(records, start=len(log))
         self.ledger.take(log[self.ledger.next_offset :])
 
-    def commit(self) -> Counts:
-        """Commit what is pending."""
-        counts = Commit(0, self.store, self.writing, self.ledger.harvest()).run()
+    def commit(self, batch: Batch | None = None) -> Counts:
+        """Commit what is pending, or was harvested."""
+        counts = Commit(0, self.store, self.writing, batch or self.ledger.harvest()).run()
         self.counts.add(counts)
         return counts
 

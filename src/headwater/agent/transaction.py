@@ -54,7 +54,7 @@ from headwater.errors import (
 )
 from headwater.kafka import clients
 from headwater.kafka.access import CLIENT
-from headwater.kafka.outcomes import HEADER
+from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.chain import genesis_hash, record_digest
 from headwater.log.fold import Admission, Head, admit
@@ -74,6 +74,7 @@ _PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.5
 _RETRY_S, _RETRY_WAITS = 0.5, 4
 _MOST_LOSERS = 16
 """Each waits in a thread, and tasks have only twice as many for their commits."""
+_attempts = itertools.count(1)
 
 
 class FreeAgent(SessionBase):
@@ -602,6 +603,7 @@ class Transaction:
         writer, mark = named.writer, (HEADER, named.name.encode())
         events, recovery = self._context.config.topic("events"), self._context.recovery
         self._sent = []
+        attempt = (ATTEMPT_HEADER, b"%d" % next(_attempts))
         writer.begin()
         changes: Sequence[tuple[Member | None, bytes]] = patches or [(None, b"")]
         for member, patch in changes:
@@ -610,7 +612,7 @@ class Transaction:
             partition = recovery.partition_of(key)
             self._sent.append((member, partition, pending))
             written = partial(setattr, pending, "offset")
-            headers = [mark, *self._context.causality.headers(partition)]
+            headers = [mark, attempt, *self._context.causality.headers(partition)]
             writer.put(events, partition, key.encode(), value, written, headers=headers)
             crash_point("transaction.event_sent")
         for output in self._outputs:

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 
-from headwater.backup.format import INDEX, Item, Kept, Segment, encode_segment, open_segment
+from headwater.backup.format import (
+    INDEX,
+    Item,
+    Kept,
+    Segment,
+    encode_segment,
+    open_segment,
+    read_items,
+)
 from headwater.backup.names import (
     MANIFEST_KEY,
     START,
@@ -113,6 +122,12 @@ class Archive:
                 del self._cached[next(iter(self._cached))]
         return segment
 
+    def salvage(self, name: SegmentName) -> Sequence[Item] | None:
+        """The list of a damaged segment's records, if that part of it is intact."""
+        with suppress(CorruptData, KeyNotFound):
+            return read_items(self.tier.load_unchecked(name.key))
+        return None
+
     def _load(self, name: SegmentName) -> Segment:
         try:
             segment = open_segment(self.tier.load(name.key))
@@ -145,7 +160,11 @@ class Archive:
 
     def position(self, partition: int) -> int:
         """The compactor's position in the backup, which includes all events below it."""
-        for name in reversed(self.chain(partition)):
+        return self.position_in(self.chain(partition))
+
+    def position_in(self, names: Sequence[SegmentName]) -> int:
+        """The same at the end of a chain of segments."""
+        for name in reversed(names):
             for value in _positions(self.read(name)):
                 return int(codec("Position").decode(value)["next_offset"])
         return 0

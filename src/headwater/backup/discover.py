@@ -8,6 +8,7 @@ from contextlib import closing
 from glob import escape
 
 from headwater.backup.archive import Archive
+from headwater.backup.moment import tail_names
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.kafka import clients
@@ -54,7 +55,8 @@ def _has_agents(place: str, config: Config) -> bool:
             archive = Archive(tier)
             manifest = archive.manifest()
             ours = place == config.backup or manifest.prefix == config.prefix
-            return ours and any(archive.reach(p).snapshots for p in range(manifest.partitions))
+            reached = (archive.reach(p).snapshots for p in range(manifest.partitions))
+            return ours and (any(reached) or bool(tail_names(archive)))
     except HeadwaterError as error:
         log.debug("no backup to restore: %s", error)
         return False

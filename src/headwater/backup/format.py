@@ -184,11 +184,7 @@ def open_segment(data: bytes) -> Segment:
             f"segment of a backup in format {data[4]}, but this release reads format {_VERSION}: "
             "upgrade headwater"
         )
-    head, at = _open_block(data, 5)
-    try:
-        contents = _decode(head)
-    except msgspec.DecodeError as error:
-        raise _corrupt("contents", f"undecodable contents: {error}") from error
+    contents, at = _contents(data)
     if sum(contents.blocks) != len(contents.items):
         raise _corrupt("contents", "number of records differs from the contents")
     blocks = []
@@ -198,6 +194,21 @@ def open_segment(data: bytes) -> Segment:
     if at != len(data):
         raise _corrupt("length", f"{len(data) - at} unexpected bytes at the end")
     return Segment(data, contents, blocks)
+
+
+def read_items(data: bytes) -> list[Item]:
+    """The records of a segment without their values, which may be damaged. Raises
+    :class:`CorruptData`.
+    """
+    return _contents(data)[0].items
+
+
+def _contents(data: bytes) -> tuple[_Contents, int]:
+    head, at = _open_block(data, 5)
+    try:
+        return _decode(head), at
+    except msgspec.DecodeError as error:
+        raise _corrupt("contents", f"undecodable contents: {error}") from error
 
 
 def _end_of(data: bytes, at: int) -> int:

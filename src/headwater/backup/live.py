@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Item
-from headwater.backup.names import SegmentName
+from headwater.backup.names import SegmentName, stranded
 from headwater.errors import CorruptData
 
 
@@ -82,7 +82,11 @@ class Places:
 
 @dataclass(slots=True)
 class Live:
-    """The live records of one partition of a backup, with their number by topic and size."""
+    """The live records of one partition of a backup, with their number by topic and size.
+
+    ``behind`` are the keys of the index whose newest record is in a damaged part. With
+    ``is_loss_known`` there are no others.
+    """
 
     partition: int
     segments: list[Picked]
@@ -90,6 +94,8 @@ class Live:
     records: list[int]
     size_bytes: int = 0
     damaged: list[str] = field(default_factory=list)
+    behind: set[bytes] = field(default_factory=set)
+    is_loss_known: bool = True
 
     @property
     def agents(self) -> int:
@@ -105,10 +111,13 @@ def live(archive: Archive, partition: int, *, damaged: bool = False) -> Live:
     """
     selection = Selection()
     found = Live(partition, selection.segments, Places(), [0, 0, 0])
+    unused: list[SegmentName] = []
     if gap := archive.gap(partition):
         if not damaged:
             raise CorruptData(gap, "gap")
         found.damaged.append(gap)
+        found.is_loss_known = False
+        unused += stranded(archive.all(partition))
     contents: list[Sequence[Item]] = []
     for name in archive.chain(partition):
         try:
@@ -117,11 +126,25 @@ def live(archive: Archive, partition: int, *, damaged: bool = False) -> Live:
             if not damaged:
                 raise
             found.damaged.append(f"{name.key}: {error}")
+            unused.append(name)
             continue
         selection.take(name, items)
         contents.append(items)
     _sum_up(found, contents)
+    if unused:
+        _note_losses(found, contents, map(archive.salvage, unused))
     return found
+
+
+def _note_losses(
+    found: Live, contents: Sequence[Sequence[Item]], unused: Iterable[Sequence[Item] | None]
+) -> None:
+    newest = {i.key: i.offset for items in contents for i in items if i.topic == INDEX}
+    for listed in unused:
+        found.is_loss_known &= listed is not None
+        found.behind.update(
+            i.key for i in listed or () if i.topic == INDEX and i.offset > newest.get(i.key, -1)
+        )
 
 
 def _sum_up(found: Live, contents: Sequence[Sequence[Item]]) -> None:

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from itertools import takewhile
 
 from headwater.backup.archive import Archive, Builder
-from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS
 from headwater.backup.live import Selection, values
-from headwater.backup.names import START, SegmentName
+from headwater.backup.moment import reach_of_moment
+from headwater.backup.names import START, SegmentName, chain, up_to
 from headwater.crash import crash_point
 
 MOST_SEGMENTS = 32
@@ -79,10 +80,8 @@ def clean(archive: Archive, partition: int) -> int:
     there = archive.all(partition)
     counting = archive.chain(partition)
     end = counting[-1].after if counting else START
-    gone = [
-        name
-        for name in set(there) - set(counting)
-        if all(name.after[t] <= end[t] for t in range(len(TOPICS)))
-    ]
-    archive.delete(gone)
+    gone = set(up_to(there, end)) - set(counting)
+    if gone and (reach := reach_of_moment(archive, there)) is not None:
+        gone -= set(chain(up_to(there, reach)))
+    archive.delete(sorted(gone))
     return len(gone)

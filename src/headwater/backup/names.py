@@ -101,6 +101,11 @@ def stranded(names: Collection[SegmentName]) -> list[SegmentName]:
     return [n for n in names if n.first not in ways and is_behind(end, n.after)]
 
 
+def up_to(names: Iterable[SegmentName], reach: Offsets) -> list[SegmentName]:
+    """The segments that end at ``reach`` or before."""
+    return [name for name in names if not is_behind(reach, name.after)]
+
+
 def is_behind(one: Offsets, other: Offsets) -> bool:
     """Whether ``one`` is before ``other`` in any topic."""
     return any(a < b for a, b in zip(one, other, strict=True))

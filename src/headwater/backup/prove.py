@@ -10,8 +10,9 @@ from functools import partial
 
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Segment
-from headwater.backup.live import Live, live, values
+from headwater.backup.live import Live, values
 from headwater.backup.names import SegmentName
+from headwater.backup.view import BackupView
 from headwater.errors import HeadwaterError, RetryableError, UndecodableRecord
 from headwater.log.snapshots import IndexEntry, check_head, decode_entry, prove_chain
 from headwater.recovery.chains import SnapshotReader
@@ -76,13 +77,15 @@ def _snapshots(segment: Segment) -> dict[int, bytes]:
 
 def prove(archive: Archive, advance: Advance = lambda text: None) -> Iterator[Proved | str]:
     """Every agent of the backup, and a message for each segment that cannot be read."""
-    records = Records(archive)
-    for partition in range(archive.manifest().partitions):
+    view = archive if isinstance(archive, BackupView) else BackupView(archive, partial=True)
+    yield from view.damaged
+    for partition in range(view.partitions):
         advance(f"partition {partition}")
-        part = live(archive, partition, damaged=True)
+        part, records = view.compacted(partition), Records(view)
         yield from part.damaged
+        yield from view.later_damage(partition)
         entries: list[IndexEntry] = []
-        for agent_id, value in _entries(archive, part):
+        for agent_id, value in _entries(view, part):
             try:
                 entries.append(decode_entry(value))
             except UndecodableRecord as error:

@@ -28,8 +28,9 @@ from headwater.backup.archive import Archive
 from headwater.backup.exclusive import check_no_services, fence_compactor
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item
 from headwater.backup.hosted import HostedRoute, load_hosted, restore_hosted
-from headwater.backup.live import Live, live, values
+from headwater.backup.live import Live, values
 from headwater.backup.relocate import Lost, Relocation, pointed_to
+from headwater.backup.view import BackupView
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
@@ -58,7 +59,8 @@ class Contents:
     """The live content of a backup.
 
     ``hosted`` is the number of agents with a route to a node. ``size_bytes`` is that of keys and
-    values, uncompressed. ``damaged`` lists the parts that could not be read.
+    values, uncompressed. ``damaged`` lists the parts that could not be read; ``warnings`` say
+    why the content is not that of one moment.
     """
 
     partitions: int
@@ -69,6 +71,7 @@ class Contents:
     hosted: int
     size_bytes: int
     damaged: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,8 +85,9 @@ class RestoredCluster(Contents):
 
 @dataclass(slots=True)
 class RestorePlan:
-    """The records to restore, by partition."""
+    """The records to restore, by partition. They are read from ``view``."""
 
+    view: BackupView
     partitions: list[Live] = field(default_factory=list)
     hosted: Sequence[HostedRoute] = ()
     damaged: list[str] = field(default_factory=list)
@@ -97,13 +101,14 @@ class RestorePlan:
         parts = self.partitions
         return {
             "partitions": len(parts),
-            "segments": sum(len(p.segments) for p in parts),
+            "segments": sum(self.view.is_stored(s.name) for p in parts for s in p.segments),
             "agents": sum(p.records[INDEX] for p in parts),
             "snapshots": sum(p.records[SNAPSHOTS] for p in parts),
             "checkpoints": sum(p.records[CHECKPOINTS] for p in parts),
             "hosted": sum(not each.agent_id.startswith(LABELS) for each in self.hosted),
             "size_bytes": sum(p.size_bytes for p in parts),
             "damaged": (*(each for p in parts for each in p.damaged), *self.damaged),
+            "warnings": tuple(self.view.warnings),
         }
 
 
@@ -114,13 +119,13 @@ def plan_restore(
 
     Raises :class:`CorruptData` for a segment that cannot be read, unless ``partial``.
     """
-    plan = RestorePlan()
-    partitions = archive.manifest().partitions
-    for partition in range(partitions):
-        advance(f"reading partition {partition} of {partitions}")
-        part = live(archive, partition, damaged=partial)
+    view = BackupView(archive, partial=partial)
+    plan = RestorePlan(view, damaged=list(view.damaged))
+    for partition in range(view.partitions):
+        advance(f"reading partition {partition} of {view.partitions}")
+        part = view.compacted(partition)
         if not partial:
-            _check(archive, part)
+            _check(view, part)
         plan.partitions.append(part)
     try:
         plan.hosted = load_hosted(archive)
@@ -177,7 +182,7 @@ def restore(
     try:
         target.check_empty()
         check_no_services(config)
-        writing = _Writing(archive, target, plan, partial, advance)
+        writing = _Writing(plan.view, target, plan, partial, advance)
         writing.run()
     finally:
         target.close()

@@ -41,10 +41,7 @@ _COMPARE_TIMEOUT = timedelta(seconds=3)
 _VERIFY_CACHE_BYTES = 128 << 20
 _RESTORE_CACHE_BYTES = 256 << 20
 _MAX_LISTED = 10
-_EMPTY = (
-    "the backup is EMPTY: it has no agents. Only compacted changes are copied: let "
-    "`headwater compact` catch up, then back up again"
-)
+_EMPTY = "the backup is EMPTY: it has no agents; run `headwater backup once`"
 
 _to_option = service_option(services.BACKUP_TO, "url")
 
@@ -97,6 +94,7 @@ def once(
         say(
             f"{counted(total.records, 'record')} copied from {counted(len(copied), 'partition')}: "
             f"{size(total.stored_bytes)} in {counted(total.segments, 'segment')}"
+            + (f"; {counted(total.events, 'event')} not compacted yet" if total.events else "")
         )
 
 
@@ -175,6 +173,7 @@ def verify(url: str | None, as_json: bool) -> Exit:
     from headwater.backup.archive import Archive
     from headwater.backup.hosted import load_hosted
     from headwater.backup.prove import prove
+    from headwater.backup.view import BackupView
     from headwater.upgrade.backups import open_backup
 
     silence_client_logs()
@@ -189,7 +188,8 @@ def verify(url: str | None, as_json: bool) -> Exit:
         archive.manifest()
         # Read first: what agents write during the verification is not missing.
         versions, not_compared = _cluster_versions(config, archive)
-        for found in prove(archive, advance):
+        view = BackupView(archive, partial=True)
+        for found in prove(view, advance):
             if isinstance(found, str):
                 damaged.append(found)
             else:
@@ -207,11 +207,14 @@ def verify(url: str | None, as_json: bool) -> Exit:
                 "agents": rows,
                 "missing": missing,
                 "damaged": damaged,
+                "warnings": view.warnings,
                 "not_compared": not_compared,
             }
         )
     for text in damaged:
         say(f"damaged: {text}")
+    for text in view.warnings:
+        say(f"warning: {text}")
     for each in failed:
         say(f"{each.agent_id} FAILED: {each.problem}")
     result = f"{len(failed)} FAILED" if failed else "all ok"
@@ -335,6 +338,8 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         result: dict[str, Any] = record_json(found)
         for each in found.damaged:
             say(f"damaged: {each}")
+        for each in found.warnings:
+            say(f"warning: {each}")
         what = (
             f"write {counted(found.agents, 'agent')} ({size(found.size_bytes)}, "
             f"{counted(found.partitions, 'partition')}) into {config.prefix}* "

@@ -22,6 +22,8 @@ log = logging.getLogger("headwater.kafka")
 
 HEADER = "headwater-transaction"
 """The header by which each event in a transaction names its transactional id."""
+ATTEMPT_HEADER = "headwater-attempt"
+"""With that one: a number that tells the transaction from others of the same id."""
 
 LONGEST_S = 1.0
 """A transaction that keeps a reader waiting for longer is aborted. Its writer makes it again."""

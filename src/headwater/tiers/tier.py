@@ -47,10 +47,17 @@ class Tier:
         Raises :class:`KeyNotFound`, and :class:`CorruptData` if what is stored is not what was
         saved.
         """
+        return unseal(key, self._sealed(key))
+
+    def load_unchecked(self, key: str) -> bytes:
+        """What is stored for a value, even if it is damaged. Raises :class:`KeyNotFound`."""
+        return self._sealed(key)[OVERHEAD_BYTES:]
+
+    def _sealed(self, key: str) -> bytes:
         sealed = self._open(key).get(key)
         if sealed is None:
             raise KeyNotFound(f"{self._store.name} holds nothing under {key!r}")
-        return unseal(key, sealed)
+        return sealed
 
     def delete(self, key: str) -> None:
         """Remove a value; nothing happens where there is none."""

@@ -1,0 +1,124 @@
+"""Compacts the tail of a backup without Kafka, so that a restore has snapshots of all of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from confluent_kafka import Message
+
+from headwater.backup.archive import Archive, Builder
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Kept
+from headwater.backup.moment import EventTail
+from headwater.backup.prove import Records
+from headwater.clock import wall_ms
+from headwater.config import MOST_STATE_BYTES
+from headwater.log.large import PART_BYTES
+from headwater.recovery.chains import SnapshotCache
+
+from .commit import Commit, CommitSettings
+from .ledger import Ledger
+from .planner import Limits
+from .store import Committed, committed_in
+from .strategy import Outweigh
+
+_CACHE_BYTES = 128 << 20
+
+
+def compact_tail(
+    archive: Archive, partition: int, index: dict[bytes, bytes], tail: EventTail
+) -> str:
+    """Append to a partition of ``archive``, whose live ``index`` is given, what a compactor would
+    commit for ``tail``. Returns why it stopped early; empty if it did not.
+    """
+    store = _ArchiveStore(archive, partition, index, tail)
+    committed = store.take_over()
+    ledger = Ledger(
+        partition,
+        archive.manifest().partitions,
+        committed.position,
+        committed.entries,
+        PART_BYTES,
+        own_policies=committed.policies,
+    )
+    settings = CommitSettings(
+        strategy=Outweigh(),
+        cache=SnapshotCache(_CACHE_BYTES),
+        limits=Limits(full_bytes=MOST_STATE_BYTES, increment_bytes=PART_BYTES),
+        node_id="restore",
+    )
+    for batch in tail.batches():
+        ledger.take(batch)
+        ledger.take(batch)  # it asks for a first record twice, if offsets before that are unused
+        if ledger.has_pending:
+            Commit(partition, store, settings, ledger.harvest(wall_ms())).run()
+    parked = ledger.parked
+    return (
+        f"the events from offset {parked.offset} on are left out ({parked.reason})"
+        if parked
+        else ""
+    )
+
+
+class _ArchiveStore:
+    """A `SnapshotStore` whose commits are further segments."""
+
+    def __init__(
+        self, archive: Archive, partition: int, index: dict[bytes, bytes], tail: EventTail
+    ) -> None:
+        self._archive = archive
+        self._partition = partition
+        self._index = index
+        self._tail = tail
+        self._records = Records(archive)
+
+    def take_over(self) -> Committed:
+        return committed_in(self._index)
+
+    def begin(self) -> None:
+        self._first = self._archive.reach(self._partition)
+        self._pending: dict[int, list[Kept]] = {SNAPSHOTS: [], CHECKPOINTS: [], INDEX: []}
+
+    def _put(self, topic: int, key: bytes, value: bytes | None) -> int:
+        offset = self._first[topic] + len(self._pending[topic])
+        self._pending[topic].append(Kept(topic, offset, wall_ms(), key, value))
+        return offset
+
+    def put_snapshot(self, key: str, value: bytes, written: Callable[[int], None]) -> None:
+        written(self._put(SNAPSHOTS, key.encode(), value))
+
+    def put_index(self, key: bytes, value: bytes | None) -> None:
+        self._put(INDEX, key, value)
+
+    def put_checkpoint(self, key: bytes, value: bytes) -> None:
+        self._put(CHECKPOINTS, key, value)
+
+    def commit(self) -> None:
+        builder = Builder(self._archive, self._partition, self._first)
+        for topic, records in self._pending.items():
+            for kept in records:
+                builder.add(kept, kept.value)
+            builder.reached(topic, self._first[topic] + len(records))
+        builder.finish()
+        self._records = Records(self._archive)
+
+    def fetch_snapshots(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
+        return self._records.fetch(self._partition, offsets)
+
+    def fetch_events(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
+        return self._tail.fetch(offsets)
+
+    def read_events(self, start: int | None, until: int) -> Iterator[list[Message]]:
+        for batch in self._tail.batches():
+            yield [each for each in batch if (start or 0) <= (each.offset() or 0) < until]
+
+    def put_dead_letter(self, value: bytes) -> None:
+        """A backup has none."""
+
+    def put_commit(self, value: bytes) -> None:
+        """A backup has no metrics."""
+
+    def settle(self) -> None:
+        """Nothing is in flight."""
+
+    def close(self) -> None:
+        """Nothing is open."""
