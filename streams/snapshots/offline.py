@@ -39,6 +39,7 @@ def compact_tail(
         committed.entries,
         PART_BYTES,
         own_policies=committed.policies,
+        lives=committed.lives,
     )
     settings = CommitSettings(
         strategy=Outweigh(),
