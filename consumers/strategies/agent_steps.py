@@ -146,7 +146,7 @@ def made_progress(report: AgentReport | None, before: Mapping[str, Any]) -> bool
 def needs_node(context: RecoveryContext, agent: str) -> bool:
     """Whether some node should run the agent."""
     route = context.fleet.route(agent)
-    return route is not None and route.needs_node
+    return context.fleet.is_unknown(agent) if route is None else route.needs_node
 
 
 def is_done(context: RecoveryContext, agent: str) -> bool:

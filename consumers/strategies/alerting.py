@@ -148,7 +148,9 @@ class AlertWatch:
             nodes = self._instances(ProcessRole.NODE)
             return bool(nodes) and all(each.all_listed for each in nodes)
         if name == "AgentPaused":
-            return not is_paused_by_node(self._fleet.route(subject))
+            return not (
+                is_paused_by_node(self._fleet.route(subject)) or self._fleet.is_unknown(subject)
+            )
         idle = set(RouteStatus) - {RouteStatus.RUNNING}
         return name == "AgentFailing" and self._works(subject, or_else=idle)
 
@@ -163,7 +165,7 @@ class AlertWatch:
         """Whether an agent's last step has succeeded, or it is deleted or has such a status."""
         route = self._fleet.route(agent_id)
         if route is None or route.status in or_else:
-            return True
+            return not self._fleet.is_unknown(agent_id)
         reports = (each.agents.get(agent_id) for each in self._instances(ProcessRole.NODE))
         stepped = any(each is not None and each.step and not each.restarts for each in reports)
         return stepped and route.status is RouteStatus.RUNNING

@@ -13,6 +13,7 @@ import msgspec
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.errors import HeadwaterError
 from headwater.fleet.alerts import route_conditions
 from headwater.fleet.components import isolated_nodes, nodes_of
 from headwater.fleet.conditions import Condition
@@ -82,6 +83,7 @@ class FleetView:
         self._failures: defaultdict[str, list[int]] = defaultdict(list)
         self.on_outcome: Callable[[int, RecoveryResult], None] = lambda partition, result: None
         self.on_escalation: Callable[[Escalation], None] = lambda escalation: None
+        self.exists: Callable[[str], bool] = lambda agent_id: False
         self.on_receipt: Callable[[str], None] = lambda key: None
 
     def start(self) -> None:
@@ -197,6 +199,15 @@ class FleetView:
         """The route of an agent."""
         with self._changed:
             return self._routes.get(agent_id)
+
+    def is_unknown(self, agent_id: str) -> bool:
+        """Whether an agent has no route, although the log does not say that it was deleted: the
+        topic may be incomplete.
+        """
+        try:
+            return self.route(agent_id) is None and self.exists(agent_id)
+        except HeadwaterError:
+            return True
 
     def route_conditions(self) -> list[tuple[str, Condition]]:
         """The conditions that routes show, each with its agent's kind."""

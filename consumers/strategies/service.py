@@ -178,6 +178,7 @@ class RecoveryService:
         self._admission = RecoveryAdmission(self._settings.limits, suspended_clock())
         self._fleet.on_outcome = lambda partition, result: self._news.put((partition, result))
         self._fleet.on_escalation = self._news.put
+        self._fleet.exists = lambda name: self._shared.client._recovery.look(name).head.exists
         self._fleet.on_receipt = escalator.receipts.take
         self._detectors = DetectorWatch(self._config, self._fleet)
         self._member = self._join()

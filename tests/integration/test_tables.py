@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -10,10 +10,16 @@ from consumers.detectors.failure_log import FailureLog
 from consumers.strategies.fleet_view import FleetView
 from consumers.strategies.journal import first_result
 from headwater.console.tables import FleetTables
+from headwater.errors import HeadwaterError
 from headwater.fleet.feed import Sender
 from headwater.fleet.incidents import INCIDENT_TOPICS, read_incidents
-from headwater.fleet.records import Escalation, FailureEvent, FailureType, Severity
+from headwater.fleet.records import Escalation, FailureEvent, FailureType, Route, Severity
+from headwater.fleet.routes import Routes
+from headwater.fleet.tables import TopicTables
+from headwater.kafka import clients
+from headwater.kafka.topics import connect_fleet
 from tests.support.healing import fleet_topics
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.kafka
 
@@ -46,3 +52,43 @@ def test_every_reader_forgets_a_failure_at_its_tombstones(headwater_kafka):
         strategies.start()
         assert [each.failure_id for each in strategies.escalations()] == ["kept"]
         assert strategies.exhausted() == {"kept"}
+
+
+@pytest.mark.parametrize("is_noticed", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_followers_read_a_new_topic_of_routes_from_its_beginning(headwater_kafka, is_noticed):
+    """It has grown past their positions. Clients that notice the gap mark the topic as missing."""
+    config = fleet_topics(headwater_kafka, partitions=1).with_(
+        send_timeout="3s",
+        kafka={"topic.metadata.propagation.max.ms": 100} if is_noticed else {},
+    )
+    admin, topic = clients.admin(config), config.topic("routes")
+
+    def put(name):
+        with suppress(HeadwaterError):
+            route = Route(agent_id=name, kind="K", node_id="n")
+            return sender.put("routes", name, route, by="one partition") + 1
+
+    def known():
+        own.read(0.05)
+        shared.read(0.05)
+        return ["".join(route.agent_id for route in t.all()) for t in (own, shared.routes)]
+
+    with ExitStack() as stack:
+        sender = stack.enter_context(closing(Sender(config)))
+        assert put("a") and put("b")
+        own = stack.enter_context(closing(Routes(config)))
+        starts = {"routes": "beginning", "escalations": "beginning"}
+        shared = stack.enter_context(closing(TopicTables().follow(config, starts)))
+        eventually(lambda: known() == ["ab", "ab"], 20, "the first topic is read")
+        admin.delete_topics([topic])[topic].result()
+        eventually(lambda: topic not in admin.list_topics(timeout=10).topics, 20, "it is deleted")
+        for _ in range(3 * is_noticed):
+            assert not put("a")
+            assert known() == ["ab", "ab"]
+        connect_fleet(config)
+        for name in "cde":
+            eventually(lambda name=name: put(name), 30, "the sender reaches the new topic")
+        eventually(lambda: known() == ["abcde"] * 2 and own.generation, 30, "the new one is read")
+        eventually(lambda: known() and own.caught_up, 30, "its end is known")
+        sender.put("escalations", "other topics continue", None)
+        eventually(lambda: known() and shared.position("escalations", 0) == 1, 20, "they do")

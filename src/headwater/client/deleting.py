@@ -200,7 +200,7 @@ class _FamilyDeletion(ExitStack):
         context = self._context
         head = head_of(context.recovery, agent_id)
         if self._erase and head.owned and context.directory.route(agent_id) is not None:
-            ask_for_release(context.config, agent_id, head.node_id)
+            ask_for_release(context.config, agent_id, head.node_id, head.epoch)
         return self.enter_context(Repairer(context)._owning(agent_id, self._timeout))
 
     def _deleted_before(self, found: Recovered, parent: str | None) -> _Stopped:

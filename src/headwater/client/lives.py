@@ -301,7 +301,7 @@ class AgentLives:
             if (route := directory.route(agent_id)) is not None and route.needs_node:
                 epoch = max(route.epoch, head_of(context.recovery, agent_id).epoch)
                 directory.set_status(agent_id, route.kind, RouteStatus.STOPPED, epoch, reason)
-                ask_for_release(context.config, agent_id, route.node_id)
+                ask_for_release(context.config, agent_id, route.node_id, route.epoch)
             raise
         try:
             self._stop_owned(session, reason)

@@ -7,18 +7,21 @@ is decided elsewhere, by partition ownership and by deterministic ids.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Literal, Protocol
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.config import Config
-from headwater.errors import Unavailable, UndecodableRecord, UnsupportedFormat
+from headwater.errors import TopicMismatch, Unavailable, UndecodableRecord, UnsupportedFormat
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.identity import TopicWatch
 from headwater.kafka.reader import Reader
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
@@ -36,6 +39,9 @@ _TUNING = clients.FOLLOWING | {
     "auto.offset.reset": "earliest",
 }
 _STEP_S = 0.01
+_DERIVED = "routes"
+"""May be deleted and created again while it is read: the compactor fills it again."""
+_LOOK_UP_S, _LOOK_UP_EVERY_S = 0.1, 1.0
 
 FeedStart = Literal["beginning", "end"] | int
 
@@ -68,6 +74,9 @@ class Feed:
 
     ``start`` is "beginning", "end" (only records written after the constructor returned), or a time
     in milliseconds since 1970. Without ``via`` it has a consumer of its own.
+
+    It waits for ``routes`` if that is deleted, and reads the new topic from its beginning;
+    ``generation`` counts how often.
     """
 
     def __init__(
@@ -81,13 +90,16 @@ class Feed:
         self._count = partitions_of(topic)
         self._timeout_s = config.read_timeout.total_seconds()
         self._where = f"following {self._topic}"
+        self.generation = 0
+        self._watch = TopicWatch(config, topic) if topic == _DERIVED else None
+        self._via = via
         reader = Reader(config, clients.POINT_READS)
         try:
             ranges = {p: reader.range(self._topic, p) for p in range(self._count)}
             self.positions = {p: self._begin(reader, p, start, *ranges[p]) for p in ranges}
         finally:
             reader.close()
-        self._ends = {p: end for p, (_, end) in ranges.items()}
+        self._ends: dict[int, float] = {p: end for p, (_, end) in ranges.items()}
         self._consumer: AssignedConsumer | None = None
         self._fetch: Callable[[float], list[Message]]
         if via is not None:
@@ -115,6 +127,8 @@ class Feed:
 
     def read(self, timeout_s: float) -> list[Message]:
         """New messages, in order for each partition; waits up to ``timeout_s`` for the first."""
+        if self._watch is not None and self._watch.is_replaced():
+            self._begin_again()
         good: list[Message] = []
         for message in self._fetch(timeout_s):
             error = message.error()
@@ -124,9 +138,23 @@ class Feed:
                 self.positions[partition or 0] = (offset or 0) + 1
             elif error.code() == KafkaError._PARTITION_EOF:
                 self.positions[partition or 0] = max(self.positions[partition or 0], offset or 0)
+                if self._ends[partition or 0] == math.inf:
+                    self._ends[partition or 0] = offset or 0
             elif not is_retryable(error):
-                raise to_headwater(error, self._where)
+                problem = to_headwater(error, self._where)
+                if self._watch is None or not isinstance(problem, TopicMismatch):
+                    raise problem
         return good
+
+    def _begin_again(self) -> None:
+        log.warning("%s was created again; reading it from its beginning", self._topic)
+        self.generation += 1
+        self.positions.update(dict.fromkeys(self.positions, 0))
+        self._ends = dict.fromkeys(self._ends, math.inf)
+        if self._via is not None:
+            self._fetch = self._via.follow(self._topic, self.positions).read
+        elif self._consumer is not None:
+            self._consumer.replace([TopicPartition(self._topic, p, 0) for p in self.positions])
 
     def read_all(self) -> Iterator[Message]:
         """Everything that the topic held when this was created. Raises :class:`Unavailable` if the
@@ -142,7 +170,9 @@ class Feed:
                 raise Unavailable(f"{self._where}: no answer in {self._timeout_s:g} s; try again")
 
     def close(self) -> None:
-        """Close its own consumer."""
+        """Close its own clients."""
+        if self._watch is not None:
+            self._watch.close()
         if self._consumer is not None:
             self._consumer.close()
 
@@ -156,6 +186,7 @@ class Sender:
         self._config = config
         self._timeout_s = config.send_timeout.total_seconds()
         self._producer = clients.LastingProducer(config, linger_ms=linger_ms)
+        self._looked_up_s = -math.inf
 
     def send(
         self,
@@ -174,8 +205,18 @@ class Sender:
         value = None if record is None else record.encode()
         partition = partition_for(topic, by or key) if partition is None else partition
         name, options = self._config.topic(topic), {"headers": headers} if headers else {}
-        with mapped(sent.doing):
-            self._producer.produce(name, value, key.encode(), partition, sent, **options)
+        produce = partial(self._producer.produce, name, value, key.encode(), partition, sent)
+        try:
+            with mapped(sent.doing):
+                produce(**options)
+        except TopicMismatch:
+            # The client remembers for minutes that a topic was missing.
+            if time.monotonic() < self._looked_up_s + _LOOK_UP_EVERY_S:
+                raise
+            self._looked_up_s = time.monotonic()
+            with mapped(sent.doing):
+                self._producer.list_topics(name, timeout=_LOOK_UP_S)
+                produce(**options)
         return sent
 
     def settle(self, *sents: DeliveryReport) -> None:

@@ -24,6 +24,7 @@ take it for the labels of no agent.
 """
 
 _POLL_S = 0.25
+_KEPT_S = 3600.0
 
 
 class RouteTable:
@@ -31,6 +32,9 @@ class RouteTable:
 
     The route with the highest epoch counts, so a node that lost an agent cannot take its route
     back. Within an epoch, the last record counts.
+
+    When the topic is replaced, its records stay until the new one has theirs, or for an hour: an
+    agent is not gone because its route is yet to be derived.
     """
 
     def __init__(self, *, with_labels: bool = False) -> None:
@@ -42,9 +46,23 @@ class RouteTable:
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
         self._pending: dict[str, Route] = {}
+        self._generation = 0
+        self._kept: set[str] = set()
+        self._kept_until_s = 0.0
+
+    def expire(self, generation: int, now_s: float) -> list[str]:
+        """Call it before records of this ``generation`` of the topic are applied. Returns the keys
+        of earlier ones that need a tombstone now.
+        """
+        if generation != self._generation:
+            self._generation, self._kept_until_s = generation, now_s + _KEPT_S
+            self._kept = {*self._routes, *self.labels, *(SET_ASIDE + a for a in self.set_aside)}
+        return list(self._kept) if now_s >= self._kept_until_s else []
 
     def take(self, agent_id: str, route: Route | None) -> Route | None:
         """Apply a record, or a tombstone for None; returns the route if it is the new one."""
+        is_kept = agent_id in self._kept
+        self._kept.discard(agent_id)
         if agent_id.startswith(SET_ASIDE):
             self.set_aside.pop(name := agent_id.removeprefix(SET_ASIDE), None)
             if route is not None:
@@ -56,7 +74,7 @@ class RouteTable:
                 self.labels[agent_id] = route
             return None
         known = self._routes.get(agent_id)
-        if route is not None and known is not None and route.epoch < known.epoch:
+        if route is not None and known is not None and route.epoch < known.epoch and not is_kept:
             return None
         if known is not None:
             self._by_node[known.node_id].discard(agent_id)
@@ -121,6 +139,11 @@ class Routes(RouteTable):
         """Whether everything was read that the topic held when this was created."""
         return self._feed.caught_up
 
+    @property
+    def generation(self) -> int:
+        """How often the topic was replaced."""
+        return self._feed.generation
+
     def has_read(self, partition: int, end: int) -> bool:
         """Whether all records of a partition below the offset ``end`` were read."""
         return self._feed.positions[partition] >= end
@@ -131,7 +154,10 @@ class Routes(RouteTable):
 
     def read(self, timeout_s: float) -> list[Route]:
         """The routes that changed; waits up to ``timeout_s`` for the first."""
-        return self._take(self._feed.read(timeout_s))
+        messages = self._feed.read(timeout_s)
+        for key in self.expire(self.generation, time.monotonic()):
+            self.take(key, None)
+        return self._take(messages)
 
     def _take(self, messages: Iterable[Message]) -> list[Route]:
         changed, self.first = [], []

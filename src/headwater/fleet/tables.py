@@ -15,7 +15,7 @@ from confluent_kafka import Message
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TerminalError, Unavailable
-from headwater.fleet.feed import Feed, FeedStart, decoded, shared_consumer
+from headwater.fleet.feed import Feed, FeedStart, decoded, partition_for, shared_consumer
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import NodeTable
 from headwater.fleet.records import (
@@ -137,7 +137,11 @@ class TopicTables:
         found = set()
         for topic, feed in self._feeds.items():
             with self.lock:
-                if messages := feed.read(timeout_s):
+                messages = feed.read(timeout_s)
+                if topic == "routes":
+                    for key in self.routes.expire(feed.generation, time.monotonic()):
+                        self._apply(topic, key, None, partition_for(topic, key))
+                if messages:
                     self.take(topic, messages)
                     found.add(topic)
                 self._note_progress(topic)
@@ -164,16 +168,19 @@ class TopicTables:
 
     def _take(self, topic: str, message: Message) -> None:
         record = decoded(_RECORDS[topic], message)
-        if record is None and message.value() is not None:
-            return
-        key, table = (message.key() or b"").decode(errors="replace"), self._kept.get(topic, {})
+        if record is not None or message.value() is None:
+            key = (message.key() or b"").decode(errors="replace")
+            self._apply(topic, key, record, message.partition() or 0)
+
+    def _apply(self, topic: str, key: str, record: Any, partition: int) -> None:
+        table = self._kept.get(topic, {})
         before = self.routes.get(key) if topic == "routes" else table.pop(key, None)
         if topic == "routes":
             self.routes.take(key, record)
         elif record is not None:
             table[key] = record
         if topic in self._on:
-            self._on[topic](TableUpdate(key, record, before, message.partition() or 0))
+            self._on[topic](TableUpdate(key, record, before, partition))
 
     def catch_up(self) -> None:
         """Read all that the topics held at the start. Raises :class:`Unavailable`."""

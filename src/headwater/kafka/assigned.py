@@ -40,14 +40,16 @@ class AssignedConsumer:
         """As :func:`read_batch`."""
         messages = read_batch(self.client, timeout_s, self._doing, most)
         if not messages and self._stranded.finds(self.client):
-            self._replace()
+            self.replace()
         return messages
 
-    def _replace(self) -> None:
-        old = self.client
+    def replace(self, anew: Sequence[TopicPartition] = ()) -> None:
+        """Continue with a new client; in the topics of ``anew``, at these offsets."""
+        old, topics = self.client, {place.topic for place in anew}
         with mapped(self._doing):
             reached = zip(self._starts, old.position(self._starts), strict=True)
             starts = [start if place.offset < 0 else place for start, place in reached]
+            starts = [*(start for start in starts if start.topic not in topics), *anew]
             self.client = clients.consumer(self._config, self._tuning)
             self.assign(starts)
             old.close()

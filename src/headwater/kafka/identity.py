@@ -2,22 +2,84 @@
 
 from __future__ import annotations
 
+import logging
+import time
+from concurrent.futures import Future
+from typing import Any
+
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
+from headwater.errors import HeadwaterError
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
+
+log = logging.getLogger("headwater.kafka")
+
+_WATCH_S = 2.0
 
 
 def topic_id(config: Config, name: str) -> str | None:
     """The id of one of Headwater's topics; None if it does not exist."""
+    admin = clients.admin(config)  # must outlive the request
+    return _answer(_ask(admin, config, name), config.topic(name))
+
+
+def _ask(admin: AdminClient, config: Config, name: str) -> Future[Any]:
     topic, timeout_s = config.topic(name), config.read_timeout.total_seconds()
-    admin = clients.admin(config)
     with mapped(f"asking for the id of {topic}"):
         described = admin.describe_topics(TopicCollection([topic]), request_timeout=timeout_s)
+    return described[topic]
+
+
+def _answer(asked: Future[Any], topic: str) -> str | None:
+    with mapped(f"asking for the id of {topic}"):
         try:
-            return str(described[topic].result().topic_id)
+            return str(asked.result().topic_id)
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise
     return None
+
+
+class TopicWatch:
+    """Notices that a topic was deleted and created again. A consumer does not, if the new one has
+    grown past its position. Create it before the first read. For one thread.
+    """
+
+    def __init__(self, config: Config, name: str) -> None:
+        self._config, self._name, self._topic = config, name, config.topic(name)
+        self._admin: AdminClient | None = clients.admin(config)
+        self._last = _answer(_ask(self._admin, config, name), self._topic)
+        self._seen = {self._last}
+        """A broker that lags may report an earlier id again."""
+        self._asked: Future[Any] | None = None
+        self._due_s = time.monotonic() + _WATCH_S
+
+    def is_replaced(self) -> bool:
+        """Whether there is a new topic since the last call. Asks every few seconds, and does not
+        wait for the answer.
+        """
+        try:
+            if self._asked is None and time.monotonic() >= self._due_s:
+                self._due_s = time.monotonic() + _WATCH_S
+                self._admin = clients.admin(self._config) if self._admin is None else self._admin
+                self._asked = _ask(self._admin, self._config, self._name)
+            if self._asked is None or not self._asked.done():
+                return False
+            asked, self._asked = self._asked, None
+            found = _answer(asked, self._topic)
+        except HeadwaterError as error:
+            log.debug("%s", error)
+            self._admin = None  # it may be stranded
+            return False
+        if found is None and self._last is not None:
+            log.warning("%s does not exist; waiting until it is created again", self._topic)
+        is_new, self._last = found is not None and found not in self._seen, found
+        self._seen.add(found)
+        return is_new
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._admin, self._asked, self._due_s = None, None, float("inf")

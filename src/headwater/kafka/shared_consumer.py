@@ -82,15 +82,16 @@ class SharedConsumer:
         self._tuning = tuning
         self._queued_bytes = queued_bytes
         self._queues: dict[str, TopicQueue] = {}
-        self._assigned: set[str] = set()
+        self._assigned: dict[str, TopicQueue] = {}
         self._paused: set[str] = set()
         self._error: HeadwaterError | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="headwater-topics", daemon=True)
 
     def follow(self, topic: str, starts: Mapping[int, int]) -> TopicQueue:
-        """Read a topic from these offsets of its partitions on. Each topic has one reader."""
-        assert topic not in self._queues, f"{topic} is followed already"
+        """Read a topic from these offsets of its partitions on. Each topic has one reader: an
+        earlier queue of the topic gets no more messages.
+        """
         places = [TopicPartition(topic, partition, at) for partition, at in starts.items()]
         queue = self._queues[topic] = TopicQueue(places)
         if self._error is not None:
@@ -125,10 +126,11 @@ class SharedConsumer:
         self.arrived.set()
 
     def _poll(self, consumer: AssignedConsumer) -> None:
-        queues, client = self._queues.copy(), consumer.client
+        queues = self._queues.copy()
         try:
             with mapped(_DOING):
                 self._adjust(consumer, queues)
+            client = consumer.client
             messages = consumer.read(_POLL_S)
         except RetryableError as error:
             log.warning("%s; retrying", error)
@@ -147,9 +149,14 @@ class SharedConsumer:
             self.arrived.set()
 
     def _adjust(self, consumer: AssignedConsumer, queues: Mapping[str, TopicQueue]) -> None:
-        if new := [topic for topic in queues if topic not in self._assigned]:
-            consumer.add([place for topic in new for place in queues[topic].places])
-            self._assigned.update(new)
+        if new := {t: queue for t, queue in queues.items() if self._assigned.get(t) is not queue}:
+            places = [place for queue in new.values() for place in queue.places]
+            if new.keys().isdisjoint(self._assigned):
+                consumer.add(places)
+            else:
+                consumer.replace(places)
+                self._paused.clear()
+            self._assigned |= new
         for topic, queue in queues.items():
             if topic not in self._paused and queue.size_bytes > self._queued_bytes:
                 consumer.client.pause(queue.places)

@@ -27,7 +27,7 @@ from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.command_queue import ReplyStream
 from headwater.node.handover import Handover
-from headwater.node.host import AgentHost, ClaimResult
+from headwater.node.host import OTHER_LIFE, AgentHost, ClaimResult
 from headwater.node.hosted import AgentKind
 from headwater.node.replicas import WarmReplicas
 from headwater.recovery import Recovered
@@ -94,14 +94,25 @@ class CommandExecutor:
         """
         if not command.agents:
             return list(self._host.slots.values())
-        found = []
+        found, known = [], epochs(command.arguments)
         for each in command.agents:
             slot = self._host.slots.get(each.agent_id)
-            if slot is not None:
+            if slot is None:
+                if each.agent_id not in replied:
+                    reply.add(absent(each.agent_id))
+            elif error := self._wrong_life(slot, known):
+                reply.add(failed(each.agent_id, error))
+            else:
                 found.append(slot)
-            elif each.agent_id not in replied:
-                reply.add(absent(each.agent_id))
         return found
+
+    def _wrong_life(self, slot: AgentSlot, known: Mapping[str, int]) -> str:
+        """Why a command with these epochs is not for this agent; empty if it is."""
+        epoch = known.get(slot.agent_id)
+        try:
+            return OTHER_LIFE if epoch and self._host.is_later_life(slot, epoch) else ""
+        except HeadwaterError as error:
+            return str(error)
 
     def _each(
         self,
@@ -127,14 +138,18 @@ class CommandExecutor:
             raise CommandRefused("the node crashed after it received this command; send a new one")
         wanted: dict[str, AgentKind] = {}
         paused = dict.fromkeys(agent_ids(command.arguments, "paused"), "")
+        known = epochs(command.arguments)
         free = (self._host.max_agents or MOST_AGENTS) - len(self._host.slots)
         for each in command.agents:
             route = self._route(each.agent_id)
             name = each.kind or (route.kind if route is not None else "")
             kind = self._host.kinds_by_name.get(name)
             forced = bool(command.arguments.get("force"))
-            here = each.agent_id in self._host.slots
-            if kind is None:
+            slot = self._host.slots.get(each.agent_id)
+            here = slot is not None
+            if slot is not None and (error := self._wrong_life(slot, known)):
+                reply.add(failed(each.agent_id, error))
+            elif kind is None:
                 reply.add(failed(each.agent_id, f"this node does not run agents of kind {name!r}"))
             elif route is not None and route.status is RouteStatus.QUARANTINED and not forced:
                 error = f"it is quarantined: {route.reason}; `headwater start --force` starts it"
@@ -157,6 +172,7 @@ class CommandExecutor:
             reason=command.reason,
             owner=incarnation(command.arguments, "owner"),
             explicit=not (command.failure_id or command.issued_by.startswith("node:")),
+            epochs=known,
         )
         for result in results:
             reply.add(claimed(result))
@@ -341,10 +357,13 @@ class CommandExecutor:
         No other node may run the agents.
         """
         timeout_s = number(command.arguments, "timeout_s", _REPAIR_S)
+        known = epochs(command.arguments)
         for each in command.agents:
             slot = self._host.slots.get(each.agent_id)
             try:
-                if slot is not None:
+                if slot is not None and (refusal := self._wrong_life(slot, known)):
+                    reply.add(absent(each.agent_id, refusal))
+                elif slot is not None:
                     reply.add(self._write_owned(slot, timeout_s))
                 else:
                     reply.add(self._write_replica(each.agent_id, timeout_s))

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.clock import suspended_clock
 from headwater.config import Config
+from headwater.errors import TopicMismatch, Unavailable
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess, NodeTable
 from headwater.fleet.records import LEAVING, NodeMode, Route, RouteStatus
 from headwater.fleet.routes import Routes
@@ -37,7 +38,9 @@ class FleetFollower:
         self.routes_read = threading.Event()
         self.start_requested = threading.Event()
         self.on_outdated: Callable[[str], None] = lambda _: None
-        """Called with an agent of which an older route was written after a newer one."""
+        """Called with an agent of which an older route was written after a newer one, or whose
+        route the topic has lost.
+        """
         self.on_derived: Callable[[Route], None] = lambda _: None
         """Called with each new route without a node."""
         self.on_late: Callable[[str], None] = lambda _: None
@@ -60,7 +63,10 @@ class FleetFollower:
 
     def follow_routes(self, stop: threading.Event) -> None:
         """Read routes until the event is set."""
-        routes = Routes(self._config)
+        try:
+            routes, generation = Routes(self._config), 0
+        except TopicMismatch as error:
+            raise Unavailable(f"waiting for the routes: {error}") from error
         try:
             routes.wait()
             self._routes = routes
@@ -73,6 +79,9 @@ class FleetFollower:
                 for route in routes.first:
                     if route.incarnation == self._incarnation:
                         self.on_late(route.agent_id)
+                if generation != routes.generation:
+                    generation = routes.generation
+                    routes.outdated += (route.agent_id for route in self.own_routes())
                 while routes.outdated:
                     self.on_outdated(routes.outdated.pop())
         finally:

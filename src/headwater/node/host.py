@@ -58,6 +58,7 @@ _POLL_S = 0.01
 _LONGEST_REASON = 600
 _MOST_BLOCKS = 3
 _STOP_GRACE_S = 5.0
+OTHER_LIFE = "the command is for an agent of this id that was deleted since"
 _BLOCKED = "it blocked the event loop, and its node had to restart"
 
 
@@ -166,10 +167,12 @@ class AgentHost:
         owner: bytes = b"",
         explicit: bool = False,
         routed_first: bool = False,
+        epochs: Mapping[str, int] = MappingProxyType({}),
     ) -> Iterator[ClaimResult]:
         """Claim agents, and start all but the ``paused`` ones, which are given with their reasons;
         yields each result as it is known. Agents that the node already has count as claimed. With
-        ``owner``, only agents that this process still owns by the log are claimed.
+        ``owner``, only agents that this process still owns by the log are claimed. An agent in
+        ``epochs`` is claimed only in the life that had that epoch.
 
         Only an ``explicit`` start claims agents that a program has stopped or deleted. With
         ``routed_first``, steps begin once the routes are written: without its route, an agent that
@@ -193,7 +196,13 @@ class AgentHost:
                 )
         try:
             yield from self._claim(
-                new, timeout_s, again=False, reason=reason, owner=owner, explicit=explicit
+                new,
+                timeout_s,
+                again=False,
+                reason=reason,
+                owner=owner,
+                explicit=explicit,
+                epochs=epochs,
             )
         finally:
             if routed_first:
@@ -219,6 +228,7 @@ class AgentHost:
         reason: str,
         owner: bytes = b"",
         explicit: bool = False,
+        epochs: Mapping[str, int] = MappingProxyType({}),
     ) -> Iterator[ClaimResult]:
         if not slots:
             return
@@ -226,6 +236,8 @@ class AgentHost:
 
         def objection(head: Head) -> str:
             heads[head.agent_id] = head
+            if explicit:
+                return "was deleted" if head.deleted and head.agent_id in epochs else ""
             return self.routes.objection(head)
 
         try:
@@ -237,7 +249,7 @@ class AgentHost:
                 replicas=self.replicas(slots),
                 heartbeats=self._heartbeats,
                 ours=again,
-                objection=None if explicit else objection,
+                objection=objection,
                 owner=owner,
             )
             for number, each in enumerate(opened, 1):
@@ -245,8 +257,11 @@ class AgentHost:
                 if each.session is None:
                     assert each.error is not None
                     yield self._claim_failed(slot, each.error, again=again)
-                elif not (again or explicit) and (
-                    refusal := self._check_life(slot, each.session, heads, is_kept=bool(owner))
+                elif (refusal := self._check_epoch(each.session, epochs, explicit=explicit)) or (
+                    not (again or explicit)
+                    and (
+                        refusal := self._check_life(slot, each.session, heads, is_kept=bool(owner))
+                    )
                 ):
                     yield self._claim_failed(slot, refusal, again=False)
                 else:
@@ -271,6 +286,32 @@ class AgentHost:
 
     def _receives(self, slot: AgentSlot) -> bool:
         return slot.kind.is_async or slot.kind.name in self._receiving
+
+    def _check_epoch(
+        self, session: Session, epochs: Mapping[str, int], *, explicit: bool
+    ) -> HeadwaterError | None:
+        """Give up the claim of another life than the one that a command names."""
+        agent_id = session.agent_id
+        epoch, route = epochs.get(agent_id), self.routes.known(agent_id)
+        if epoch is None or (not explicit and route is not None and route.epoch == epoch):
+            return None  # the route is checked
+        try:
+            if self.client._lives.has_epoch(session.recovered, epoch):
+                return None
+            undo_claim(session)
+        except HeadwaterError as error:
+            session.release_soon()
+            return error
+        return AgentNotFound(OTHER_LIFE)
+
+    def is_later_life(self, slot: AgentSlot, epoch: int) -> bool:
+        """Whether the node has a successor of the agent that had ``epoch``."""
+        run = slot.run
+        session = slot.abandoned if run is None else run.session
+        if session is not None and session.epoch <= epoch:
+            return False
+        found = self.client._recovery.look(slot.agent_id) if session is None else session.recovered
+        return not self.client._lives.has_epoch(found, epoch)
 
     def _check_life(
         self, slot: AgentSlot, session: Session, heads: Mapping[str, Head], *, is_kept: bool

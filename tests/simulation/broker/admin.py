@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -75,18 +76,15 @@ class AdminClient(Client):
 
         return {name: request(name) for name in topics}
 
-    def describe_topics(
-        self, topics: Any, request_timeout: float = _TIMEOUT_S, **_: Any
-    ) -> dict[str, Future[Any]]:
+    def describe_topics(self, topics: Any, **_: Any) -> dict[str, Future[Any]]:
+        """Answers at once: its callers rely on a request that does not block."""
+
         def describe(name: str) -> Any:
             if name not in self.cluster.topics:
-                return KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
+                raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
             return SimpleNamespace(topic_id=self.cluster.topic_ids[name])
 
-        def request(name: str) -> Future[Any]:
-            return self._future(lambda: self._request(lambda: describe(name), request_timeout))
-
-        return {name: request(name) for name in topics.topic_names}
+        return {name: self._future(partial(describe, name)) for name in topics.topic_names}
 
     def describe_configs(
         self, resources: Iterable[Any], request_timeout: float = _TIMEOUT_S, **_: Any

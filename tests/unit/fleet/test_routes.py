@@ -42,3 +42,16 @@ def test_a_tombstone_forgets() -> None:
     assert table.get("a") is None and not table.nodes() and not len(table)
     table.take("a", Route(agent_id="a", kind="K", node_id="n", epoch=1))
     assert table.get("a") is not None
+
+
+def test_routes_of_a_replaced_topic_stay_until_they_are_derived_or_for_an_hour() -> None:
+    table = RouteTable()
+    for name in "ab":
+        table.take(name, Route(agent_id=name, kind="K", node_id="n", epoch=3))
+    assert table.expire(0, 1e6) == table.expire(1, 1e6) == []
+    assert len(table.on("n")) == 2
+    table.take("a", derived := Route(agent_id="a", kind="K", node_id="", epoch=2))
+    table.take("a", Route(agent_id="a", kind="K", node_id="n", epoch=1))
+    assert table.get("a") is derived
+    assert table.expire(1, 1e6 + 3599) == []
+    assert table.expire(1, 1e6 + 3600) == ["b"]

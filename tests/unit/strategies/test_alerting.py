@@ -41,7 +41,8 @@ class Watched:
     def __init__(self):
         self.now_s, self.live, self.silent, self.routes, self.written = 0, [], [], {}, []
         self.route, self.publish = self.routes.get, self.written.append
-        self.table = RouteTable()
+        self.table, self.deleted = RouteTable(), set()
+        self.is_unknown = lambda name: name not in self.routes and name not in self.deleted
         self.route_conditions = lambda: route_conditions(self.table)
         self.start("STRATEGIES")
         self.fail_over()
@@ -102,6 +103,17 @@ def test_a_failing_agent_fires_once_across_failovers_until_a_step_succeeds(fleet
     fleet.agent("a", step=1, restarts=3)
     assert fleet.after(30) == ["AgentFailing OPEN"]
     assert len(fleet.escalations()) == 2
+
+
+def test_an_alert_ends_when_its_agent_is_deleted_and_not_when_its_route_is_missing(fleet):
+    fleet.start("NODE")
+    fleet.agent("a", restarts=3)
+    assert fleet.after(30) == ["AgentFailing OPEN"]
+    fleet.kill()
+    fleet.routes.clear()
+    assert fleet.after(30) == []
+    fleet.deleted.add("a")
+    assert fleet.after(30) == ["AgentFailing RESOLVED"]
 
 
 def test_a_pause_by_a_person_is_no_alert(fleet):

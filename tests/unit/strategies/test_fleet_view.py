@@ -27,6 +27,8 @@ START = Command(
 class OldRecords:
     """A topic with records from before the instance started, which are read late."""
 
+    generation = 0
+
     def __init__(self, _: Config, topic: str = "", *__: Any, **___: Any) -> None:
         records: dict[str, list[Any]] = {"routes": [ROUTE], "commands": [START]}
         self._unread = [
