@@ -40,6 +40,20 @@ def test_a_test_lists_and_deletes_threads():
             harness.hw.transaction()
 
 
+@pytest.mark.parametrize(
+    ("keep", "erase", "left"),
+    [(True, False, ["langgraph/chat"]), (True, True, []), (False, False, [])],
+)
+def test_the_thread_outlives_only_a_plain_deletion_of_its_graph(keep, erase, left):
+    class Keeping(Chat):
+        keep_thread = keep
+
+    with Harness(Keeping) as harness:
+        harness.start("chat", kind=Keeping, task={"messages": ["hi"]})
+        harness.hw.delete("chat", erase=erase)
+        assert harness.agents() == left
+
+
 @pytest.mark.long
 def test_a_langchain_agent_with_plain_tools_is_swept():
     class Deciding(Payer):

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from headwater.agent.call_errors import causes_of
+from headwater.state.belongings import ATTACHED
 from headwater.state.ledger import (
     LEDGER,
     AttemptNote,
@@ -314,9 +315,12 @@ class StepAttempt:
 
 
 def is_programs(ops: Iterable[Any], takes_messages: bool) -> bool:
-    """Whether a draft has more than changes of the ledger and of messages' failed attempts."""
-    own = ("tool_contexts", LEDGER), ("tool_contexts", RUNTIME, "inbox")
+    """Whether a draft has more than changes of the ledger, of attachments and of messages' failed
+    attempts.
+    """
+    ledger, runtime = ("tool_contexts", LEDGER), ("tool_contexts", RUNTIME)
+    entries = (*runtime, "inbox"), (*runtime, ATTACHED)
     paths = (tuple(op[1]) for op in ops if op is not None)
     return takes_messages or any(
-        path[:2] != own[0] and path[:3] != own[1] and path != own[1][:2] for path in paths
+        path[:2] != ledger and path[:3] not in entries and path != runtime for path in paths
     )

@@ -47,7 +47,7 @@ from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
 from headwater.log.chain import record_digest
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.deletions import ERASES, KEEPS
+from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.fold import VERSIONED, Head
 from headwater.log.notes import CheckpointType, encode_note
 from headwater.recovery.checkpoints import RESTORES
@@ -631,9 +631,12 @@ class Session(WritingSession):
         self._drain()
         self._context.delete(self, as_switch(erase, "erase"))
 
-    def _write_deletion(self, erase: bool) -> None:
+    def _write_deletion(self, erase: bool, *, with_owner: bool = False) -> None:
         if erase:  # the head is kept for ever
             self._who = replace(self._who, session_id="erased", request_id=None)
+        elif with_owner:
+            self._who = replace(self._who, request_id=WITH_OWNER)
+        if erase or with_owner:
             self._encoder = self._context.claimer.encoder(self._who, self.epoch, self._claim.nonce)
         if self._finish("DELETE", ERASES if erase else KEEPS):
             crash_point("session.before_inbox_deleted")

@@ -1,12 +1,13 @@
 """Deletes agents with all that belongs to them.
 
-Agents are stopped from the parent down, so that none spawns another, and deleted from the children
+Agents are stopped from the parent down, so that none spawns another, and deleted from their belongings
 up, so that any process finds what is left. A note before the first of these steps makes the
 compactor continue.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
@@ -24,13 +25,14 @@ from headwater.client.lives import AgentLives
 from headwater.client.repair import Repairer
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, Conflict, PointNotFound, Unprovable
-from headwater.log.deletions import ERASES, KEEPS
+from headwater.errors import AgentNotFound, Conflict, Unprovable
+from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote
 from headwater.recovery import Recovered
 from headwater.recovery.checkpoints import head_of
-from headwater.recovery.travel import at
-from headwater.state.life import AgentOutcome, StartRecord, children_of, parent_of
+from headwater.recovery.travel import last_state
+from headwater.state.belongings import PAGE_PREFIX, Belonging, Relation, belongings_of
+from headwater.state.life import AgentOutcome, StartRecord, parent_of
 from headwater.state.model import Document, new_document
 from headwater.state.spawns import spawns_of
 
@@ -39,17 +41,16 @@ _COMPLETION_TIMEOUT = timedelta(seconds=10)
 
 @dataclass(frozen=True, slots=True)
 class _Stopped:
-    """An agent that spawns no more children, those yet to be deleted, and what deletes itself."""
+    """An agent that gets no more belongings, those yet to be deleted, and what deletes itself.
+    ``check`` raises if the id may have a successor by now.
+    """
 
     agent_id: str
     document: Document
     version: int
-    children: Iterator[str]
+    belongings: deque[Belonging]
     finish: Callable[[], None]
-
-
-def _stopped(agent_id: str, document: Document, version: int, end: Callable[[], None]) -> _Stopped:
-    return _Stopped(agent_id, document, version, iter(children_of(document)), end)
+    check: Callable[[], object]
 
 
 class AgentDeleter:
@@ -70,9 +71,9 @@ class AgentDeleter:
         """See ``Session.delete``; the caller has the session's turn."""
         how = Duty.ERASE if erase else Duty.DELETE
         with _FamilyDeletion(self._context(), how, CLAIM_TIMEOUT) as deletion:
-            deletion.note(session)
-            remove = partial(deletion.remove, session)
-            deletion.finish(_stopped(session.agent_id, session._document, session.version, remove))
+            stopped = deletion.owned(session, None, has_turn=True)
+            deletion.note(session, stopped)
+            deletion.finish(stopped)
         session._block(DeletedBySession(session.agent_id))
 
     def complete(self, found: Recovered, how: Duty, life: LifeEntry) -> bool:
@@ -105,86 +106,125 @@ class _FamilyDeletion(ExitStack):
             context.recovery.formats.require()
 
     def finish(self, root: _Stopped) -> None:
-        """Delete an agent's descendants, and then itself."""
+        """Delete what belongs to an agent, and then itself."""
         path, seen = [root], {root.agent_id}
         while path:
-            child = next(path[-1].children, None)
-            if child is None:
+            owner = path[-1]
+            if not owner.belongings:
                 path.pop().finish()
-            elif child not in seen:
-                self._void_spawn(path[-1], child)
+            elif (belonging := owner.belongings.popleft()).agent_id not in seen:
+                self._prevent_creation(owner, belonging)
                 with suppress(AgentNotFound):
-                    path.append(self.stop(child, parent=path[-1].agent_id))
-                    seen.add(child)
+                    stopped = self.stop(belonging.agent_id, belonging)
+                    if belonging.relation is not Relation.CHILD:  # it does not name a life
+                        owner.check()
+                    path.append(stopped)
+                    seen.add(belonging.agent_id)
 
-    def _void_spawn(self, parent: _Stopped, child: str) -> None:
-        """Keep a child that was not started from being started, also by a process that stalls."""
-        if (spawn := spawns_of(parent.document).get(child)) is None:
+    def _prevent_creation(self, owner: _Stopped, belonging: Belonging) -> None:
+        """Keep what does not exist yet from being created, also by a process that stalls."""
+        name, spawn = belonging.agent_id, spawns_of(owner.document).get(belonging.agent_id)
+        if spawn is None and belonging.relation is not Relation.ATTACHED:
             return
-        start = StartRecord(**spawn.start)._replace(parent=parent.agent_id)
-        while not (found := self._context.recovery.look(child)).head.exists:
-            report = AgentOutcome(None, "it was deleted")
-            self._lives.children.send_report(child, start, report, parent.version)
-            if self._append_deletion(found, erase=self._erase and not found.head.sequence):
-                return
+        with suppress(Unprovable):  # it exists
+            while not (found := self._context.recovery.look(name)).head.exists:
+                if spawn is not None:
+                    start = StartRecord(**spawn.start)._replace(parent=owner.agent_id)
+                    report = AgentOutcome(None, "it was deleted")
+                    self._lives.children.send_report(name, start, report, owner.version)
+                if self._append_deletion(found, erase=self._erase and not found.head.sequence):
+                    return
 
     def _append_deletion(self, found: Recovered, *, erase: bool) -> bool:
         """Extend the head of an agent that does not exist; whether that came first."""
-        who = replace(same_session(found), session_id="erased")
+        mark = WITH_OWNER if found.head.request_id == WITH_OWNER and not erase else None
+        who = replace(same_session(found), session_id="erased", request_id=mark)
         patience_s = self._context.config.send_timeout.total_seconds()
         with closing(Appender(self._context, who, patience_s)) as appender:
             appender.adopt(found)
             appender.append("DELETE", ERASES if erase else KEEPS)
             return bool(appender.outcome())
 
-    def note(self, session: Session) -> None:
+    def note(self, session: Session, stopped: _Stopped) -> None:
         """Make the deletion one act, if it takes more than the agent's DELETE."""
-        document = session._document
-        if children_of(document) or parent_of(document) is not None:
+        if stopped.belongings or parent_of(session._document) is not None:
             deletion = DeletionNote(version=session.version, epoch=session.epoch, how=self._how)
             note = LifeNote(at=wall_ms(), deletion=deletion)
             self._context.directory.write(session.agent_id, {}, note)
 
     def stop(
-        self, agent_id: str, parent: str | None = None, version: int | None = None
+        self, agent_id: str, belonging: Belonging | None = None, version: int | None = None
     ) -> _Stopped:
         """Own an agent. Raises :class:`AgentNotFound` if there is none to delete."""
         try:
             found = self._context.recovery.look(agent_id)
         except Unprovable:
-            if parent is not None:
-                raise  # it may be another agent's child
+            if belonging is not None and belonging.relation is not Relation.ATTACHED:
+                raise  # it may be another agent's
             session = self._own_blindly(agent_id)
         else:
             if not found.head.exists:
-                return self._deleted_before(found, parent)
-            _check_parent(agent_id, found.agent.document, parent)
+                return self._deleted_before(found, belonging)
+            is_returning = found.head.request_id == WITH_OWNER  # its deletion is being undone
+            _check_owner(
+                self._last_state(found) if is_returning else found.agent.document, belonging
+            )
             _check_version(found, version)
             try:
-                session = self._own(found, stops=self._erase or parent is not None)
+                session = self._own(found, stops=self._erase or belonging is not None)
             except AgentNotFound:  # another deletion came first, which may not have erased it
-                return self.stop(agent_id, parent, version)
+                return self.stop(agent_id, belonging, version)
         _check_version(session.recovered, version)
-        if parent is None:
-            self.note(session)
+        stopped = self.owned(session, belonging)
+        if belonging is None:
+            self.note(session, stopped)
             session.ensure_ownership()  # or the note may be void
-        return self._owned(session)
+        return stopped
 
     def resume(self, found: Recovered, *, stops: bool) -> _Stopped:
         """:meth:`stop` for a deletion that was noted, and never for a successor."""
         if not found.head.exists:
             return self._deleted_before(found, None)
-        return self._owned(self._own(found, stops=stops))
+        return self.owned(self._own(found, stops=stops), None)
 
-    def _owned(self, session: Session) -> _Stopped:
-        remove = partial(session._in_turn, self.remove, session)
-        return _stopped(session.agent_id, session._document, session.version, remove)
+    def owned(
+        self, session: Session, belonging: Belonging | None, *, has_turn: bool = False
+    ) -> _Stopped:
+        """An agent that this process owns."""
+        agent_id, document = session.agent_id, session._document
+        left = deque([*self._belongings(agent_id, document), *self._inherited(agent_id, document)])
+        remove, check = partial(self._remove, session, belonging is not None), session._renew_claim
+        if not has_turn:
+            remove, check = partial(session._in_turn, remove), session.ensure_ownership
+        return _Stopped(agent_id, document, session.version, left, remove, check)
 
-    def remove(self, session: Session) -> None:
+    def _belongings(self, agent_id: str, document: Document) -> Iterator[Belonging]:
+        for each in belongings_of(agent_id, document, kept=self._how == Duty.ERASE):
+            is_guess = each.relation is Relation.THREAD
+            if not is_guess or each.includes(self._last_state(self._look(each))):
+                yield each
+
+    def _inherited(self, agent_id: str, document: Document) -> Iterator[Belonging]:
+        """An erasure covers the id's past, and so what was deleted with its predecessor."""
+        recovery = self._context.recovery
+        with suppress(Unprovable):  # or a broken agent could not be erased
+            deletion = recovery.deletions.last(agent_id) if self._erase else None
+            if deletion is None or deletion.erases:
+                return
+            last = last_state(recovery, agent_id, deletion.version)
+            for each in self._belongings(agent_id, last.agent.document) if last else ():
+                is_unused = not document["session_id"] or each.agent_id.startswith(PAGE_PREFIX)
+                if is_unused or self._look(each).head.deleted:
+                    yield each
+
+    def _look(self, belonging: Belonging) -> Recovered:
+        return self._context.recovery.look(belonging.agent_id)
+
+    def _remove(self, session: Session, with_owner: bool) -> None:
         """With the session's turn: delete one agent."""
         self._lives.report(session.agent_id, session._document, "it was deleted")
         crash_point("delete.before_record")
-        session._write_deletion(self._erase)
+        session._write_deletion(self._erase, with_owner=with_owner)
         self._lives.forget(session.agent_id)
 
     def _own(self, found: Recovered, *, stops: bool = False) -> Session:
@@ -203,50 +243,51 @@ class _FamilyDeletion(ExitStack):
             ask_for_release(context.config, agent_id, head.node_id, head.epoch)
         return self.enter_context(Repairer(context)._owning(agent_id, self._timeout))
 
-    def _deleted_before(self, found: Recovered, parent: str | None) -> _Stopped:
+    def _deleted_before(self, found: Recovered, belonging: Belonging | None) -> _Stopped:
         """Complete an earlier deletion, or turn it into an erasure."""
         context, agent_id = self._context, found.agent_id
         if not found.head.deleted:
-            if parent is None:
+            if belonging is None:
                 context.directory.set_labels(agent_id, {})
             self._lives.forget(agent_id, with_labels=False)
             raise AgentNotFound(f"agent {agent_id!r} is not in the log")
         erasure = context.recovery.deletions.last(agent_id, erasing=True)
         is_erased = erasure is not None and erasure.version == found.version
-        if is_erased or not self._erase:
+        document = self._last_state(found) if self._erase and not is_erased else new_document()
+        if document["session_id"]:
+            _check_owner(document, belonging)
+        left = deque(self._belongings(agent_id, document))  # expiry may have left its thread
+        if not self._erase or (is_erased and not left):
             self._clear(agent_id, found.version, erase=is_erased)
             raise AgentNotFound(f"agent {agent_id!r} was deleted")
-        document = self._last_state(found)
-        if document["session_id"]:
-            _check_parent(agent_id, document, parent)
+
+        def without_successor() -> Recovered:
+            if (latest := context.recovery.look(agent_id)).head.exists:
+                raise Conflict(f"agent {agent_id!r} has a successor, and is not erased")
+            return latest
 
         def erase() -> None:
             latest = found
             while not self._append_deletion(latest, erase=True):
-                latest = context.recovery.look(agent_id)
-                if latest.head.exists:
-                    raise Conflict(f"agent {agent_id!r} has a successor, and is not erased")
+                latest = without_successor()
             self._clear(agent_id, latest.version + 1, erase=True)
 
-        return _stopped(agent_id, document, found.version - 1, erase)
+        return _Stopped(agent_id, document, found.version - 1, left, erase, without_successor)
 
     def _clear(self, agent_id: str, version: int, *, erase: bool) -> None:
         self._context.inboxes.delete(agent_id, version, erase=erase)
         self._lives.forget(agent_id)
 
-    def _last_state(self, deleted: Recovered) -> Document:
-        """Empty if it is no longer kept. A lapsed lease can make a session delete twice."""
-        with suppress(PointNotFound):
-            for version in range(deleted.version - 1, 0, -1):
-                document = at(self._context.recovery, deleted.agent_id, version).agent.document
-                if document["session_id"]:
-                    return document
-        return new_document()
+    def _last_state(self, found: Recovered) -> Document:
+        """The state, or else the one before its deletion; empty if that is no longer kept."""
+        if not found.agent.document["session_id"]:
+            found = last_state(self._context.recovery, found.agent_id, found.version) or found
+        return found.agent.document
 
 
-def _check_parent(agent_id: str, document: Document, parent: str | None) -> None:
-    if parent is not None and parent_of(document) != parent:
-        raise AgentNotFound(f"agent {agent_id!r} is not a child of {parent!r}")
+def _check_owner(document: Document, belonging: Belonging | None) -> None:
+    if belonging is not None and not belonging.includes(document):
+        raise AgentNotFound(f"agent {belonging.agent_id!r} does not belong to {belonging.owner!r}")
 
 
 def _check_version(found: Recovered, expected: int | None) -> None:

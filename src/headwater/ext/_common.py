@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import threading
 from collections.abc import Iterator
@@ -13,10 +12,8 @@ from typing import Any, NoReturn
 
 import headwater
 from headwater import AsyncClient, Client, ConfigError
+from headwater.state.ids import prefixed_id
 from headwater.text import install_hint
-
-_LONGEST_NAME_BYTES = 400
-_HASHED = "sha256:"
 
 _TESTED = {
     "langgraph": {"langgraph": "1.3.6", "langgraph-checkpoint": "4.4.2"},
@@ -124,9 +121,4 @@ def agent_id(prefix: str, name: object) -> str:
     """``prefix`` and the text of ``name``, or its hash if an id cannot contain that text."""
     if name is None:
         raise ConfigError(f"an id under {prefix!r} cannot be None")
-    text = str(name)
-    encoded = text.encode(errors="surrogatepass")
-    valid = "\0" not in text and encoded.decode(errors="replace") == text
-    if valid and len(encoded) <= _LONGEST_NAME_BYTES and not text.startswith(_HASHED):
-        return prefix + text
-    return prefix + _HASHED + hashlib.sha256(encoded).hexdigest()
+    return prefixed_id(prefix, str(name))

@@ -17,6 +17,9 @@ from headwater.log.records import StateChange
 KEEPS, ERASES = b"\xc2", b"\xc3"
 """The patches of DELETE records: false and true in MessagePack. Earlier releases wrote none."""
 
+WITH_OWNER = "deleted with its owner"
+"""The request id of a DELETE that is undone together with that of the agent's parent or owner."""
+
 DELETED, ERASED = "!deleted", "!erased"
 """The ids of the two records in ``checkpoints``."""
 

@@ -6,6 +6,7 @@ import logging
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -106,6 +107,15 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
         ),
         checkpoint=checkpoint,
     )
+
+
+def last_state(recovery: Recovery, agent_id: str, version: int) -> Recovered | None:
+    """The agent before the deletions that end at ``version``; None if that is no longer kept."""
+    with suppress(PointNotFound, AgentNotFound):
+        for earlier in range(version - 1, 0, -1):
+            if (found := at(recovery, agent_id, earlier)).agent.document["session_id"]:
+                return found
+    return None
 
 
 def past_of(recovery: Recovery, agent_id: str) -> Past:

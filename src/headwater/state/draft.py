@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, overload
 import msgspec
 
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
-from headwater.state import life
+from headwater.state import belongings, life
 from headwater.state.ids import IdLike, as_id
 from headwater.state.inbox import Inbox, MessageSource
 from headwater.state.loans import Loans, Place, at
@@ -451,6 +451,21 @@ class StateView(Proxy):
             life.kind_name(kind), life.as_labels(labels), topic=as_id(topic, "topic")
         )
         return life.add_child(self._recorder, agent_id, start, task, life.state_version_of(kind))
+
+    @property
+    def attached(self) -> dict[str, bool]:
+        """The ``keep`` of each agent that is attached to this one, by id."""
+        return dict(self.tool_contexts.get(RUNTIME, {}).get(belongings.ATTACHED, {}))
+
+    def attach(self, agent_id: IdLike, *, keep: bool = False) -> None:
+        """Have another agent, such as a conversation, deleted and erased with this one. With
+        ``keep``, a plain deletion and expiry leave it. Attach it before its first change.
+        """
+        belongings.attach(self._recorder, agent_id, keep)
+
+    def detach(self, agent_id: IdLike) -> None:
+        """Undo :meth:`attach`, if that was called."""
+        belongings.detach(self._recorder, agent_id)
 
     def then(self, following: life.NextStep) -> None:
         """As returning a `Wait`, `Done` or `Failed` from the step, but as part of this change: no

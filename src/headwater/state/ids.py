@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from uuid import UUID
 
 from headwater.errors import ConfigError, describe
 
 MAX_AGENT_ID_BYTES = 512
+_LONGEST_NAME_BYTES = 400
+_HASHED = "sha256:"
 
 IdLike = str | UUID
 """The id of an agent, a session or a request; a UUID stands for its text."""
@@ -40,3 +43,12 @@ def check_agent_id(agent_id: IdLike) -> str:
     if size > MAX_AGENT_ID_BYTES:
         raise ConfigError(f"agent id has {size} bytes; the limit is {MAX_AGENT_ID_BYTES}")
     return agent_id
+
+
+def prefixed_id(prefix: str, text: str) -> str:
+    """``prefix`` and ``text``, or its hash if an id cannot contain that text."""
+    encoded = text.encode(errors="surrogatepass")
+    valid = "\0" not in text and encoded.decode(errors="replace") == text
+    if valid and len(encoded) <= _LONGEST_NAME_BYTES and not text.startswith(_HASHED):
+        return prefix + text
+    return prefix + _HASHED + sha256(encoded).hexdigest()

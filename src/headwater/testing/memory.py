@@ -25,8 +25,9 @@ from headwater.log.inboxes import InboxChange, InboxLimits, has_key, messages_of
 from headwater.log.large import joined
 from headwater.log.records import READERS, StateChange, parse
 from headwater.recovery import Recovered
+from headwater.state.belongings import belongings_of
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
-from headwater.state.life import StartRecord, children_of, parent_of, start_of
+from headwater.state.life import StartRecord, parent_of, start_of
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
@@ -173,10 +174,17 @@ class MemoryProcess:
         session._now_ms = lambda: self.cluster.now_ms
         return session
 
-    def _delete(self, session: Session, erase: bool) -> None:
-        for child in children_of(session._document):
-            if parent_of(self.cluster.look(child).agent.document) == session.agent_id:
-                self.open(child).delete(erase=erase)
+    def _delete(self, session: Session, erase: bool, path: Collection[str] = ()) -> None:
+        path = {*path, session.agent_id}
+        for each in belongings_of(session.agent_id, session._document, kept=erase):
+            found = self.cluster.look(each.agent_id)
+            if (
+                each.agent_id not in path
+                and found.head.exists
+                and each.includes(found.agent.document)
+            ):
+                owned = self.open(each.agent_id)
+                owned._in_turn(self._delete, owned, erase, path)
         self.lives.report(session.agent_id, session._document, "it was deleted")
         session._write_deletion(erase)
         self.cluster.labels.pop(session.agent_id, None)

@@ -26,8 +26,9 @@ from headwater.ext.graph_threads.segment import (
     TranscriptRow,
     WholeCheckpoint,
 )
+from headwater.state.belongings import LAYOUT_KEY
 
-LAYOUT_KEY, LAYOUT = "langgraph_layout", 1
+LAYOUT = 1
 """In ``state.data`` of threads and pages."""
 
 Located: TypeAlias = tuple[HistorySegment, CheckpointEntry]

@@ -7,8 +7,9 @@ from typing import Any
 from msgspec import DecodeError, msgpack
 
 from headwater import AgentState, HeadwaterError, PointNotFound
-from headwater.ext.graph_threads.history import LAYOUT_KEY, PageSummary, ThreadHistory, blocks_of
+from headwater.ext.graph_threads.history import PageSummary, ThreadHistory, blocks_of
 from headwater.ext.graph_threads.segment import BlockCodec, HistorySegment, Serialized
+from headwater.state.belongings import LAYOUT_KEY
 
 _CHANNEL = "messages"
 _LAST_OBJECT_CODE = 5  # LangGraph's extension types up to it are module, class and content

@@ -10,6 +10,9 @@
     loose              ids of pages that are being written or erased, so that no crash loses one
     labels             as last set on the agent
     host, fence        the hosted agent that runs the thread, and the token of its current run
+
+Each page is attached to its thread before it is written, and is written only as an agent's version
+1. So a deletion reaches all pages, and a stalled writer cannot write one after it.
 """
 
 from __future__ import annotations
@@ -44,7 +47,6 @@ from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain, rep
 from headwater.ext._common import agent_id
 from headwater.ext.graph_threads.history import (
     LAYOUT,
-    LAYOUT_KEY,
     PageSummary,
     ThreadHistory,
     blocks_of,
@@ -56,6 +58,7 @@ from headwater.ext.graph_threads.segment import (
     TaskWrite,
     WholeCheckpoint,
 )
+from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
 
 T = TypeVar("T")
 ThreadWrite: TypeAlias = Callable[[ThreadHistory], object]
@@ -63,7 +66,7 @@ ThreadWrite: TypeAlias = Callable[[ThreadHistory], object]
 
 log = logging.getLogger("headwater.langgraph")
 
-PREFIX, PAGE_PREFIX = "langgraph/", "langgraph-page/"
+PREFIX = THREAD_PREFIX
 _SESSION = "langgraph"  # constant, because retention keeps snapshots for each session id
 _PATIENCE_S = 60.0
 _EARLY_WRITES_KEPT_S = 3600.0
@@ -287,7 +290,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
             return self._attempt(lambda: select(self._current()), fresh=fresh)
 
     def _change(self, edit: Callable[[Any], T], after: _Stamp | None = None) -> T:
-        """Edit ``state.data``, provided that the history is still the one last read. ``after`` is
+        """Edit the state, provided that the history is still the one last read. ``after`` is
         the stamp that results, if the caller knows it.
         """
         agent = self._agent
@@ -298,7 +301,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
                 with agent.change() as state:
                     if self._stamp.edition is None:
                         state.data = _new_data(self.thread_id)
-                    result = edit(state.data)
+                    result = edit(state)
                 self._stamp = after or _stamp_of(agent.state.data)
                 self._stamp_version = agent.version
                 return result
@@ -366,10 +369,10 @@ class StoredThread(GroupCommit[ThreadWrite]):
             # First, so that a thread with content can always be found by its labels.
             self._store.connect().set_labels(self._agent_id, labels)
 
-        def edit(data: Any) -> None:
-            data["blocks"].extend(blocks)
+        def edit(state: Any) -> None:
+            state.data["blocks"].extend(blocks)
             if relabelled:
-                data["labels"] = labels
+                state.data["labels"] = labels
 
         edition, count, _, fence = self._stamp
         after = _Stamp(edition, count + len(blocks), blocks[-1], fence)
@@ -429,40 +432,70 @@ class StoredThread(GroupCommit[ThreadWrite]):
             for whole in more:
                 history = self._with_room(history, written)
                 history.add(whole)
-            unused = self._change(partial(_install, history))
+            unused = self._change(partial(self._begin_edition, history))
         except (_Outdated, _PageMissing):
             in_use = {page.agent_id for page in _pages_of(self._agent.state.data)}
-            self._erase(set(written) - in_use)
+            self._erase_pages(set(written) - in_use)
             raise
         self._history = history
         return unused
+
+    def _begin_edition(self, history: ThreadHistory, state: Any) -> set[str]:
+        """Returns the unused pages, but for those that a fork shares with its original."""
+        unused = _install(history, state.data)
+        own = unused & attached_to(self._agent_id, state._recorder.document).keys()
+        if own != unused:
+            state.data["loose"] = sorted(own)
+        return own
 
     def _with_room(self, history: ThreadHistory, written: list[str]) -> ThreadHistory:
         if not history.is_full:
             return history
         page_id = PAGE_PREFIX + secrets.token_hex(16)
-        self._change(lambda data: data["loose"].append(page_id))
+
+        def announce(state: Any) -> None:
+            state.data["loose"].append(page_id)
+            state.attach(page_id)
+
+        self._change(announce)
         written.append(page_id)
-        with self._store.connect().agent(page_id, session=_SESSION, claim=None) as page:
-            _without_checkpoints(page)
-            try:
-                with page.change() as state:
-                    state.data = {LAYOUT_KEY: LAYOUT, "blocks": history.head.seal()}
-            except Conflict as error:  # the writer that came first has erased it
-                raise _Outdated from error
+        if not self._write_page(page_id, history.head.seal()):
+            raise _Outdated
         return history.after_paging(page_id)
 
-    def _erase(self, agent_ids: Iterable[str]) -> None:
-        for each in agent_ids:
-            with suppress(AgentNotFound):
-                self._store.connect().delete(each, erase=True)
+    def _write_page(self, page_id: str, blocks: Sequence[bytes]) -> bool:
+        """False if a deletion or another writer has come first."""
+        with self._store.connect().agent(page_id, session=_SESSION, claim=None) as page:
+            if page.version == 0:
+                _without_checkpoints(page)
+                with suppress(Conflict):
+                    with page.change(expected_version=0) as state:
+                        state.data = {LAYOUT_KEY: LAYOUT, "blocks": blocks}
+                    return True
+        return False
+
+    def _erase(self, agent_id: str) -> bool:
+        """Whether there was anything to erase."""
+        try:
+            self._store.connect().delete(agent_id, erase=True)
+        except AgentNotFound:
+            return False
+        return True
+
+    def _erase_pages(self, page_ids: Iterable[str]) -> None:
+        for each in page_ids:
+            if not self._erase(each):  # its writer may be stalled
+                self._write_page(each, [])
+                self._erase(each)
 
     def _erase_loose(self, page_ids: set[str]) -> None:
-        def edit(data: Any) -> None:
-            data["loose"] = [each for each in data["loose"] if each not in page_ids]
+        def edit(state: Any) -> None:
+            state.data["loose"] = [each for each in state.data["loose"] if each not in page_ids]
+            for each in page_ids:
+                state.detach(each)
 
         if page_ids:
-            self._erase(page_ids)
+            self._erase_pages(page_ids)
             with suppress(_Outdated):  # the next replacement removes them from the list
                 self._change(edit)
 
@@ -482,34 +515,29 @@ class StoredThread(GroupCommit[ThreadWrite]):
     def delete(self) -> None:
         """Erase the thread, its pages and its hosted agent. Decodes nothing, so needs no key."""
 
-        def empty(data: Any) -> set[str]:
-            data["fence"] = None
-            return _install(None, data)
+        def is_hosted() -> bool:
+            blocks_of(data := self._agent.state.data)
+            return bool(data.get("host") == self.thread_id)  # a fork names the original's host
 
-        def work() -> None:
-            if data := self._agent.state.data:
-                blocks_of(data)
-                self._stamp = _stamp_of(data)
-                self._erase(self._change(empty))
+        with self._lock:
+            has_host = self._attempt(is_hosted, fresh=True)
+        if has_host:
+            self._erase(self.thread_id)  # without the lock: its step may be writing
+        with self._lock:
             self._forget()
-            self._erase([self._agent_id])
-
-        with self._lock:
-            host = self._attempt(lambda: self._agent.state.data.get("host"), fresh=True)
-        self._erase([host] if host else [])  # without the lock: its step may be writing
-        with self._lock:
-            self._attempt(work, fresh=False)
+            self._erase(self._agent_id)
 
     def fence(self, host: Session) -> str:
         """Refuse the writes of earlier hosted runs from now on; returns the new run's token."""
         token = secrets.token_hex(8)
 
-        def take(_: ThreadHistory) -> None:
-            # Between reading and compare-and-set, so a former owner cannot undo its successor's.
+        def take(state: Any) -> None:
+            # Between reading and compare-and-set, so that a former owner can neither undo its
+            # successor's token nor create the thread after an erasure.
             host.ensure_ownership()
-            self._change(lambda data: data.update(host=host.agent_id, fence=token))
+            state.data.update(host=host.agent_id, fence=token)
 
-        self.read(take)
+        self.read(lambda _: self._change(take))
         return token
 
 

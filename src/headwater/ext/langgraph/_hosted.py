@@ -40,6 +40,8 @@ from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
 from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
+from headwater.state.belongings import THREAD_PREFIX
+from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
 from headwater.text import error_text
 
@@ -70,10 +72,13 @@ class HostedGraph(HostedAgent):
     without a topic answers the first. With ``follow_up``, the agent does not finish: it puts each
     result into ``data["output"]``, and runs the graph on each message of the topic ``input``.
     A turn that raises ``turn_attempts`` times is given up, and ``data["failed"]`` says why.
+
+    Erasing the agent erases its thread. Without ``keep_thread``, deletion and expiry reach it too.
     """
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     follow_up: ClassVar[bool] = False
+    keep_thread: ClassVar[bool] = True
     turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)
     max_attempts = 10
@@ -82,6 +87,8 @@ class HostedGraph(HostedAgent):
         super().__init_subclass__(**options)
         if "graph" in vars(cls):
             _check(cls.__name__, cls.graph)
+        if type(cls.keep_thread) is not bool:
+            raise ConfigError(f"{cls.__name__}.keep_thread must be True or False")
         if type(cls.turn_attempts) is not int or cls.turn_attempts < 1:
             raise ConfigError(f"{cls.__name__}.turn_attempts must be a whole number from 1")
 
@@ -113,9 +120,11 @@ class HostedGraph(HostedAgent):
         """Run the graph. What it is given is first stored, so a step can be repeated."""
         ends_s = asyncio.get_running_loop().time() + self._turn_limit_s()
         is_repeated = agent.state.status == "running"
-        if not is_repeated:
+        thread = prefixed_id(THREAD_PREFIX, agent.agent_id)
+        if not is_repeated or agent.state.attached.get(thread) != self.keep_thread:
             async with agent.change() as state:
-                has_work = self._take_work(state)
+                state.attach(thread, keep=self.keep_thread)
+                has_work = is_repeated or self._take_work(state)
             if not has_work:
                 return _wait(agent.state)
         questions = Questionnaire(plain(agent.state.data), self.identify)

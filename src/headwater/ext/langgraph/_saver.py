@@ -230,6 +230,10 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         wanted = {key: v if v in (None, ...) else str(v) for key, v in (labels or {}).items()}
         return self._store.thread_ids(wanted)
 
+    def agent_id(self, thread_id: object) -> str:
+        """The id of the agent that holds a thread, as for ``state.attach``."""
+        return self._store.thread(thread_id)._agent_id
+
     def get_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
         """The messages that a checkpoint's ``TranscriptChannel`` points to."""
         thread_id, ns, _ = place_of(config)

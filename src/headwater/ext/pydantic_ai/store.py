@@ -47,6 +47,10 @@ class HeadwaterConversationStore(ConversationStore):
     def __init__(self, hw: Client | AsyncClient | None = None) -> None:
         self._hw = None if hw is None else client_of(hw)
 
+    def agent_id(self, conversation_id: str) -> str:
+        """The id of the agent that holds a conversation, as for ``state.attach``."""
+        return agent_id(_PREFIX, conversation_id)
+
     async def _call(self, function: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.to_thread(lambda: function(client_of(self._hw), *arguments))
 
