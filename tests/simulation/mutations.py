@@ -412,8 +412,8 @@ _ALL = (
     Mutation(
         name="outcome-without-key",
         # A child that is repeated after its report sends it again.
-        module="headwater.client.children",
-        replace={"key=report_key(agent_id), sender": "sender"},
+        module="headwater.client.reporting",
+        replace={"key=report_key(self.child, round_),": ""},
         seeds=60,
         only=("children", "crashes", "pauses", "slow"),
     ),

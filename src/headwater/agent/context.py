@@ -14,9 +14,10 @@ from headwater.agent.operations import OperationRecorder
 from headwater.agent.publisher import Publisher
 from headwater.agent.receiving import InboxStore
 from headwater.agent.releasing import Claims
+from headwater.agent.restored import Restored
 from headwater.config import Config
 from headwater.fleet.directory import AgentDirectory
-from headwater.recovery import Recovery
+from headwater.recovery import Recovered, Recovery
 from headwater.recovery.follower import Replica
 from headwater.state.model import Document
 from headwater.state.spawns import Spawn
@@ -55,6 +56,8 @@ class Context:
     inboxes: InboxStore
     delete: Callable[[Any, bool], None] = lambda session, erase: session._write_deletion(erase)
     """Deletes or erases a session's agent, with what belongs to it; called with the turn."""
+    restore: Callable[[Any, Recovered, str], Restored] | None = None
+    """Restores a session's agent to a past state, for a reason; called with the turn."""
     state_version: int | None = None
     """The version of the code's states; None where it has no migrations."""
     outcomes: LocalOutcomes = field(default_factory=LocalOutcomes)

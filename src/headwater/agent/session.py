@@ -49,15 +49,13 @@ from headwater.log.chain import record_digest
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.fold import VERSIONED, Head
-from headwater.log.notes import CheckpointType, encode_note
-from headwater.recovery.checkpoints import RESTORES
+from headwater.log.notes import encode_note
 from headwater.recovery.travel import Moment, PastState, travel
 from headwater.state.draft import StateView
 from headwater.state.ledger import restore_ledger
 from headwater.state.model import AgentState, Document, state_hash
 from headwater.state.patch import whole_patch
 from headwater.state.runtime import restore_runtime
-from headwater.state.values import copy_value, pack
 from headwater.threads import Caller, current_caller, in_session_thread
 
 log = logging.getLogger("headwater.session")
@@ -196,7 +194,7 @@ class Session(WritingSession):
         the old one; one of an older state version stays so until the agent is opened the next time.
         Restoring the version from before undoes it. A state that breaks a rule is restored, too:
         ``target.invalid`` names the check, and the next change has to correct it. The ledger of
-        effects stays unchanged: what was done stays done. Raises
+        effects stays unchanged: what was done stays done. Children report again. Raises
         :class:`PointNotFound`, :class:`InvalidState` for a moment at which there was no state, and
         errors as :meth:`change`.
         """
@@ -216,24 +214,8 @@ class Session(WritingSession):
     def _restore_to_in_turn(self, past: PastState, reason: str) -> Restored:
         self._prepare()
         past.check_usable()
-        before, target = self.version, past.recovered
-        document = copy_value(target.agent.document)  # the caller's own must not change
-        restore_ledger(document, self._document)
-        restore_runtime(document, self._document)
-        if pack(self._document) == pack(document):
-            return Restored(agent_id=self.agent_id, version=before, before=before, target=target)
-        details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
-        label = f"before version {target.version} was restored"
-        kept, _ = self._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
-        size_bytes = self._put_in_turn(document)
-        return Restored(
-            agent_id=self.agent_id,
-            version=self.version,
-            before=before,
-            target=target,
-            checkpoint_id=kept.checkpoint_id,
-            size_bytes=size_bytes,
-        )
+        assert self._context.restore is not None
+        return self._context.restore(self, past.recovered, reason)
 
     @former_patch
     def _put(self, document: Document) -> int:
@@ -251,6 +233,9 @@ class Session(WritingSession):
         restore_ledger(document, self._document)
         if not repaired:
             restore_runtime(document, self._document)
+        return self._write_restore(document)
+
+    def _write_restore(self, document: Document) -> int:
         patch = whole_patch(document)
         pending = self._dispatch("RESTORE", patch, block=True, document=document)
         self._settle(pending, EVENTUAL)

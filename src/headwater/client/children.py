@@ -14,6 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from headwater.agent.context import Context
+from headwater.client.reporting import Report, send_owed_reports
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
 from headwater.recovery import Recovered
 from headwater.state.life import (
@@ -60,11 +61,14 @@ class Children:
         self._start = start
 
     def complete(self, found: Recovered) -> None:
-        """Start the children in an agent's outbox, and report its outcome. Changes no state."""
+        """Start the children in an agent's outbox, report its outcome, and send it the reports that
+        a restore owes. Changes no state.
+        """
         document = found.agent.document
         self.start(found.agent_id, found.version, spawns_of(document))
         if outcome_of(document) is not None:
             self.report(found.agent_id, document)
+        send_owed_reports(self._context(), found.agent_id, document, found.version)
 
     def start(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
         """Start the children that a parent's outbox had at ``version``. If one cannot exist, the
@@ -100,23 +104,13 @@ class Children:
         start, runtime = start_of(document), runtime_of(document)
         if start is None or REPORTED in runtime:
             return
-        send = partial(self.send_report, agent_id, start, parent_version=runtime.get(SPAWNED))
-        try:
-            send(outcome_of(document) or AgentOutcome(None, error))
-        except TooLarge as problem:
-            send(AgentOutcome(None, f"its result was not sent: {problem}"))
+        outcome = outcome_of(document) or AgentOutcome(None, error)
+        self.send_report(agent_id, start, outcome, runtime.get(SPAWNED))
 
     def send_report(
         self, agent_id: str, start: StartRecord, outcome: AgentOutcome, parent_version: int | None
     ) -> None:
         """Send to the life of the parent that had ``parent_version``, which format 3 omits."""
-        if start.parent is None:
-            return
-        payload = Stored({"agent_id": agent_id, "value": outcome.value, "error": outcome.error})
-        try:
-            self._context().inboxes.send(
-                start.parent, payload, topic=start.topic, key=report_key(agent_id), sender=agent_id,
-                unlimited=True, life=parent_version,
-            )  # fmt: skip
-        except AgentNotFound:
-            log.info("agent %s has ended after its parent was deleted", agent_id)
+        if start.parent is not None:
+            report = Report(agent_id, start.parent, start.topic, outcome)
+            report.send_first(self._context(), parent_version)

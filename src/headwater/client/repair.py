@@ -14,6 +14,8 @@ from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
 from headwater.backup.source import is_answer
+from headwater.client.reporting import try_owed_reports
+from headwater.client.restoring import owe_reports
 from headwater.clock import wall_ms
 from headwater.errors import (
     AgentNotFound,
@@ -43,6 +45,7 @@ from headwater.state.ledger import keep_ledger, replay_ledger
 from headwater.state.model import AgentState, Document, new_document, validate
 from headwater.state.patch import Op, decode_patch
 from headwater.state.runtime import keep_runtime, replay_runtime
+from headwater.state.values import copy_value
 
 log = logging.getLogger("headwater.repair")
 
@@ -142,9 +145,10 @@ class Repairer:
             claimed = session.recovered
             if intact := self._intact(agent_id, claimed.next_offset):
                 return intact
-            document, repaired, left = self._prepared(claimed)
+            document, repaired, left = self._prepared(claimed, owes_reports=True)
             self._set_aside(agent_id, left, repaired, reason)
             session._put_repaired(document)
+            try_owed_reports(self._context, agent_id, document, session.version)
         return repaired
 
     def _intact(self, agent_id: str, until: int | None = None) -> Repaired | None:
@@ -155,18 +159,23 @@ class Repairer:
             return None
         return Repaired(agent_id=agent_id, version=found.version, head=found.version)
 
-    def _prepared(self, newest: Recovered) -> tuple[Document, Repaired, _LeftOut]:
+    def _prepared(
+        self, newest: Recovered, *, owes_reports: bool = False
+    ) -> tuple[Document, Repaired, _LeftOut]:
         """The state that an agent continues from, and what is left out."""
         kept, repaired, left = self._last(newest)
         ledger = kept.document
         if not repaired.broken:
             return ledger, repaired, left
         patches = list(self._patches(newest.agent_id, left.events))
+        past = copy_value(ledger) if owes_reports else None
         replay_ledger(ledger, patches)
         replay_runtime(ledger, patches)
         document, repaired = self._rederived(repaired) or (ledger, repaired)
         keep_ledger(document, ledger)
         keep_runtime(document, ledger)
+        if past is not None and document is ledger:  # a derived state has lost nothing
+            owe_reports(self._context, newest.agent_id, document, past, newest.version + 1)
         return document, repaired, left
 
     def rewrite(self, found: Recovered, timeout: timedelta) -> int:

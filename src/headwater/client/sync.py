@@ -44,6 +44,7 @@ from headwater.client.lives import AgentLives
 from headwater.client.migrations import Migrations, upgrade_session
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.repair import Reconstructed, Repaired, Repairer
+from headwater.client.restoring import restore_owned
 from headwater.client.results import ResultWatch
 from headwater.client.status import StatusReader
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
@@ -149,6 +150,7 @@ class Client:
             inboxes=self._inboxes,
             operations=OperationRecorder(config, self._lease.incarnation, self._publisher),
             delete=self._deleter.delete_owned,
+            restore=restore_owned,
             state_version=migrations.current if migrations is not None else None,
         )
         self._context.claimer.before_revival = self._inboxes.renew
@@ -887,8 +889,8 @@ class Client:
     def delete(
         self, agent_id: IdLike, *, erase: bool = False, timeout: DurationLike = CLAIM_TIMEOUT
     ) -> None:
-        """Delete an agent with its children, inbox and labels. Claims it first, waiting as
-        :meth:`agent` does. A new agent with the same id inherits nothing.
+        """Delete an agent with its children, attached agents, inbox and labels. Claims it first,
+        waiting as :meth:`agent` does. A new agent with the same id inherits nothing.
 
         ``erase`` stops it on its node, and also works after a deletion. Its past is then unreadable
         at once, and leaves all storage within the setting ``erase_within``. Raises

@@ -86,6 +86,13 @@ def wake_of(inbox: Document) -> WakeRequest:
     return WakeRequest(*inbox["metadata"].get(_WAKE, ()))
 
 
+def id_of_key(inbox: Document, key: str) -> int | None:
+    """The id of the message that was sent with a key, if the inbox still knows it."""
+    if known := inbox["data"].get(_digest(key)):
+        return int(known[0])
+    return next((each[0] for each in inbox["messages"] if each[3] == key), None)
+
+
 def predates(inbox: Agent, version: int) -> bool:
     """Whether an inbox exists, and was created before this version of its agent."""
     return inbox.head.exists and bool(inbox.document["step"] < version)
@@ -98,7 +105,7 @@ def may_be_successors(inbox: Agent) -> bool:
 
 def has_key(inbox: Document, key: str) -> bool:
     """Whether an inbox holds or remembers a message with this key."""
-    return _digest(key) in inbox["data"] or any(each.key == key for each in messages_of(inbox))
+    return id_of_key(inbox, key) is not None
 
 
 def agent_of_inbox(ops: Iterable[Op]) -> str | None:

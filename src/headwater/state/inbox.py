@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, Protocol
 
 from headwater.errors import ChangeRejected, ConfigError, describe
 from headwater.state.model import Document
+from headwater.state.reports import note_reports
 from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runtime
-from headwater.state.spawns import REPORT_PREFIX, cross_off
 from headwater.state.types import Types
 from headwater.state.values import unpack
 
@@ -80,8 +80,12 @@ class InboxCursor:
 
     def store(self, draft: RuntimeDraft) -> None:
         """Write it as one value, which a repair can apply although earlier changes are lost."""
+        set_runtime(draft, CURSOR, self.stored())
+
+    def stored(self) -> list[Any]:
+        """The runtime entry."""
         attempts = sorted(map(list, self.attempts.items()))
-        set_runtime(draft, CURSOR, [self.last, sorted(self.passed), attempts, sorted(self.aside)])
+        return [self.last, sorted(self.passed), attempts, sorted(self.aside)]
 
     def is_unread(self, message_id: int) -> bool:
         """Whether the message was not taken; also true of one that is set aside."""
@@ -174,7 +178,7 @@ class Inbox:
         if messages:
             cursor.advance(stored, [each.id for each in messages])
             cursor.store(draft)
-            cross_off(draft, (m.sender for m in found if (m.key or "").startswith(REPORT_PREFIX)))
+            note_reports(draft, [(each.sender, each.key) for each in found])
             counted = {each.id: each.attempts for each in messages if not each.set_aside}
             draft.taken = (draft.taken or {}) | counted
         return messages

@@ -24,6 +24,7 @@ from headwater.errors import AgentFailed, ChangeRejected, ConfigError, Headwater
 from headwater.state.ids import IdLike, as_id, check_agent_id
 from headwater.state.inbox import WakeRequest, has_set_aside
 from headwater.state.model import Document
+from headwater.state.reports import await_report
 from headwater.state.runtime import (
     NEXT,
     RUNTIME,
@@ -234,6 +235,7 @@ def add_child(
             if name not in runtime_of(draft.document):
                 set_runtime(draft, name, {})
             _entries(draft)[name][agent_id] = value
+        await_report(draft, agent_id, start.topic)
     return agent_id
 
 

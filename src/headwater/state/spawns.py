@@ -10,8 +10,6 @@ from headwater.state.model import Document
 from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of
 
 OUTBOX, VERSIONS = "outbox", "versions"
-REPORT_PREFIX = "child:"
-"""How the key of a child's report begins."""
 
 
 class Spawn(NamedTuple):
@@ -29,9 +27,10 @@ def spawns_of(document: Document) -> dict[str, Spawn]:
     return {name: Spawn(start, task, versions.get(name)) for name, (start, task) in outbox.items()}
 
 
-def report_key(agent_id: str) -> str:
-    """The key of a child's message to its parent."""
-    return f"{REPORT_PREFIX}{sha256(agent_id.encode()).hexdigest()[:32]}"
+def report_key(agent_id: str, round_: int = 0) -> str:
+    """The key of a child's message to its parent; see `headwater.state.reports` for rounds."""
+    key = f"child:{sha256(agent_id.encode()).hexdigest()[:32]}"
+    return f"{key}:{round_}" if round_ else key
 
 
 def cross_off(draft: RuntimeDraft, agent_ids: Iterable[str]) -> None:

@@ -1,0 +1,226 @@
+"""What a restore does to the rest of an agent's life: its ledger, belongings and children's reports.
+
+The RESTORE is the one act. What precedes it may be repeated, and what it owes is in its runtime
+entries (`headwater.state.reports`), from which any process sends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from headwater.agent.claim import same_session
+from headwater.agent.context import Context
+from headwater.agent.owning import own, releasing
+from headwater.agent.restored import Restored
+from headwater.agent.session import Session
+from headwater.client.arguments import CLAIM_TIMEOUT
+from headwater.client.reporting import inbox_of, send_owed_reports, try_owed_reports
+from headwater.errors import Unprovable
+from headwater.log.deletions import WITH_OWNER
+from headwater.log.inboxes import id_of_key, inbox_id, messages_of
+from headwater.log.notes import CheckpointType
+from headwater.recovery import Recovered
+from headwater.recovery.bulk import look_many
+from headwater.recovery.checkpoints import RESTORES
+from headwater.recovery.travel import PastState, last_state
+from headwater.state.belongings import belongings_of, keep_belongings
+from headwater.state.inbox import CURSOR, InboxCursor
+from headwater.state.ledger import restore_ledger
+from headwater.state.life import (
+    CHILDREN,
+    REPORTED,
+    Failed,
+    children_of,
+    outcome_of,
+    parent_of,
+    start_of,
+)
+from headwater.state.model import Document, new_document
+from headwater.state.reports import (
+    AWAITED,
+    FORMER,
+    TOPICS,
+    round_of,
+)
+from headwater.state.runtime import NEXT, RUNTIME, restore_runtime, runtime_of
+from headwater.state.spawns import OUTBOX, VERSIONS, report_key
+from headwater.state.values import copy_value, pack
+
+
+def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
+    """See ``Session.restore``; the caller has the session's turn."""
+    agent_id, before = session.agent_id, session.version
+    document = _restored_state(session, target.agent.document)
+    if pack(session._document) == pack(document):
+        return Restored(agent_id=agent_id, version=before, before=before, target=target)
+    details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
+    label = f"before version {target.version} was restored"
+    kept, _ = session._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
+    size_bytes = session._write_restore(document)
+    try_owed_reports(session._context, agent_id, document, session.version)
+    return Restored(
+        agent_id=agent_id,
+        version=session.version,
+        before=before,
+        target=target,
+        checkpoint_id=kept.checkpoint_id,
+        size_bytes=size_bytes,
+    )
+
+
+def _restored_state(session: Session, past: Document) -> Document:
+    context, agent_id = session._context, session.agent_id
+    present: Document = session._document
+    if pack(present) == pack(past):
+        return present
+    if was_deleted := not present["session_id"]:
+        last = last_state(context.recovery, agent_id, session.version)
+        is_same_life = last is not None and start_of(last.agent.document) == start_of(past)
+        present = last.agent.document if last and is_same_life else past
+        _restore_belongings(session, present)
+    document = copy_value(past)
+    restore_ledger(document, present)
+    restore_runtime(document, present)
+    keep_belongings(agent_id, document, present)
+    if NEXT in runtime_of(past):
+        _entries(document)[NEXT] = copy_value(runtime_of(past)[NEXT])
+    _keep_own_report(context, agent_id, document, present, was_deleted)
+    owe_reports(context, agent_id, document, past, session.version + 1, was_deleted=was_deleted)
+    return document
+
+
+def _restore_belongings(owner: Session, document: Document) -> None:
+    """Undo the deletion of what was deleted with an agent, from the leaves up."""
+    context = owner._context
+    found: list[tuple[Recovered, Recovered]] = []
+    left, seen = list(belongings_of(owner.agent_id, document)), {owner.agent_id}
+    while left:
+        belonging = left.pop()
+        deleted = context.recovery.look(name := belonging.agent_id)
+        if name in seen or deleted.agent.document["session_id"]:
+            continue
+        # If it is not deleted, an interrupted call has claimed it.
+        if deleted.head.request_id == WITH_OWNER:
+            last = last_state(context.recovery, name, deleted.version)
+            if last is not None and belonging.includes(last.agent.document):
+                seen.add(name)
+                found.append((deleted, last))
+                left += belongings_of(name, last.agent.document)
+    for deleted, last in reversed(found):
+        who, timeout_s = same_session(last), CLAIM_TIMEOUT.total_seconds()
+        who = replace(who, request_id=WITH_OWNER)
+        with releasing(own(context, who, "wait", timeout_s, deleted.version)) as session:
+            if session.version == deleted.version:
+                session._restore_to(PastState(recovered=last), reason="with its owner")
+
+
+def _keep_own_report(
+    context: Context, agent_id: str, document: Document, present: Document, was_deleted: bool
+) -> None:
+    """A child reports once, and keeps that outcome for a restore of its parent."""
+    if (parent := parent_of(present)) is None:
+        return
+    entries = _entries(document)
+    if REPORTED not in entries:
+        if was_deleted:  # that was reported, unless the parent's deletion was undone as well
+            above = context.recovery.look(parent).agent.document
+            if agent_id in children_of(above) and not round_of(above, agent_id):
+                entries[REPORTED] = True
+        elif outcome_of(present) is not None and outcome_of(document) is None:
+            context.lives.report(agent_id, present)
+            entries[REPORTED] = True
+    if outcome_of(document) is not None:
+        entries.pop(FORMER, None)
+    elif outcome_of(present) is not None:
+        entries[FORMER] = copy_value(runtime_of(present)[NEXT])
+
+
+def owe_reports(
+    context: Context,
+    agent_id: str,
+    document: Document,
+    past: Document,
+    version: int,
+    *,
+    was_deleted: bool = False,
+) -> None:
+    """Let ``document``, which has the state of ``past`` and the present runtime entries, get one
+    report of each child that ``past`` had not taken, and none of the others. It becomes ``version``.
+    """
+    if not (children := children_of(document) | children_of(past)):
+        return
+    entries = _entries(document)
+    entries[CHILDREN] = children
+    if topics := runtime_of(past).get(TOPICS):
+        entries[TOPICS] = entries.get(TOPICS, {}) | topics
+    if was_deleted:  # with their inbox; and no one knows which of these children have run
+        for name in (OUTBOX, VERSIONS):
+            entries.pop(name, None)
+        name = inbox_id(agent_id, context.recovery.partitions)
+        last = last_state(context.recovery, name, context.recovery.look(name).version)
+        inbox = new_document() if last is None else last.agent.document
+        missing = [child for child in entries[CHILDREN] if not _has_taken(past, child, inbox)]
+        rounds = dict.fromkeys(missing, version)
+    else:
+        # First, so that no report that is to be withdrawn can arrive later.
+        with suppress(Unprovable):  # the round of that child stays
+            send_owed_reports(context, agent_id, document, version - 1)
+        rounds = _rounds(context, agent_id, document, past, version)
+    if rounds or AWAITED in entries:
+        entries[AWAITED] = rounds
+
+
+def _rounds(
+    context: Context, agent_id: str, document: Document, past: Document, version: int
+) -> dict[str, int]:
+    """The entry ``awaited``. Marks the unread reports that ``past`` has had as taken."""
+    keys = {child: report_key(child, round_of(document, child)) for child in children_of(document)}
+    inbox, runtime = inbox_of(context, agent_id), runtime_of(document)
+    unsent = {child for child, key in keys.items() if id_of_key(inbox, key) is None}
+    unsent = {child for child in unsent if not _has_taken(past, child, inbox)}
+    running = {*runtime.get(OUTBOX, ()), *_unreported(context, agent_id, unsent)}
+    inbox = inbox_of(context, agent_id) if unsent else inbox  # one may have reported meanwhile
+    cursor, messages = InboxCursor.of(runtime), messages_of(inbox)
+    unread = {each.key: each.id for each in messages if cursor.is_unread(each.id)}
+    rounds, withdrawn = {}, []
+    for child, key in keys.items():
+        round_ = round_of(document, child)
+        is_to_come = id_of_key(inbox, key) is None and (round_ or child in running)
+        if _has_taken(past, child, inbox):
+            withdrawn += [unread[key]] if key in unread else []
+        else:
+            rounds[child] = round_ if key in unread or is_to_come else version
+    if withdrawn:
+        cursor.advance(messages, withdrawn)
+        _entries(document)[CURSOR] = cursor.stored()
+    return rounds
+
+
+def _has_taken(state: Document, child: str, inbox: Document) -> bool:
+    """Whether a version of the parent has a child's report. The inbox is asked first, since format
+    3 takes reports without noting it.
+    """
+    runtime = runtime_of(state)
+    if child not in runtime.get(CHILDREN, ()) or CURSOR not in runtime:
+        return False
+    if (sent := id_of_key(inbox, report_key(child, round_of(state, child)))) is not None:
+        return not InboxCursor.of(runtime).is_unread(sent)
+    return child not in runtime.get(AWAITED, ()) and child not in runtime.get(OUTBOX, ())
+
+
+def _unreported(context: Context, parent: str, children: Collection[str]) -> Iterator[str]:
+    for found in look_many(context.recovery, children) if children else ():
+        if isinstance(found, Failed):
+            if not isinstance(found.error, Unprovable):
+                raise found.error
+            yield found.agent_id  # after its repair
+        elif parent_of(found.agent.document) == parent:
+            yield from [found.agent_id] * (REPORTED not in runtime_of(found.agent.document))
+
+
+def _entries(document: Document) -> dict[str, Any]:
+    entries: dict[str, Any] = document["tool_contexts"].setdefault(RUNTIME, {})
+    return entries
