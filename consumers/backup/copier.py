@@ -1,4 +1,4 @@
-"""Copies a partition to segments on a tier; also replicas of snapshots, and routes.
+"""Copies a partition to segments on a tier; also replicas of snapshots.
 
 The order guarantees consistency: an index entry is saved after the snapshots that it lists. So the
 copier reads the end offset of the index first, then those of checkpoints and snapshots. It saves
@@ -21,7 +21,6 @@ from functools import partial
 
 from headwater.backup.archive import SEGMENT_BYTES, Archive, Builder, end_of
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Kept
-from headwater.backup.hosted import save_hosted
 from headwater.backup.merge import (
     MOST_SEGMENTS,
     clean,
@@ -37,8 +36,6 @@ from headwater.backup.source import encode_replica, replica_key
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import ConfigError, CorruptData, TooLarge, Unavailable, UndecodableRecord
-from headwater.fleet.feed import partitions_of
-from headwater.fleet.routes import RouteTable
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
 from headwater.log.lives import LIFE_KEY
 from headwater.log.sealing import decode_snapshot, is_chunk_key
@@ -421,34 +418,3 @@ class SnapshotCopier:
             del self._pending[agent_id]
             saved += 1
         return saved
-
-
-class RouteCopier:
-    """Saves the routes of hosted agents to the backup if they have changed. Not thread-safe."""
-
-    def __init__(self, source: Source, archive: Archive) -> None:
-        self._source = source
-        self._archive = archive
-        self._routes: RouteTable | None = None
-        self._read: dict[int, int] = {}
-        self._saved: dict[int, int] = {}
-
-    def copy(self, *, compare: bool = True) -> None:
-        """Save the current routes; without ``compare`` only if there are new ones. A cluster
-        without nodes has no such topic.
-        """
-        if self._routes is None:
-            if not self._source.has_topic("routes"):
-                return
-            self._routes = RouteTable(with_labels=True)
-        ends = {p: self._source.end_of("routes", p) for p in range(partitions_of("routes"))}
-        if ends == self._saved and not compare:
-            return
-        for partition, end in ends.items():
-            start = self._read.get(partition)
-            for message in self._source.routes(partition, start, end):
-                self._routes.take_message(message)
-            self._read[partition] = max(start or 0, end)
-        labels = [route for _, route in sorted(self._routes.labels.items())]
-        save_hosted(self._archive, [*self._routes.all(), *labels])
-        self._saved = ends

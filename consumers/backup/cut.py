@@ -23,15 +23,15 @@ _TICK_S = 0.002
 
 
 class LogCut(NamedTuple):
-    """The events below ``ends``, by partition, except the records of transactions in ``dropped``."""
+    """The events below ``ends``, by partition, except those of transactions in ``dropped``."""
 
     ends: list[int]
     dropped: list[list[int]]
 
 
 class RecentEvent(NamedTuple):
-    """A committed record near the cut. ``transaction`` is its transactional id and attempt; format 3
-    does not name the attempt. ``past`` has offsets that its writer had seen, by partition.
+    """A committed record near the cut. ``transaction`` is its transactional id and attempt, which
+    format 3 does not name. ``past`` has offsets that its writer had seen, by partition.
     """
 
     partition: int

@@ -6,10 +6,11 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Container, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from headwater.backup.archive import SEGMENT_BYTES, Archive
@@ -23,8 +24,9 @@ from headwater.kafka.topics import connect_topics
 from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 from headwater.tiers import Tier
 
-from .copier import HOLD, Copier, Copies, RouteCopier, SnapshotCopier
+from .copier import HOLD, Copier, Copies, SnapshotCopier
 from .moments import MomentTaker
+from .routes import RouteCopier
 from .source import Pins, Source, begin, check
 
 log = logging.getLogger("headwater.backup")
@@ -274,11 +276,9 @@ class Backup:
                     copied[copier.partition] = copier
                     self._look_at_lag(copier)
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
-            # One instance does these for all.
-            with trying_again("the backup's moment", self._errors):
-                self._moments.take(copied, compare=compare or bool(grown))
-            with trying_again("the routes of hosted agents", self._errors):
-                self._routes.copy(compare=compare)
+            # One instance does it for all.
+            noting = partial(trying_again, errors=self._errors)
+            _take_moment(self._moments, self._routes, copied, noting, compare or bool(grown))
         for copier in copied.values():
             if stop.is_set():
                 return
@@ -388,9 +388,7 @@ def run_once(
                 copier.copy(end, asked_s)
                 copied[partition] = copier
         moments = MomentTaker(source, archive, segment_bytes)
-        with _noting("the backup's moment", failed):
-            moments.take(copied)
-        RouteCopier(source, archive).copy()
+        _take_moment(moments, RouteCopier(source, archive), copied, partial(_noting, failed=failed))
         for partition, copier in copied.items():
             copier.copies.events = moments.events[partition]
             with _noting(f"partition {partition}", failed):
@@ -399,6 +397,22 @@ def run_once(
         if failed:
             raise failed[0]
         return {partition: copier.copies for partition, copier in copied.items()}
+
+
+def _take_moment(
+    moments: MomentTaker,
+    routes: RouteCopier,
+    copied: Container[int],
+    noting: Callable[[str], AbstractContextManager[None]],
+    compare: bool = True,
+) -> None:
+    has_moment = False
+    with noting("the routes"):
+        routes.read()
+    with noting("the backup's moment"):
+        has_moment = moments.take(copied, compare=compare)
+    with noting("the routes"):
+        routes.save(has_moment=has_moment, compare=compare)
 
 
 @contextmanager

@@ -55,21 +55,24 @@ class MomentTaker:
         self._last: BackupMoment | None = None
         self._places: dict[int, tuple[Offsets, tuple[Offsets, int]]] = {}
 
-    def take(self, copied: Container[int], *, compare: bool = True) -> None:
+    def take(self, copied: Container[int], *, compare: bool = True) -> bool:
         """Save a moment; without ``compare`` only if the last one is outdated or has a tail.
-        ``copied`` are the partitions whose segments this pass has brought up to date.
+        ``copied`` are the partitions whose segments this pass has brought up to date. Returns
+        whether the backup's moment is current.
         """
         source, asked_s = self._source, time.monotonic()
         if not compare and self._is_current():
             self.complete_at = asked_s
-            return
-        places = [self._place(p) for p in range(source.partitions)]
+            return True
+        places = [place for p in range(source.partitions) if (place := self._place(p))]
+        if len(places) < source.partitions:
+            return False
         for p, (reach, position) in enumerate(places):
             if p not in copied and reach == START and self._has_index(p):
-                return  # its first copy is under way; the tail would be the whole log
+                return False  # its first copy is under way; the tail would be the whole log
             if position < source.first_event(p):
                 self._give_up(p)
-                return
+                return False
         cut = find_cut(source)
         cuts = (
             PartitionCut(reach=reach, position=position, end=end, dropped=tuple(dropped))
@@ -77,20 +80,25 @@ class MomentTaker:
         )
         self._save(BackupMoment(tuple(cuts)))
         self.complete_at = asked_s
+        return True
 
     def _is_current(self) -> bool:
         cuts = self._last.cuts if self._last else ()
         is_compacted = bool(cuts) and all(cut.position == cut.end for cut in cuts)
         return is_compacted and self._source.event_ends() == [cut.end for cut in cuts]
 
-    def _place(self, partition: int) -> tuple[Offsets, int]:
-        """Where the last whole copy of a partition ends, and the compactor's position there."""
+    def _place(self, partition: int) -> tuple[Offsets, int] | None:
+        """Where the last whole copy of a partition ends, and the compactor's position there. None
+        while it lacks life entries.
+        """
         names: list[SegmentName] = self._archive.chain(partition)
         known = self._places.get(partition)
         if known is None or known[0] != end_of(names):
             whole = list(names)
             while whole and self._archive.read(whole[-1]).is_continued:
                 whole.pop()
+            if whole and not self._archive.read(whole[-1]).has_lives:
+                return None
             place = end_of(whole), self._archive.position_in(whole)
             known = self._places[partition] = end_of(names), place
         return known[1]

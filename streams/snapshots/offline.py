@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import count
 
 from confluent_kafka import Message
 
-from headwater.backup.archive import Archive, Builder
-from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Kept
+from headwater.backup.archive import Archive, append
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS
 from headwater.backup.moment import EventTail
 from headwater.backup.prove import Records
 from headwater.clock import wall_ms
@@ -76,30 +77,21 @@ class _ArchiveStore:
         return committed_in(self._index)
 
     def begin(self) -> None:
-        self._first = self._archive.reach(self._partition)
-        self._pending: dict[int, list[Kept]] = {SNAPSHOTS: [], CHECKPOINTS: [], INDEX: []}
-
-    def _put(self, topic: int, key: bytes, value: bytes | None) -> int:
-        offset = self._first[topic] + len(self._pending[topic])
-        self._pending[topic].append(Kept(topic, offset, wall_ms(), key, value))
-        return offset
+        self._offsets = count(self._archive.reach(self._partition).snapshots)
+        self._pending: list[tuple[int, bytes, bytes | None]] = []
 
     def put_snapshot(self, key: str, value: bytes, written: Callable[[int], None]) -> None:
-        written(self._put(SNAPSHOTS, key.encode(), value))
+        self._pending.append((SNAPSHOTS, key.encode(), value))
+        written(next(self._offsets))
 
     def put_index(self, key: bytes, value: bytes | None) -> None:
-        self._put(INDEX, key, value)
+        self._pending.append((INDEX, key, value))
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
-        self._put(CHECKPOINTS, key, value)
+        self._pending.append((CHECKPOINTS, key, value))
 
     def commit(self) -> None:
-        builder = Builder(self._archive, self._partition, self._first)
-        for topic, records in self._pending.items():
-            for kept in records:
-                builder.add(kept, kept.value)
-            builder.reached(topic, self._first[topic] + len(records))
-        builder.finish()
+        append(self._archive, self._partition, self._pending)
         self._records = Records(self._archive)
 
     def fetch_snapshots(self, offsets: Sequence[int]) -> Mapping[int, bytes]:

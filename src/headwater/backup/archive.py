@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
+from operator import itemgetter
 
 from headwater.backup.format import (
     INDEX,
@@ -29,6 +31,7 @@ from headwater.backup.names import (
     parse_name,
     stranded,
 )
+from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import CorruptData, KeyNotFound, PointNotFound, Unavailable
 from headwater.log.snapshots import POSITION_KEY
@@ -184,6 +187,19 @@ def end_of(names: Sequence[SegmentName]) -> Offsets:
 
 
 SEGMENT_BYTES = 16 << 20
+
+
+def append(
+    archive: Archive, partition: int, records: Iterable[tuple[int, bytes, bytes | None]]
+) -> None:
+    """Add records, given by topic, key and value, at the next offsets of their topics."""
+    first, now_ms = archive.reach(partition), wall_ms()
+    builder = Builder(archive, partition, first)
+    for topic, group in groupby(sorted(records, key=itemgetter(0)), itemgetter(0)):
+        for offset, (_, key, value) in enumerate(group, first[topic]):
+            builder.add(Kept(topic, offset, now_ms, key, value), value)
+        builder.reached(topic, offset + 1)
+    builder.finish()
 
 
 class Builder:

@@ -1,6 +1,6 @@
-"""The routes of hosted agents in a backup, so that nodes of a restored cluster run them again.
+"""The records of ``routes`` that no life entry reflects yet; in a backup of format 3, all of them.
 
-One value has the routes of all agents. Its key is a hash of the content, so a listing shows whether
+One value has them all. Its key is a hash of the content, so a listing shows whether
 it is up to date.
 """
 
@@ -14,23 +14,28 @@ import msgspec
 from headwater.backup.archive import Archive
 from headwater.backup.names import ROOT
 from headwater.clock import wall_ms
-from headwater.config import Config
 from headwater.errors import CorruptData, KeyNotFound
-from headwater.fleet.feed import Sender
 from headwater.fleet.records import Route, RouteStatus
-from headwater.kafka.topics import connect_fleet
 
 FOLDER = f"{ROOT}/hosted/"
 
 
 class HostedRoute(msgspec.Struct, frozen=True, array_like=True):
-    """An agent, its kind, and the node that runs it or has stopped it."""
+    """An agent, its kind, and the node that runs it or has stopped it. Format 3 saved neither
+    epoch nor time.
+    """
 
     agent_id: str
     kind: str
     node_id: str
     status: RouteStatus
     reason: str
+    epoch: int = 0
+    updated_at: int = 0
+
+    def route(self) -> Route:
+        """As a record of ``routes``."""
+        return Route(**msgspec.structs.asdict(self))
 
 
 class _Hosted(msgspec.Struct, frozen=True):
@@ -40,7 +45,9 @@ class _Hosted(msgspec.Struct, frozen=True):
 
 def save_hosted(archive: Archive, routes: Iterable[Route]) -> bool:
     """Save the routes unless the tier already has them. True if they were saved."""
-    agents = [HostedRoute(r.agent_id, r.kind, r.node_id, r.status, r.reason) for r in routes]
+    agents = [
+        HostedRoute(*(getattr(r, name) for name in HostedRoute.__struct_fields__)) for r in routes
+    ]
     key = f"{FOLDER}{sha256(msgspec.msgpack.encode(agents)).hexdigest()}"
     there = [entry.key for entry in archive.tier.list(FOLDER)]
     if there == [key] or not (there or agents):
@@ -64,21 +71,3 @@ def load_hosted(archive: Archive) -> Sequence[HostedRoute]:
             raise CorruptData(f"{entry.key} cannot be read: {error}", "hosted") from error
         found = max(found, value, key=lambda each: each.saved_at)
     return found.agents
-
-
-def restore_hosted(config: Config, hosted: Sequence[HostedRoute]) -> None:
-    """Write the routes of hosted agents to a cluster.
-
-    They have epoch 0, so any claim in this cluster supersedes them. A node with the same id runs
-    its agents again. If there is none, a detector reports its failure, and strategies start its
-    agents on other nodes.
-    """
-    if not hosted:
-        return
-    connect_fleet(config.with_(create_topics=True))
-    sender, now = Sender(config, linger_ms=20), wall_ms()
-    try:
-        routes = [Route(**msgspec.structs.asdict(each), updated_at=now) for each in hosted]
-        sender.settle(*(sender.send("routes", route.agent_id, route) for route in routes))
-    finally:
-        sender.close()

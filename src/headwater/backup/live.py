@@ -11,6 +11,7 @@ from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Item
 from headwater.backup.names import SegmentName, stranded
 from headwater.errors import CorruptData
+from headwater.log.lives import LIFE_KEY
 
 
 @dataclass(slots=True)
@@ -96,6 +97,7 @@ class Live:
     damaged: list[str] = field(default_factory=list)
     behind: set[bytes] = field(default_factory=set)
     is_loss_known: bool = True
+    has_lives: bool = False
 
     @property
     def agents(self) -> int:
@@ -154,6 +156,7 @@ def _sum_up(found: Live, contents: Sequence[Sequence[Item]]) -> None:
         for item, counts in zip(items, picked.counts, strict=True):
             if counts:
                 found.records[item.topic] += not item.key.startswith(b"!")
+                found.has_lives |= item.key.startswith(LIFE_KEY)
                 found.size_bytes += len(item.key) + item.size
                 if item.topic == SNAPSHOTS:
                     places.offsets.append(item.offset)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 
 from headwater.backup.archive import Archive
@@ -13,13 +14,15 @@ from headwater.backup.format import INDEX, SNAPSHOTS, Segment
 from headwater.backup.live import Live, values
 from headwater.backup.names import SegmentName
 from headwater.backup.view import BackupView
-from headwater.errors import HeadwaterError, RetryableError, UndecodableRecord
+from headwater.errors import CorruptData, HeadwaterError, RetryableError, UndecodableRecord
+from headwater.log.fold import Agent
 from headwater.log.snapshots import IndexEntry, check_head, decode_entry, prove_chain
 from headwater.recovery.chains import SnapshotReader
 from headwater.state.model import new_document, state_hash
 
 Advance = Callable[[str], None]
 _SEGMENTS = 8
+_PORTION_BYTES, _OVERHEAD_BYTES = 128 << 20, 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +45,7 @@ class Records:
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._chains: dict[int, list[SegmentName]] = {}
+        self._damaged: dict[str, CorruptData] = {}
         self._values: OrderedDict[str, dict[int, bytes]] = OrderedDict()
 
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
@@ -60,8 +64,14 @@ class Records:
 
     def _read(self, name: SegmentName) -> dict[int, bytes]:
         found = self._values.get(name.key)
+        if name.key in self._damaged:
+            raise self._damaged[name.key].with_traceback(None)
         if found is None:
-            found = self._values[name.key] = _snapshots(self._archive.read(name))
+            try:
+                found = self._values[name.key] = _snapshots(self._archive.read(name))
+            except CorruptData as error:
+                self._damaged[name.key] = error
+                raise
             if len(self._values) > _SEGMENTS:
                 self._values.popitem(last=False)
         else:
@@ -81,7 +91,7 @@ def prove(archive: Archive, advance: Advance = lambda text: None) -> Iterator[Pr
     yield from view.damaged
     for partition in range(view.partitions):
         advance(f"partition {partition}")
-        part, records = view.compacted(partition), Records(view)
+        part = view.compacted(partition)
         yield from part.damaged
         yield from view.later_damage(partition)
         entries: list[IndexEntry] = []
@@ -90,12 +100,15 @@ def prove(archive: Archive, advance: Advance = lambda text: None) -> Iterator[Pr
                 entries.append(decode_entry(value))
             except UndecodableRecord as error:
                 yield Proved(agent_id=agent_id, version=0, hash=b"", problem=str(error))
-        # In the order of their snapshots, so that each segment is read once.
-        entries.sort(key=lambda entry: entry.snapshots[0].offset if entry.snapshots else -1)
-        for done, entry in enumerate(entries):
+        for done, (entry, agent) in enumerate(states_of(view, partition, entries)):
             if not done % 100:
                 advance(f"partition {partition}: {done:,} of {part.agents:,} agents")
-            yield _proved(records, partition, entry)
+            head = entry.head
+            found = Proved(agent_id=head.agent_id, version=head.version, hash=head.hash)
+            if isinstance(agent, Agent):
+                yield replace(found, state_hash=state_hash(head.agent_id, agent.document))
+            else:
+                yield replace(found, problem=str(agent))
 
 
 def _entries(archive: Archive, part: Live) -> Iterator[tuple[str, bytes]]:
@@ -104,19 +117,39 @@ def _entries(archive: Archive, part: Live) -> Iterator[tuple[str, bytes]]:
             yield item.key.decode(errors="replace"), value
 
 
-def _proved(records: Records, partition: int, entry: IndexEntry) -> Proved:
-    head = entry.head
-    found = {"agent_id": head.agent_id, "version": head.version, "hash": head.hash}
+def states_of(
+    archive: Archive, partition: int, entries: Iterable[IndexEntry]
+) -> Iterator[tuple[IndexEntry, Agent | HeadwaterError]]:
+    """The agents of these entries, or why they cannot be proved, in another order."""
+    records = Records(archive)
+    for portion in _portions(entries):
+        # In the order of their offsets, so that each segment is read once.
+        ahead: dict[int, bytes] = {}
+        for offset in sorted(p.offset for entry in portion for p in entry.snapshots):
+            with suppress(CorruptData):  # raised again for its agent
+                ahead |= records.fetch(partition, [offset])
+        reader = SnapshotReader(partition, partial(records.fetch, partition), values=ahead)
+        yield from ((entry, _agent(reader, entry)) for entry in portion)
+
+
+def _portions(entries: Iterable[IndexEntry]) -> Iterator[list[IndexEntry]]:
+    portion, size_bytes = [], 0
+    for entry in sorted(entries, key=lambda entry: [p.offset for p in entry.snapshots[:1]]):
+        portion.append(entry)
+        size_bytes += sum(pointer.size + _OVERHEAD_BYTES for pointer in entry.snapshots)
+        if size_bytes > _PORTION_BYTES:
+            yield portion
+            portion, size_bytes = [], 0
+    yield portion
+
+
+def _agent(reader: SnapshotReader, entry: IndexEntry) -> Agent | HeadwaterError:
     try:
         check_head(entry)
         if not entry.snapshots:
-            empty = state_hash(head.agent_id, new_document())
-            return Proved(**found, state_hash=empty)  # type: ignore[arg-type]
-        reader = SnapshotReader(partition, partial(records.fetch, partition))
-        agent = prove_chain(reader.read_chain(entry), entry)
-        reached = state_hash(head.agent_id, agent.document)
+            return Agent(entry.head, new_document())
+        return prove_chain(reader.read_chain(entry), entry)
     except RetryableError:
         raise
     except HeadwaterError as error:
-        return Proved(**found, problem=str(error))  # type: ignore[arg-type]
-    return Proved(**found, state_hash=reached)  # type: ignore[arg-type]
+        return error

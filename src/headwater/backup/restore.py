@@ -3,8 +3,8 @@
 The first pass reads the backup and assigns a new offset to every live record. This is possible
 because a single producer writes each partition, without transactions. The second pass writes
 snapshots with rewritten references, then checkpoints, the index, the compactor's positions, and
-finally the routes of hosted agents. So no record ever refers to a missing one. After a crash, run
-the restore again: its records replace the earlier ones, which have the same keys.
+finally the derived routes. So no record ever refers to a missing one. After a crash, run the
+restore again: its records replace the earlier ones, which have the same keys.
 """
 
 from __future__ import annotations
@@ -27,21 +27,23 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from headwater.backup.archive import Archive
 from headwater.backup.exclusive import check_no_services, fence_compactor
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item
-from headwater.backup.hosted import HostedRoute, load_hosted, restore_hosted
+from headwater.backup.hosted import HostedRoute, load_hosted
 from headwater.backup.live import Live, values
+from headwater.backup.lives import complete_lives, routes_of, write_routes
 from headwater.backup.relocate import Lost, Relocation, pointed_to
 from headwater.backup.view import BackupView
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import Conflict, CorruptData, NotEmpty
-from headwater.fleet.routes import LABELS
+from headwater.fleet.deriving import agent_of
 from headwater.kafka import clients
 from headwater.kafka.layout import check_format
 from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import ALL, connect_topics
 from headwater.kafka.writer import Writer
+from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, is_state_key
 from headwater.log.lives import LIFE_KEY
 from headwater.log.sealing import is_chunk_key
@@ -58,7 +60,7 @@ T = TypeVar("T")
 class Contents:
     """The live content of a backup.
 
-    ``hosted`` is the number of agents with a route to a node. ``size_bytes`` is that of keys and
+    ``hosted`` is the number of agents that get a route. ``size_bytes`` is that of keys and
     values, uncompressed. ``damaged`` lists the parts that could not be read; ``warnings`` say
     why the content is not that of one moment.
     """
@@ -89,7 +91,8 @@ class RestorePlan:
 
     view: BackupView
     partitions: list[Live] = field(default_factory=list)
-    hosted: Sequence[HostedRoute] = ()
+    hosted: int = 0
+    has_routes: bool = False
     damaged: list[str] = field(default_factory=list)
 
     def contents(self) -> Contents:
@@ -105,7 +108,7 @@ class RestorePlan:
             "agents": sum(p.records[INDEX] for p in parts),
             "snapshots": sum(p.records[SNAPSHOTS] for p in parts),
             "checkpoints": sum(p.records[CHECKPOINTS] for p in parts),
-            "hosted": sum(not each.agent_id.startswith(LABELS) for each in self.hosted),
+            "hosted": self.hosted,
             "size_bytes": sum(p.size_bytes for p in parts),
             "damaged": (*(each for p in parts for each in p.damaged), *self.damaged),
             "warnings": tuple(self.view.warnings),
@@ -119,21 +122,44 @@ def plan_restore(
 
     Raises :class:`CorruptData` for a segment that cannot be read, unless ``partial``.
     """
+    # First: a later moment has the acts that a later value leaves out.
+    hosted, damaged = _hosted(archive, partial)
     view = BackupView(archive, partial=partial)
-    plan = RestorePlan(view, damaged=list(view.damaged))
+    plan = RestorePlan(view, damaged=[*view.damaged, *damaged])
     for partition in range(view.partitions):
         advance(f"reading partition {partition} of {view.partitions}")
         part = view.compacted(partition)
         if not partial:
             _check(view, part)
         plan.partitions.append(part)
+    _plan_lives(plan, hosted, advance)
+    return plan
+
+
+def _plan_lives(plan: RestorePlan, hosted: Sequence[HostedRoute], advance: Advance) -> None:
+    view = plan.view
+    if not (hosted or any(part.has_lives for part in plan.partitions)):
+        return  # it had neither nodes nor labels
+    saved: list[dict[str, list[HostedRoute]]] = [{} for _ in plan.partitions]
+    for each in hosted:
+        name = agent_of(each.agent_id)
+        saved[partition_of(name.encode(), view.partitions)].setdefault(name, []).append(each)
+    for number, part in enumerate(plan.partitions):
+        advance(f"deriving the routes of partition {number} of {view.partitions}")
+        if complete_lives(view, part, saved[number]):
+            plan.partitions[number] = view.again(part)
+        for route in routes_of(view, plan.partitions[number]):
+            plan.hosted += not route.agent_id.startswith("!")
+            plan.has_routes = True
+
+
+def _hosted(archive: Archive, partial: bool) -> tuple[Sequence[HostedRoute], list[str]]:
     try:
-        plan.hosted = load_hosted(archive)
+        return load_hosted(archive), []
     except CorruptData as error:
         if not partial:
             raise
-        plan.damaged.append(str(error))
-    return plan
+        return (), [str(error)]
 
 
 def _check(archive: Archive, part: Live) -> None:
@@ -207,7 +233,6 @@ class _Writing:
         self._advance = advance
         self.records = 0
         self.lost: list[str] = []
-        self._agents: set[str] = set()
         self._relocations: list[Relocation] = []
         self._lines: dict[int, list[Line]] = {}
         self._positions: dict[int, bytes] = {}
@@ -226,10 +251,8 @@ class _Writing:
         crash_point("restore.index_written")
         self._write_positions()
         target.check_alone(self._lines[INDEX])
-        hosted = [
-            each for each in self._plan.hosted if each.agent_id.removeprefix(LABELS) in self._agents
-        ]
-        restore_hosted(target.config, hosted)
+        if self._plan.has_routes:
+            write_routes(target.config, self._archive, self._plan.partitions)
         crash_point("restore.before_end")
         target.mark(None)
 
@@ -308,7 +331,6 @@ class _Writing:
             self.lost.append(item.key.decode(errors="replace"))
         else:
             self._put(line, item, moved)
-            self._agents.add(item.key.decode(errors="replace"))
 
 
 RESTORE_KEY = b"!restore"

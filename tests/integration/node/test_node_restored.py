@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
 def test_agents_run_again_on_other_nodes(
     config: Config, headwater_kafka: Kafka, tmp_path: Path
 ) -> None:
-    """From the version that the backup has. The nodes that ran them are gone, and their epochs
-    count for nothing; an agent that was stopped stays so.
+    """From the version that the backup has. The nodes that ran them are gone, and no service
+    runs; an agent that was stopped stays so.
     """
     url = str(tmp_path / "backup")
     with nodes_on(config, tmp_path) as old, compacting(config):
@@ -39,11 +39,9 @@ def test_agents_run_again_on_other_nodes(
     once(config, url)
     new = fresh_config(headwater_kafka, partitions=None)
     assert restored(new, url).hosted == 3
-    with nodes_on(new, tmp_path) as rebuilt, compacting(new):
+    with nodes_on(new, tmp_path) as rebuilt:
         rebuilt.running_node("other")
-        rebuilt.detector()
-        rebuilt.healer()
         for agent, version in before.items():
             rebuilt.await_route(agent, "other")
             rebuilt.await_steps("other", agent, version + 3)
-        rebuilt.await_route("stopped", "gone", "STOPPED")
+        rebuilt.await_route("stopped", "", "STOPPED")
