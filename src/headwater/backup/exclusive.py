@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import closing
 from functools import partial
 
-from headwater.clock import suspended_clock
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import Conflict, Unavailable
-from headwater.fleet.nodes import HeartbeatFeed, NodeProcess
+from headwater.errors import Conflict
+from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.records import ProcessRole
+from headwater.fleet.tables import TopicTables
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.writer import TransactionalWriter
@@ -23,23 +24,21 @@ def check_no_services(config: Config) -> None:
     """Raise :class:`Conflict` if a service runs, which would act on half-written topics. Waits for
     the lease of one that was killed.
     """
-    deadline_s = suspended_clock() + config.read_timeout.total_seconds()
-    with closing(HeartbeatFeed(config, history_s=_HISTORY_S)) as feed:
-        feed.read(0)
-        while (services := _with_lease(feed)) or not feed.caught_up:
+    starts = {"heartbeats": wall_ms() - round(_HISTORY_S * 1000)}
+    with closing(TopicTables().follow(config, starts)) as tables:
+        tables.catch_up()
+        while services := _with_lease(tables.nodes):
             for each in services:
-                if each.read_s > feed.live_since_s:
+                if each.read_s > tables.nodes.live_since_s:
                     raise Conflict(
                         f"{each.beat.role.value.lower()} {each.node_id!r} runs on {config.prefix}*;"
                         " stop `headwater up` and all services, and run the restore again"
                     )
-            if not feed.caught_up and suspended_clock() > deadline_s:
-                raise Unavailable("Kafka did not return the heartbeats in time; try again")
-            feed.read(_POLL_S)
+            tables.read(_POLL_S)
 
 
-def _with_lease(feed: HeartbeatFeed) -> list[NodeProcess]:
-    services = (each for each in feed.others.values() if each.beat.role not in _HARMLESS)
+def _with_lease(nodes: NodeTable) -> list[NodeProcess]:
+    services = (each for each in nodes.others.values() if each.beat.role not in _HARMLESS)
     return [each for each in services if suspended_clock() - each.read_s <= each.lease_s]
 
 

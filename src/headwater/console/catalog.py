@@ -100,8 +100,8 @@ class AgentFacts:
     ) -> None:
         self._partitions = partitions
         self._is_offline = is_offline
-        self.route = tables.directory.routes.get
-        self._labels = tables.directory.labels
+        self.route = tables.routes.get
+        self._labels = tables.routes.labels
         live = [view.process for view in tables.processes() if view.process and view.is_live]
         self._live = {process.incarnation: process for process in live}
 

@@ -8,12 +8,10 @@ from msgspec.structs import replace
 
 from headwater.clock import wall_ms
 from headwater.fleet.alerts import Alert, current_alerts, firing
-from headwater.fleet.directory import DirectoryTable
 from headwater.fleet.incidents import INCIDENT_TOPICS, Incident, join_incidents
 from headwater.fleet.metrics import MetricSummary
 from headwater.fleet.processes import HISTORY_S, ProcessView, process_views
 from headwater.fleet.records import ProcessRole, RecoveryResult
-from headwater.fleet.routes import LABELS
 from headwater.fleet.tables import TableUpdate, TopicTables
 
 _ITEMS_KEPT = 50
@@ -27,9 +25,8 @@ class FleetTables(TopicTables):
 
     def __init__(self) -> None:
         on = dict.fromkeys(INCIDENT_TOPICS, self._take_incident)
-        super().__init__(on | {"routes": self._take_route})
+        super().__init__(on | {"routes": self._take_route}, with_labels=True)
         self.as_of = wall_ms()
-        self.directory = DirectoryTable(self.routes)
         self.routed: Counter[str] = Counter()
         """How many agents should run on each node."""
         self._kinds: set[str] = set()
@@ -37,8 +34,6 @@ class FleetTables(TopicTables):
         self._incidents: list[Incident] | None = None
 
     def _take_route(self, update: TableUpdate) -> None:
-        if update.key.startswith(LABELS):
-            self.directory.take(update.key, update.record)
         for each, change in ((update.before, -1), (self.routes.get(update.key), 1)):
             if each is not None:
                 self._kinds.add(each.kind)
@@ -67,7 +62,7 @@ class FleetTables(TopicTables):
         """The alerts that routes show, and that no strategy has escalated yet."""
         with self.lock:
             escalations = self.escalations.values()
-            alerts = current_alerts(escalations, (), (), self.directory.routes)
+            alerts = current_alerts(escalations, (), (), self.routes)
         return [each for each in alerts if not each.failure_id]
 
     def processes(self) -> list[ProcessView]:

@@ -7,7 +7,6 @@ aside. One with the header `DERIVED` repeats the log; any other is an act, as al
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from headwater.clock import wall_ms
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE
+from headwater.fleet.routes import labels_in as labels_in
 from headwater.kafka.writer import Headers
 from headwater.log.fold import Head
 from headwater.log.lives import FAILED, LifeEntry, LifeNote, StatusNote
@@ -54,13 +54,6 @@ def labels_record(agent_id: str, labels: Mapping[str, str]) -> Route | None:
 def set_aside_record(agent_id: str, kind: str) -> Route:
     """The mark of a message that is set aside."""
     return route_without_node(SET_ASIDE + agent_id, kind, RouteStatus.STOPPED, 0, "{}")
-
-
-def labels_in(record: Route | None) -> dict[str, str]:
-    """The reverse of :func:`labels_record`."""
-    with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(record.reason, type=dict[str, str]) if record else {}
-    return {}
 
 
 def agent_of(key: str) -> str:

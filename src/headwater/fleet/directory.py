@@ -10,7 +10,6 @@ import threading
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
-import msgspec
 from confluent_kafka import Message
 
 from headwater.clock import suspended_clock, wall_ms
@@ -127,24 +126,8 @@ class RoutesCursor:
 
 
 @dataclass(slots=True)
-class DirectoryTable:
-    """Routes and labels by agent id. Pure."""
-
-    routes: RouteTable = field(default_factory=RouteTable)
-    labels: dict[str, dict[str, str]] = field(default_factory=dict)
-
-    def take(self, key: str, route: Route | None) -> None:
-        """Apply a record, or a tombstone for None."""
-        if not key.startswith(LABELS) or key.startswith(SET_ASIDE):
-            self.routes.take(key, route)
-        elif route is None:
-            self.labels.pop(key.removeprefix(LABELS), None)
-        else:
-            self.labels[key.removeprefix(LABELS)] = msgspec.json.decode(route.reason)
-
-
-@dataclass(slots=True)
-class _PartitionCopy(DirectoryTable):
+class _PartitionCopy:
+    routes: RouteTable = field(default_factory=lambda: RouteTable(with_labels=True))
     cursor: RoutesCursor | None = None
     read_s: float = -math.inf
     lock: threading.RLock = field(default_factory=threading.RLock)
@@ -175,7 +158,7 @@ class AgentDirectory:
         """An agent's labels."""
         copy = self._read(partition_for(_TOPIC, LABELS + agent_id))
         with copy.lock:
-            return dict(copy.labels.get(agent_id, ()))
+            return dict(copy.routes.labels.get(agent_id, ()))
 
     def find(self, wanted: Mapping[str, str | None]) -> dict[str, dict[str, str]]:
         """The labels of the agents that have all of these, sorted by id; None matches any value."""
@@ -186,7 +169,7 @@ class AgentDirectory:
             with copy.lock:
                 found += [
                     (agent_id, dict(labels))
-                    for agent_id, labels in copy.labels.items()
+                    for agent_id, labels in copy.routes.labels.items()
                     if values <= labels.items() and names <= labels.keys()
                 ]
         return dict(sorted(found))
@@ -297,12 +280,12 @@ class AgentDirectory:
             # Callers that waited for the lock share a read that began after their calls.
             while copy.read_s <= since_s:
                 if copy.cursor is None or copy.cursor.is_void():
-                    copy.routes, copy.labels = RouteTable(), {}
+                    copy.routes = RouteTable(with_labels=True)
                     copy.cursor = RoutesCursor(self._topic, self._readers, partition)
                 for message in copy.cursor.read():
                     route = decoded(Route, message)
                     if route is not None or message.value() is None:
-                        copy.take((message.key() or b"").decode(errors="replace"), route)
+                        copy.routes.take((message.key() or b"").decode(errors="replace"), route)
                 if not copy.cursor.is_doubted:
                     copy.read_s = now_s
                     break

@@ -5,9 +5,10 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 
+import msgspec
 from confluent_kafka import Message
 
 from headwater.config import Config
@@ -27,6 +28,13 @@ _POLL_S = 0.25
 _KEPT_S = 3600.0
 
 
+def labels_in(record: Route | None) -> dict[str, str]:
+    """The labels in a record with the key `LABELS`."""
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(record.reason, type=dict[str, str]) if record else {}
+    return {}
+
+
 class RouteTable:
     """The current route of each agent. Pure.
 
@@ -39,8 +47,8 @@ class RouteTable:
 
     def __init__(self, *, with_labels: bool = False) -> None:
         self._with_labels = with_labels
-        self.labels: dict[str, Route] = {}
-        """The records of labels by their keys, if they were asked for."""
+        self.labels: dict[str, dict[str, str]] = {}
+        """The labels by agent, if they were asked for."""
         self.set_aside: dict[str, str] = {}
         """The kinds of the agents with a message that is set aside; empty if none is known."""
         self._routes: dict[str, Route] = {}
@@ -56,7 +64,8 @@ class RouteTable:
         """
         if generation != self._generation:
             self._generation, self._kept_until_s = generation, now_s + _KEPT_S
-            self._kept = {*self._routes, *self.labels, *(SET_ASIDE + a for a in self.set_aside)}
+            self._kept = {*self._routes, *(LABELS + name for name in self.labels)}
+            self._kept.update(SET_ASIDE + name for name in self.set_aside)
         return list(self._kept) if now_s >= self._kept_until_s else []
 
     def take(self, agent_id: str, route: Route | None) -> Route | None:
@@ -69,9 +78,9 @@ class RouteTable:
                 self.set_aside[name] = route.kind
             return None
         if agent_id.startswith(LABELS):
-            self.labels.pop(agent_id, None)
-            if route is not None and self._with_labels:
-                self.labels[agent_id] = route
+            self.labels.pop(name := agent_id.removeprefix(LABELS), None)
+            if self._with_labels and (labels := labels_in(route)):
+                self.labels[name] = labels
             return None
         known = self._routes.get(agent_id)
         if route is not None and known is not None and route.epoch < known.epoch and not is_kept:

@@ -68,8 +68,9 @@ class TopicTables:
         on: Mapping[str, Callable[[TableUpdate], None]] | None = None,
         *,
         keep_records: bool = True,
+        with_labels: bool = False,
     ) -> None:
-        self.routes = RouteTable()
+        self.routes = RouteTable(with_labels=with_labels)
         self.nodes = NodeTable()
         self.metric_windows = MetricTable()
         self.failures: dict[str, FailureEvent] = {}

@@ -223,7 +223,7 @@ def tables_with(routes, **beat):
         )
     )  # fmt: skip
     for route in routes:
-        tables.directory.take(route.agent_id, route)
+        tables.routes.take(route.agent_id, route)
     return tables
 
 
