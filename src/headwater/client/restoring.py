@@ -26,7 +26,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.checkpoints import RESTORES
 from headwater.recovery.travel import PastState, last_state
-from headwater.state.belongings import belongings_of, keep_belongings
+from headwater.state.belongings import belongings_of, keep_belongings, thread_labels
 from headwater.state.inbox import CURSOR, InboxCursor
 from headwater.state.ledger import restore_ledger
 from headwater.state.life import (
@@ -81,6 +81,8 @@ def _restored_state(session: Session, past: Document) -> Document:
         is_same_life = last is not None and start_of(last.agent.document) == start_of(past)
         present = last.agent.document if last and is_same_life else past
         _restore_belongings(session, present)
+        if labels := thread_labels(agent_id, past):
+            context.directory.set_labels(agent_id, labels)
     document = copy_value(past)
     restore_ledger(document, present)
     restore_runtime(document, present)

@@ -78,24 +78,33 @@ def attached_to(agent_id: str, document: Document) -> dict[str, bool]:
     return dict.fromkeys(_pages_in_layout(agent_id, document), False) | declared
 
 
-def _pages_in_layout(agent_id: str, document: Document) -> list[str]:
-    """None for a fork of a thread, whose data name the pages of the original."""
+def _is_thread(agent_id: str, document: Document) -> bool:
+    """False for a fork of a thread, whose data name the pages of the original."""
     data = document["data"]
-    if LAYOUT_KEY in data and prefixed_id(THREAD_PREFIX, str(data.get("thread_id"))) == agent_id:
+    return LAYOUT_KEY in data and prefixed_id(THREAD_PREFIX, str(data.get("thread_id"))) == agent_id
+
+
+def _pages_in_layout(agent_id: str, document: Document) -> list[str]:
+    data = document["data"]
+    if _is_thread(agent_id, document):
         with suppress(LookupError, TypeError, msgspec.DecodeError):  # not written by a saver
             names = [*(page[0] for page in msgspec.msgpack.decode(data["pages"])), *data["loose"]]
             return [name for name in names if str(name).startswith(PAGE_PREFIX)]
     return []
 
 
-def keep_belongings(agent_id: str, document: Document, *others: Document) -> None:
-    """Attach to a restored state what was attached to other versions of the agent."""
-    for other in others:
-        known = attached_to(agent_id, document)
-        for name, keep in attached_to(agent_id, other).items():
-            if name not in known:
-                entries = document["tool_contexts"].setdefault(RUNTIME, {})
-                entries.setdefault(ATTACHED, {})[name] = keep
+def thread_labels(agent_id: str, document: Document) -> dict[str, str]:
+    """The labels that a saver takes a thread to have, and so does not set again."""
+    return dict(document["data"].get("labels", ())) if _is_thread(agent_id, document) else {}
+
+
+def keep_belongings(agent_id: str, document: Document, present: Document) -> None:
+    """Attach to a restored state the pages that only the layout of ``present`` names."""
+    known = attached_to(agent_id, document)
+    for name, keep in attached_to(agent_id, present).items():
+        if name not in known:
+            entries = document["tool_contexts"].setdefault(RUNTIME, {})
+            entries.setdefault(ATTACHED, {})[name] = keep
 
 
 def attach(draft: RuntimeDraft, agent_id: IdLike, keep: bool) -> None:

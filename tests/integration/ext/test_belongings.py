@@ -91,6 +91,7 @@ def test_a_thread_that_only_has_the_agents_name_stays(hw, name):
     saver.delete_thread(name)
 
 
+@pytest.mark.long
 def test_pages_follow_their_thread_through_restores_and_deletions(hw, name, any_format):
     first, thread = add_page(hw, name), f"langgraph/{name}"
     version, count = hw.recover(thread).version, len(list(HeadwaterSaver(hw).list(on(name))))
@@ -102,6 +103,16 @@ def test_pages_follow_their_thread_through_restores_and_deletions(hw, name, any_
     assert len(list(HeadwaterSaver(hw).list(on(name)))) == count
     hw.delete(thread, erase=True)
     assert_erased(hw, first, second)
+
+
+def test_a_thread_is_found_by_its_labels_after_an_undone_deletion(hw, name):
+    saver = HeadwaterSaver(hw, labels=["user"])
+    put(saver, on(name, user=name), value="private")
+    version = hw.recover(thread := saver.agent_id(name)).version
+    hw.delete(thread)
+    hw.restore(thread, version)
+    assert saver.threads({"user": name}) == [name]
+    saver.delete_thread(name)
 
 
 def test_erasing_a_successor_erases_the_pages_of_the_deleted_thread(hw, name):
