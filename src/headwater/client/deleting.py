@@ -1,7 +1,7 @@
 """Deletes agents with all that belongs to them.
 
-Agents are stopped from the parent down, so that none spawns another, and deleted from their belongings
-up, so that any process finds what is left. A note before the first of these steps makes the
+Agents are stopped from the parent down, so that none spawns another, and each is deleted after its
+belongings, so that any process finds what is left. A note before the first of these steps makes the
 compactor continue.
 """
 

@@ -1,4 +1,4 @@
-"""What a restore does to the rest of an agent's life: its ledger, belongings and children's reports.
+"""What a restore does to the rest of an agent's life: ledger, belongings and children's reports.
 
 The RESTORE is the one act. What precedes it may be repeated, and what it owes is in its runtime
 entries (`headwater.state.reports`), from which any process sends it.
@@ -83,7 +83,7 @@ def _restored_state(session: Session, past: Document) -> Document:
         _restore_belongings(session, present)
         if labels := thread_labels(agent_id, past):
             context.directory.set_labels(agent_id, labels)
-    document = copy_value(past)
+    document: Document = copy_value(past)
     restore_ledger(document, present)
     restore_runtime(document, present)
     keep_belongings(agent_id, document, present)
@@ -150,7 +150,7 @@ def owe_reports(
     was_deleted: bool = False,
 ) -> None:
     """Let ``document``, which has the state of ``past`` and the present runtime entries, get one
-    report of each child that ``past`` had not taken, and none of the others. It becomes ``version``.
+    report of each child that ``past`` had not taken, and no others. It becomes ``version``.
     """
     if not (children := children_of(document) | children_of(past)):
         return
