@@ -1,8 +1,9 @@
-"""The release of format 2 and this one side by side, while agents of both change their states."""
+"""The releases of formats 2 and 3 beside this one, while agents of both change their states."""
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import threading
@@ -13,7 +14,11 @@ from pathlib import Path
 import pytest
 
 import headwater
-from headwater.errors import OutdatedService
+from headwater.errors import AgentNotFound, OutdatedService
+from headwater.kafka import clients
+from headwater.log.lives import LIFE_KEY, NO_LIFE, decode_life
+from headwater.recovery.index import read_newest
+from tests.support import ordering
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.processes import environment, eventually, programs
@@ -22,7 +27,7 @@ from tests.support.typed_values import TYPES, VALUES
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).parents[2]
-FORMAT_2 = "78f022e"
+FORMAT_2, FORMAT_3 = "78f022e", "eb01b89"
 PROCESSES = {
     "compactor": ["compact"],
     "detector": ["detect", "--audit-after", "1s"],
@@ -49,13 +54,12 @@ class Counter(headwater.HostedAgent):
 """
 
 
-@pytest.fixture
-def old_tree(tmp_path):
-    command = ["git", "archive", FORMAT_2, "src", "streams", "consumers", "schemas"]
+def checkout(commit, tmp_path):
+    command = ["git", "archive", commit, "src", "streams", "consumers", "schemas"]
     try:
         archive = subprocess.check_output(command, cwd=ROOT)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and commit {FORMAT_2}")
+        pytest.skip(f"needs git and commit {commit}")
     (tree := tmp_path / "old").mkdir()
     subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
     return tree
@@ -94,7 +98,8 @@ def refusal(hw):
     return ""
 
 
-def test_a_rolling_upgrade_under_load(headwater_kafka, old_tree, tmp_path):
+def test_a_rolling_upgrade_under_load(headwater_kafka, tmp_path):
+    old_tree = checkout(FORMAT_2, tmp_path)
     config = fresh_config(headwater_kafka, partitions=2, lease="20s", profile="default")
     (tmp_path / "counting.py").write_text(COUNTING)
     old, new = (
@@ -142,3 +147,94 @@ def test_a_rolling_upgrade_under_load(headwater_kafka, old_tree, tmp_path):
         for release in (old, new):
             cli(release, "verify")
         assert b"STATE_CORRUPTION" not in cli(new, "failures", "--all", "--json")
+
+
+BY_FORMAT_3 = """
+import sys, time, headwater, ordering
+name = sys.argv[1]
+with headwater.connect() as hw:
+    if name == "early":
+        ordering.open_accounts(hw)
+    for agent_id in (f"{name}-waits", f"{name}-stopped"):
+        hw.start(agent_id, kind=ordering.Order, labels={"first": "yes"})
+        hw.send(agent_id, "unread", topic="other")
+        hw.set_labels(agent_id, {"by": name})
+    hw.stop(f"{name}-stopped", reason=name)
+"""
+
+
+@pytest.mark.timeout(600)
+def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, tmp_path):
+    config = fresh_config(headwater_kafka, partitions=2, lease="10s", profile="default")
+    shutil.copy(ordering.__file__, tmp_path)
+    old, new = (
+        {
+            "PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}",
+            "PYTHONSAFEPATH": "1",
+            "XDG_DATA_HOME": str(tmp_path),
+        }
+        for tree in (checkout(FORMAT_3, tmp_path), ROOT)
+    )
+    count, progress = 60, tmp_path / "progress"
+    words = PROCESSES | {"node": ["node", "run", "ordering"]}
+    words["backup"] = ["backup", "run", "--to", str(tmp_path / "backup"), "--interval", "2s"]
+
+    def by_format_3(name):
+        command = [sys.executable, "-c", BY_FORMAT_3, name]
+        subprocess.run(command, env=environment(config) | old, check=True)
+
+    def sent():
+        return int(progress.read_text() or 0) if progress.exists() else 0
+
+    def as_format_3_left_them():
+        hw._directory._topic.doubt()
+        try:
+            return (
+                all(
+                    list(hw.agents(labels={"by": name})) == [f"{name}-stopped", f"{name}-waits"]
+                    and (hw.locate(f"{name}-stopped").reason, hw.locate(f"{name}-waits").node_id)
+                    == (name, "node")
+                    for name in ("early", "late")
+                )
+                and len(list(hw.agents(labels={"shop": "north"}))) == count
+            )
+        except AgentNotFound:
+            return False
+
+    by_format_3("early")
+    with headwater.connect(config) as hw, programs(config, tmp_path) as started:
+        running = {n: started.start(n, "headwater", task, **old) for n, task in words.items()}
+        started.start("sender", "ordering", [str(count), str(progress)], **old)
+        eventually(lambda: sent() >= 5, 90, "format 3 works", 0.2)
+        hw.start("by-format-4", kind=ordering.Order, labels={"first": "yes"})
+        hw.set_labels("by-format-4", {"by": "format 4"})
+        hw.stop("by-format-4")
+        for name, task in words.items():
+            running[name].end()
+            running[name] = started.start(name, "headwater", task, **new)
+        by_format_3("late")
+        eventually(lambda: sent() == count, 120, "all is sent", 1)
+        ordering.check_orders(hw, count, 180)
+
+        def is_in_the_log():
+            stops = ("early-stopped", "late-stopped", "by-format-4")
+            return all(life_in_index(hw, name).status == "STOPPED" for name in stops) and all(
+                life_in_index(hw, name).labels == labels
+                for name, labels in hw._directory.find({}).items()
+            )
+
+        eventually(is_in_the_log, 90, "labels and stops are in the log", 1)
+        admin = clients.admin(config)
+        admin.delete_topics([config.topic("routes")])[config.topic("routes")].result()
+        eventually(as_format_3_left_them, 90, "routes are derived again", 1)
+        assert hw.labels("by-format-4") == {"by": "format 4"}
+        assert hw.locate("by-format-4").status == "STOPPED"
+        assert [each.payload for each in hw.inbox("early-waits")] == ["unread"]
+        assert not list(hw.agents(labels={"first": ...}))
+
+
+def life_in_index(hw, agent_id):
+    key, partition = LIFE_KEY + agent_id.encode(), hw._recovery.partition_of(agent_id)
+    with hw._recovery.scans.lend() as reader:
+        value = read_newest(hw.config, reader, partition, key).get(key)
+    return decode_life(value) if value else NO_LIFE
