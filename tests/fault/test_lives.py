@@ -1,4 +1,4 @@
-"""Whole lives under kills of every process, and then in a cluster that is restored from the backup."""
+"""Whole lives under kills of every process, and then in a cluster restored from the backup."""
 
 import os
 import random

@@ -32,6 +32,9 @@ class Lives(Protocol):
     def has_version(self, agent_id: str, version: int) -> bool:
         """Whether the id has not been deleted since it had this version."""
 
+    def has_epoch(self, found: Recovered, epoch: int) -> bool:
+        """Whether a claim of this epoch was made in the agent's present life."""
+
     def report(self, agent_id: str, document: Document, error: str = "") -> None:
         """Send a child's outcome to its parent, once; ``error`` if it has not finished."""
 

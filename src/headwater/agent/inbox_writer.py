@@ -5,7 +5,6 @@ A record extends one head, so it counts once at most, and never after a later on
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -41,8 +40,6 @@ from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
 
-log = logging.getLogger("headwater.inbox")
-
 _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
 """Each time an inbox has grown by so much, its sender reads which messages were taken."""
 _BATCH_BYTES = 512 << 10
@@ -74,8 +71,6 @@ class InboxWriter(GroupCommit[_Letter]):
         self._cursor = InboxCursor.of(None)
         self._outcomes: _Outcomes = {}
         """Those that hold if the record that was sent is admitted."""
-        self._creates = False
-        """Whether that record creates the inbox."""
         self._born: tuple[int, int] = -1, 0
         """The ``step`` of an inbox, and the version of the deletion that came before its life."""
         self.used_s = time.monotonic()
@@ -143,7 +138,7 @@ class InboxWriter(GroupCommit[_Letter]):
                 return {}
             change, outcomes, _ = self._plan(batch)
         if ops := change.ops(agent_version):
-            self._outcomes, self._creates = outcomes, not head.exists
+            self._outcomes = outcomes
             self._append("CHANGE", encode_patch(ops))
             return {}
         self._sync()  # no record proves that these outcomes are from the newest inbox
@@ -201,8 +196,6 @@ class InboxWriter(GroupCommit[_Letter]):
         self._inbox.read_arrived()  # the records that lost after this one count as contention
         if is_admitted is None:
             raise Unavailable("the log no longer tells which record came first")
-        if is_admitted and self._creates:
-            self._delete_if_orphaned()
         return is_admitted
 
     def _failure_after_sending(self, error: HeadwaterError) -> HeadwaterError:
@@ -215,18 +208,6 @@ class InboxWriter(GroupCommit[_Letter]):
         deadline_s = time.monotonic() + self._timeout_s
         barrier = self._barriers.append(self._inbox.partition, deadline_s)
         self._inbox.read_through(barrier.offset, barrier.message)
-
-    def _delete_if_orphaned(self) -> None:
-        """After creating the inbox: the agent's deletion may have looked for it just before."""
-        recovery = self._context.recovery
-        try:
-            try:
-                head_of(recovery, self._agent_id)
-            except AgentNotFound:
-                if last := recovery.deletions.last(self._agent_id):
-                    self._context.inboxes.delete(self._agent_id, last.version, erase=last.erases)
-        except HeadwaterError as error:  # the compactor deletes it
-            log.debug("agent %s: its new inbox was not checked: %s", self._agent_id, error)
 
     def delete(self, version: int, *, erase: bool) -> None:
         """Delete the inbox if it was created before the agent's ``version``. Not thread-safe."""

@@ -120,7 +120,6 @@ def redeliver(
             try:
                 delivered[name] = client.redeliver(name, *message_ids)
             except AgentNotFound as error:
-                client._directory.unmark_set_aside(name)  # its deletion was interrupted
                 missing = None if of_all else error
             if delivered.get(name):
                 audit_request(client, "redelivery", name, options["reason"])

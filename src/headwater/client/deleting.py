@@ -84,8 +84,9 @@ class AgentDeleter:
         is_past = not life.has_epoch(life.deletion_epoch)
         if is_past != head.deleted:
             return False
+        timeout = _COMPLETION_TIMEOUT + 2 * timedelta(milliseconds=head.lease_ms)
         with (
-            _FamilyDeletion(self._context(), how, _COMPLETION_TIMEOUT) as deletion,
+            _FamilyDeletion(self._context(), how, timeout) as deletion,
             suppress(AgentNotFound),
         ):
             deletion.finish(deletion.resume(found, stops=head.epoch != life.deletion_epoch))

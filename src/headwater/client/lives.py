@@ -178,7 +178,7 @@ class AgentLives:
         return last is None or last.version <= version
 
     def has_epoch(self, found: Recovered, epoch: int) -> bool:
-        """Whether a claim of this epoch was made in the agent's present life."""
+        """See :class:`Lives`."""
         start = start_of(found.agent.document)
         if not found.head.exists or (start is not None and epoch > start.epoch):
             return found.head.exists
@@ -264,8 +264,6 @@ class AgentLives:
         }
         if attempts:
             self._context().inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
-        else:  # a process may have died before it ended the alert
-            self.mark_set_aside(agent_id, self._context().recovery.look(agent_id).agent.document)
         return list(attempts)
 
     def mark_set_aside(self, agent_id: str, document: Document) -> None:

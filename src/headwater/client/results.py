@@ -19,9 +19,10 @@ from headwater.errors import AgentFailed, AgentNotFound, ResultTimeout, Unavaila
 from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import PATCHING, Agent, advance
 from headwater.log.records import StateChange
+from headwater.recovery import Recovered
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, outcome_of, start_of, wait_of
-from headwater.state.model import Document, new_document
+from headwater.state.model import new_document
 from headwater.text import utc
 from headwater.threads import check_cancelled, in_thread, waker
 
@@ -120,16 +121,20 @@ class ResultWatch(FollowedAgent):
         context.causality.recovered(found.partition, found.next_offset)
         self._wait = wait_of(found.agent.document)
         self._has_changed = self._is_released = False
-        self._done = self._result(found.agent.document)
+        self._done = self._result(found)
         if self._done is None:
             self.adopt(replace(found, agent=Agent(found.head, new_document())))
 
-    def _result(self, document: Document) -> Done | None:
+    def _result(self, found: Recovered) -> Done | None:
+        document = found.agent.document
         if (outcome := outcome_of(document)) is not None:
             if outcome.error is not None:
                 raise AgentFailed(self._agent_id, outcome.error)
             return Done(self._context.recovery.types.load(outcome.value))
-        if (route := present_route(self._route, document)) is None:
+        route = present_route(self._route, document)
+        if route is None or not (route.given_up or route.status is RouteStatus.DONE):
+            return None
+        if route.epoch and not self._context.lives.has_epoch(found, route.epoch):
             return None
         if route.given_up:
             raise AgentFailed(self._agent_id, f"it is {route.status.lower()}: {route.reason}")

@@ -203,11 +203,11 @@ class AgentDirectory:
             self.write(agent_id, {key: None})
 
     def set_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
-        """Replace an agent's labels."""
-        if labels != self.labels(agent_id):
+        """Replace an agent's labels. That none are listed proves nothing after a loss of the topic."""
+        if (known := self.labels(agent_id)) != labels or not known:
             record = labels_record(agent_id, labels)
             note = LifeNote(at=record.updated_at if record else wall_ms(), labels=dict(labels))
-            self.write(agent_id, {LABELS + agent_id: record}, note)
+            self.write(agent_id, {LABELS + agent_id: record} if known or record else {}, note)
 
     def derive_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
         """Repeat the labels that the log has."""

@@ -45,7 +45,7 @@ from headwater.node.routing import RouteChecks
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
-from headwater.state.life import BLOCKS, needs_redelivery, outcome_of, parent_of
+from headwater.state.life import BLOCKS, outcome_of, parent_of
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.text import clean_text, error_text
 
@@ -348,8 +348,6 @@ class AgentHost:
         cycle = slot.kind.cycle(session, slot.failure)
         if _is_too_new(session) and not slot.paused and slot.ending is None:
             return self._leave_to_newer(slot, session)
-        if needs_redelivery(session._document):
-            session._update_mark()  # a crash or an older release may have left it out
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
         session._on_message(partial(self._wake, slot))
         if self._receives(slot):

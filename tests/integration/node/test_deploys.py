@@ -34,6 +34,7 @@ from tests.support.releases import (
     Ticket,
     approve,
 )
+from tests.support.stage import compacting
 
 pytestmark = pytest.mark.kafka
 
@@ -153,8 +154,8 @@ def test_a_message_that_a_bad_release_set_aside_is_reported_and_delivered_again(
         sent = approve(hw, "order")
         until(lambda: alerts(hw, "order") == ["MessageSetAside"], "the alert fires")
     hw._directory.unmark_set_aside("order")  # as an older release left it
-    with node(hw, Repayment):
-        until(lambda: alerts(hw, "order"), "the node reports it")
+    with node(hw, Repayment), compacting(hw.config):
+        until(lambda: alerts(hw, "order"), "the compactor derives it")
         report = command(hw, "doctor")
         assert report.exit_code == 1 and "headwater redeliver order" in report.stdout
         assert command(hw, "redeliver", "order", "--dry-run").exit_code == 0

@@ -1,4 +1,4 @@
-"""An act whose caller has died, or stalls, is completed once, and for the life that it was about."""
+"""An act whose caller dies or stalls is completed once, and for the life that it was about."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
