@@ -44,6 +44,19 @@ tests:
       - {alertname: HeadwaterPartitionParked, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_compactor_reconciler_failing', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterReconcilerFailing, eval_time: 9m}
+      - alertname: HeadwaterReconcilerFailing
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: The compactor cannot complete an agent's start, stop or deletion.
+              runbook: docs/monitoring.md#reconcilerfailing
+      - {alertname: HeadwaterReconcilerFailing, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_backup_failed_passes', values: 1x9 2+6x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterBackupFailing, eval_time: 9m}

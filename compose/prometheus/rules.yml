@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: A partition of events is parked.
           runbook: docs/monitoring.md#partitionparked
+      - alert: HeadwaterReconcilerFailing
+        expr: max(headwater_compactor_reconciler_failing) == 1
+        for: 30s
+        labels: {severity: high}
+        annotations:
+          summary: The compactor cannot complete an agent's start, stop or deletion.
+          runbook: docs/monitoring.md#reconcilerfailing
       - alert: HeadwaterBackupFailing
         expr: max(headwater_backup_failed_passes) > 1
         for: 30s

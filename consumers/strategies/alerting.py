@@ -47,6 +47,7 @@ _STEADY_S = 60.0
 _REPORTERS = {
     "CompactorLag": ProcessRole.COMPACTOR,
     "PartitionParked": ProcessRole.COMPACTOR,
+    "ReconcilerFailing": ProcessRole.COMPACTOR,
     "BackupFailing": ProcessRole.BACKUP,
     "BackupStale": ProcessRole.RETENTION,
 }

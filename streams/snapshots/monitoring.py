@@ -1,4 +1,4 @@
-"""The compactor's metrics, and the conditions that it reports: lag, and parked partitions."""
+"""The compactor's metrics, and the conditions that it reports: lag, parked partitions, and lives."""
 
 from __future__ import annotations
 
@@ -84,6 +84,8 @@ class CompactorMetrics:
         if late:
             message = f"the compactor is more than {self._max_lag_s:g} s behind in events{late}"
             found.append(Condition("CompactorLag", "fleet", message))
+        if (reconciler := self._compactor.reconciler) and (problem := reconciler.problem()):
+            found.append(Condition("ReconcilerFailing", "fleet", problem))
         return found if found or all(each.caught_up for each in backlogs.values()) else None
 
     def metrics(self) -> Iterator[MetricFamily]:
@@ -98,6 +100,11 @@ class CompactorMetrics:
         yield gauge("compactor_lag_seconds", "Age of the oldest of them.", ages, "partition")
         yield gauge("compactor_parked", "Whether the partition is parked.", parked, "partition")
         if (reconciler := self._compactor.reconciler) is not None:
+            yield gauge(
+                "compactor_reconciler_failing",
+                "Whether acts cannot be completed.",
+                bool(reconciler.problem()),
+            )
             yield counter(
                 "compactor_lives_settled", "Lives that were reconciled.", reconciler.settled
             )

@@ -19,7 +19,7 @@ from headwater.client import Client
 from headwater.client.settling import settle_life
 from headwater.clock import back_off
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError
+from headwater.errors import HeadwaterError
 from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
 from headwater.fleet.directory import RoutesCursor, RoutesTopic
 from headwater.fleet.feed import decoded, partitions_of
@@ -45,6 +45,7 @@ _LONGEST_BACK_OFF_S = 60.0
 _WORKERS, _IN_FLIGHT = 4, 256
 _IDLE_CLIENT_S = 60.0
 _REPORT_S = 30.0
+_FAILING_S = 60.0
 
 
 @dataclass(slots=True)
@@ -56,6 +57,7 @@ class _Suspect:
     due_s: float
     until: int | None = None
     attempts: int = 0
+    error: str = ""
 
 
 class Reconciler:
@@ -83,8 +85,8 @@ class Reconciler:
         self._thread = threading.Thread(target=self._run, name="reconciler", daemon=True)
         self.settled = 0
         """How often a worker has completed something, or found nothing to complete."""
-        self.error = ""
-        """The last one that no retry resolves, until nothing differs."""
+        self._failing_since_s: float | None = None
+        self._error = ""
 
     def start(self) -> None:
         """Begin to work."""
@@ -100,24 +102,35 @@ class Reconciler:
         """The number of agents that were found to differ, and still may."""
         return sum(each.attempts > 0 for each in list(self._suspects.values()))
 
+    def problem(self) -> str:
+        """The error that has failed every round, or an agent's every attempt, for a minute."""
+        now_s, suspects = time.monotonic(), list(self._suspects.values())
+        if self._failing_since_s is not None and now_s - self._failing_since_s > _FAILING_S:
+            return self._error
+        errors = (each.error for each in suspects if now_s - each.since_s > _FAILING_S)
+        return next(filter(None, errors), "")
+
     def _run(self) -> None:
         try:
             while not self._stop.wait(_TICK_S):
                 try:
                     self._round(time.monotonic())
                 except Exception as error:  # noqa: BLE001 - the next round starts from the same facts
-                    self._report("lives are not reconciled", error)
+                    self._error = self._report("lives are not reconciled", error)
+                    self._failing_since_s = self._failing_since_s or time.monotonic()
+                    self._stop.wait(_ROUTES_S)
+                else:
+                    self._failing_since_s = None
         finally:
             self._pool.shutdown(wait=False, cancel_futures=True)
             self._disconnect()
             self._readers.close()
 
-    def _report(self, what: str, error: BaseException) -> None:
-        if not isinstance(error, RetryableError):
-            self.error = f"{what}: {error}"
+    def _report(self, what: str, error: BaseException) -> str:
         if (skipped := self._errors.allow()) is not None:
             unexpected = None if isinstance(error, HeadwaterError) else error
             log.warning("%s: %s (and %d more before it)", what, error, skipped, exc_info=unexpected)
+        return f"{what}: {error}"
 
     def _round(self, now_s: float) -> None:
         self._follow_ledgers(now_s)
@@ -179,6 +192,8 @@ class Reconciler:
             return
         ends: dict[int, int] = {}
         for agent_id, suspect in list(self._suspects.items()):
+            if len(self._working) >= _IN_FLIGHT:
+                break
             if suspect.due_s > now_s or agent_id in self._working:
                 continue
             ledger = self._ledgers.get(number := suspect.partition)
@@ -191,10 +206,8 @@ class Reconciler:
                 continue
             if suspect.until is None:
                 suspect.until = ends[number] = ends.get(number) or self._end_of(number)
-            if position >= suspect.until and len(self._working) < _IN_FLIGHT:
+            if position >= suspect.until:
                 self._submit(agent_id, ledger, life, now_s)
-        if not self._suspects:
-            self.error = ""
 
     def _end_of(self, partition: int) -> int:
         with self._readers.lend() as reader:
@@ -230,10 +243,11 @@ class Reconciler:
         """An agent stays a suspect until a comparison clears it."""
         for agent_id in [name for name, work in self._working.items() if work.done()]:
             if (error := self._working.pop(agent_id).exception()) is not None:
-                self._report(f"the life of agent {agent_id!r} is not reconciled", error)
+                text = self._report(f"the life of agent {agent_id!r} is not reconciled", error)
             else:
-                self.settled += 1
+                text, self.settled = "", self.settled + 1
             if (suspect := self._suspects.get(agent_id)) is not None:
+                suspect.error = text
                 suspect.attempts += 1
                 suspect.until = None
                 suspect.due_s = now_s + back_off(suspect.attempts, GRACE_S, _LONGEST_BACK_OFF_S)

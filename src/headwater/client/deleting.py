@@ -248,7 +248,7 @@ class _FamilyDeletion(ExitStack):
         """Complete an earlier deletion, or turn it into an erasure."""
         context, agent_id = self._context, found.agent_id
         if not found.head.deleted:
-            if belonging is None:
+            if belonging is None and context.directory.labels(agent_id):
                 context.directory.set_labels(agent_id, {})
             self._lives.forget(agent_id, with_labels=False)
             raise AgentNotFound(f"agent {agent_id!r} is not in the log")

@@ -67,6 +67,10 @@ RULES = {
         "Its agents get no new snapshots. Find the record that blocks it, and the remedy.",
         "doctor",
     ),
+    "ReconcilerFailing": AlertRule(
+        "Interrupted starts, stops and deletions are not completed. Remove the cause of the error.",
+        "doctor --role compactor",
+    ),
     "BackupFailing": AlertRule(
         "New changes have no second copy. Restore access to the backup's location.",
         "backup status",

@@ -203,7 +203,7 @@ class AgentDirectory:
             self.write(agent_id, {key: None})
 
     def set_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
-        """Replace an agent's labels. That none are listed proves nothing after a loss of the topic."""
+        """Replace an agent's labels. After a loss of the topic, it may have unlisted ones."""
         if (known := self.labels(agent_id)) != labels or not known:
             record = labels_record(agent_id, labels)
             note = LifeNote(at=record.updated_at if record else wall_ms(), labels=dict(labels))
