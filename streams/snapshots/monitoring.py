@@ -1,4 +1,4 @@
-"""The compactor's metrics, and the conditions that it reports: lag, parked partitions, and lives."""
+"""The compactor's metrics, and the conditions that it reports."""
 
 from __future__ import annotations
 
