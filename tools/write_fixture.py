@@ -340,6 +340,26 @@ def _lives(config: Config) -> Topics:
     return dump_topics(config, "layout events snapshots index checkpoints routes")
 
 
+def _acts(config: Config) -> dict[str, Any]:
+    """An installation with life entries and notes, and its backup, which has a tail."""
+    connect_fleet(config)
+    with headwater.connect(config) as hw, open_tier("memory:") as tier:
+        with compacting(config):
+            for name in ("chat", "stopped", "late"):
+                hw.start(name, kind="Chat", task=1, labels={"user": "u1"})
+            with hw.agent("chat") as agent, agent.change() as state:
+                state.spawn("first", kind="Search", task="rivers")
+                state.then(headwater.Wait(["user", "children"]))
+            hw.send("chat", "unread", topic="other")
+            hw.stop("stopped", reason="by a person")
+        hw.stop("late")
+        hw.set_labels("late", {"user": "u2"})
+        run_once(config, tier)
+        values = {entry.key: tier.load(entry.key) for entry in tier.list()}
+    topics = dump_topics(config, "layout events snapshots index checkpoints")
+    return {"topics": topics, "values": values}
+
+
 def write(number: int, bootstrap_servers: str) -> dict[str, Any]:
     """Run the release, and return its fixture."""
     config = Config(bootstrap_servers=bootstrap_servers, node_id="one", partitions=PARTITIONS)
@@ -362,6 +382,8 @@ def write(number: int, bootstrap_servers: str) -> dict[str, Any]:
     if number >= 3:
         found["typed"] = _typed(_elsewhere(config))
         found["lives"] = _lives(_elsewhere(config))
+    if number >= 4:
+        found["acts"] = _acts(_elsewhere(config))
     release(config)
     prune(config, middle_ms)
     return found | {"pruned": _installation(config), "export": export, "middle": middle}

@@ -1,6 +1,7 @@
-"""What a backup keeps of ``routes``, and what a restore derives."""
+"""A restored cluster is one moment, and has the acts of its agents' lives."""
 
-from contextlib import closing
+import threading
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -19,6 +20,7 @@ from tests.support.stage import compacting
 pytestmark = pytest.mark.kafka
 
 
+@pytest.mark.long
 def test_acts_of_format_3_are_saved_until_the_log_has_them(hw, config, headwater_kafka, tmp_path):
     url = str(tmp_path)
 
@@ -43,3 +45,41 @@ def test_acts_of_format_3_are_saved_until_the_log_has_them(hw, config, headwater
     with compacting(config):
         eventually(lambda: not saved(), 60, "the acts are imported")
     check()
+
+
+@pytest.mark.long
+def test_transfers_and_their_receipts_are_whole_in_each_restore(headwater_kafka, tmp_path):
+    config, url = fresh_config(headwater_kafka, partitions=4), str(tmp_path)
+    pairs, stop = [(f"from-{n}", f"to-{n}", f"receipts-{n}") for n in range(4)], threading.Event()
+
+    def transfer(hw, *names):
+        with ExitStack() as stack:
+            source, target, receipts = (stack.enter_context(hw.agent(name)) for name in names)
+            while not stop.is_set():
+                with suppress(headwater.Conflict, headwater.Unavailable):
+                    with hw.transaction() as tx:
+                        tx.change(source).step += 1
+                        tx.change(target).step += 1
+                    with receipts.change() as state:
+                        state.step = source.state.step
+
+    with headwater.connect(config) as hw, ExitStack() as stack:
+        for names in pairs:
+            (thread := threading.Thread(target=transfer, args=(hw, *names))).start()
+            stack.callback(thread.join)
+        stack.callback(stop.set)
+        eventually(lambda: len(list(hw.agents())) == 12, 60, "all accounts exist")
+        for number in range(4):
+            if number == 1:
+                stack.enter_context(compacting(config))
+            once(config, url)
+            assert (
+                restored(new := fresh_config(headwater_kafka, partitions=None), url).warnings == ()
+            )
+            with headwater.connect(new) as there:
+                steps = {
+                    each.agent_id: each.agent.document["step"] for each in there.recover_many()
+                }
+            for source, target, receipts in pairs:
+                assert steps[source] == steps[target] >= steps[receipts] >= steps[source] - 1
+        assert all(steps.values())

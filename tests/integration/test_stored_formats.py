@@ -1,5 +1,7 @@
 """What each format's own release stored opens, whole. `test_upgrade` has clusters of format 1."""
 
+from contextlib import ExitStack
+
 import pytest
 from msgspec.structs import replace
 
@@ -16,6 +18,9 @@ from headwater.wire import FORMAT, OLDEST_FORMAT
 from tests.support import typed_values
 from tests.support.clusters import fresh_config
 from tests.support.living import node_in_process
+from tests.support.processes import eventually
+from tests.support.restoring import restored
+from tests.support.stage import compacting
 from tests.support.stored import assert_whole, command, installed, saved
 from tools.write_fixture import hashes, read_fixture, rendered
 
@@ -46,8 +51,9 @@ def test_the_values_that_format_3_added_come_back(headwater_kafka):
         assert hw.recover("typed").state.data == typed_values.VALUES
 
 
-def test_the_messages_waits_and_children_of_format_3_continue(headwater_kafka):
-    config = installed(headwater_kafka, read_fixture(3)["lives"])
+@pytest.mark.parametrize("number", [3, pytest.param(4, marks=pytest.mark.long)])
+def test_messages_waits_and_children_continue(headwater_kafka, number):
+    config = installed(headwater_kafka, read_fixture(number)["lives"])
     with headwater.connect(config) as hw:
         assert sorted(hw.agents()) == ["chat", "done", "first"]
         assert (hw.labels("chat"), hw.result("done")) == ({"user": "u1"}, 7)
@@ -62,6 +68,23 @@ def test_the_messages_waits_and_children_of_format_3_continue(headwater_kafka):
         with node_in_process(config, "one"):
             results = hw.result("chat", timeout=90)
     assert sorted(each["value"]["found"] for each in results) == ["lakes", "rivers"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("source", ["topics", "backup"])
+def test_the_acts_of_format_4_hold_without_its_routes(headwater_kafka, tmp_path, source):
+    acts = read_fixture(4)["acts"]
+    config = installed(headwater_kafka, acts["topics"] if source == "topics" else {})
+    if source == "backup":
+        assert restored(config, saved(acts, tmp_path)).warnings == ()
+    with headwater.connect(config) as hw, ExitStack() as services:
+        if source == "topics":
+            services.enter_context(compacting(config))
+        with node_in_process(config, "one"):
+            assert [each["value"]["found"] for each in hw.result("chat", timeout=90)] == ["rivers"]
+        eventually(lambda: hw.labels("late") == {"user": "u2"}, 60, "labels are derived")
+        assert [hw.locate(name).status for name in ("stopped", "late")] == ["STOPPED"] * 2
+        assert [each.payload for each in hw.inbox("chat")] == ["unread"]
 
 
 def test_a_new_layout_names_its_format_in_the_schema_of_format_2(hw, config):

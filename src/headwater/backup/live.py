@@ -85,8 +85,8 @@ class Places:
 class Live:
     """The live records of one partition of a backup, with their number by topic and size.
 
-    ``behind`` are the keys of the index whose newest record is in a damaged part. With
-    ``is_loss_known`` there are no others.
+    ``missed`` are the records of damaged parts, and with ``is_loss_known`` there are no others.
+    ``behind`` are the keys of the index whose newest record is among them.
     """
 
     partition: int
@@ -96,6 +96,7 @@ class Live:
     size_bytes: int = 0
     damaged: list[str] = field(default_factory=list)
     behind: set[bytes] = field(default_factory=set)
+    missed: list[Item] = field(default_factory=list)
     is_loss_known: bool = True
     has_lives: bool = False
 
@@ -144,6 +145,7 @@ def _note_losses(
     newest = {i.key: i.offset for items in contents for i in items if i.topic == INDEX}
     for listed in unused:
         found.is_loss_known &= listed is not None
+        found.missed += listed or ()
         found.behind.update(
             i.key for i in listed or () if i.topic == INDEX and i.offset > newest.get(i.key, -1)
         )

@@ -69,7 +69,7 @@ def complete_lives(
     unsure: list[IndexEntry] = []
     for name in sorted({*entries, *stored, *hosted}):
         life = stored.get(name, NO_LIFE)
-        if is_inbox(name) or (entry := _entry(name, entries)) is None:
+        if is_inbox(name) or (entry := entry_of(name, entries)) is None:
             continue
         if (last := deletions.get(name)) and (
             name in stored or name in hosted or entry.head.exists
@@ -91,7 +91,8 @@ def complete_lives(
     return bool(records)
 
 
-def _entry(name: str, entries: Mapping[str, bytes]) -> IndexEntry | None:
+def entry_of(name: str, entries: Mapping[str, bytes]) -> IndexEntry | None:
+    """An agent's index entry, also before its first record; None if it is undecodable."""
     with suppress(UndecodableRecord):
         head = genesis(name)
         return decode_entry(entries[name]) if name in entries else IndexEntry(head, head.hash, ())
@@ -108,6 +109,10 @@ def _reviewed(
     life: LifeEntry, head: Head, agent: Agent | None, records: Sequence[HostedRoute]
 ) -> LifeEntry:
     """Without the ``agent``, whose state is not proved, the reconciler reviews it later."""
+    # After a loss, the entry may be from after the state; so may a saved route.
+    life = replace(
+        NO_LIFE if life.born_version > head.version else life, epoch=min(life.epoch, head.epoch)
+    )
     imported = _imported(life, head, records)
     if agent is None:
         return imported
@@ -115,8 +120,8 @@ def _reviewed(
     is_unfinished = outcome_of(document) is None and (
         head.owned or start_of(document) or wait_of(document)
     )
-    if imported.status == RouteStatus.DONE != life.status and is_unfinished:
-        # The route is from after the state.
+    is_rewound = life.status == RouteStatus.DONE and not life.outcome  # it waits for a start
+    if imported.status == RouteStatus.DONE and is_unfinished and not is_rewound:
         imported = replace(imported, status=RouteStatus.RUNNING.value, reason="")
     found = with_runtime(imported, runtime_of(document))
     found = found if Duty.REVIEW in life.owed else found.without(Duty.REVIEW)
@@ -141,7 +146,7 @@ def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
     """The records of ``routes`` for a partition's agents. No route names a node."""
     entries, lives = read_index(archive, part)
     for name, life in lives.items():
-        if (entry := _entry(name, entries)) is None or (life.kind and not entry.head.exists):
+        if (entry := entry_of(name, entries)) is None or (life.kind and not entry.head.exists):
             continue
         records = derived_routes(name, life, entry.head.epoch)
         is_due = entry.head.owned or Duty.SPAWN in life.owed or Duty.REPORT in life.owed

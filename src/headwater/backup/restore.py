@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from itertools import zip_longest
 from typing import Any, TypeVar
 
@@ -30,6 +30,7 @@ from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item
 from headwater.backup.hosted import HostedRoute, load_hosted
 from headwater.backup.live import Live, values
 from headwater.backup.lives import complete_lives, routes_of, write_routes
+from headwater.backup.losses import Losses, LossSurvey
 from headwater.backup.relocate import Lost, Relocation, pointed_to
 from headwater.backup.view import BackupView
 from headwater.clock import wall_ms
@@ -57,8 +58,8 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Contents:
-    """The live content of a backup.
+class Contents(Losses):
+    """The live content of a backup, and what is missing in it.
 
     ``hosted`` is the number of agents that get a route. ``size_bytes`` is that of keys and
     values, uncompressed. ``damaged`` lists the parts that could not be read; ``warnings`` say
@@ -78,11 +79,10 @@ class Contents:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoredCluster(Contents):
-    """The result of a restore. ``lost`` are agents whose snapshots are missing in the backup."""
+    """The result of a restore."""
 
     records: int
     seconds: float
-    lost: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -93,6 +93,7 @@ class RestorePlan:
     partitions: list[Live] = field(default_factory=list)
     hosted: int = 0
     has_routes: bool = False
+    losses: Losses = field(default_factory=Losses)
     damaged: list[str] = field(default_factory=list)
 
     def contents(self) -> Contents:
@@ -103,9 +104,10 @@ class RestorePlan:
         """The fields of :class:`Contents`."""
         parts = self.partitions
         return {
+            **asdict(self.losses),
             "partitions": len(parts),
             "segments": sum(self.view.is_stored(s.name) for p in parts for s in p.segments),
-            "agents": sum(p.records[INDEX] for p in parts),
+            "agents": sum(p.records[INDEX] for p in parts) - len(self.losses.lost),
             "snapshots": sum(p.records[SNAPSHOTS] for p in parts),
             "checkpoints": sum(p.records[CHECKPOINTS] for p in parts),
             "hosted": self.hosted,
@@ -120,7 +122,8 @@ def plan_restore(
 ) -> RestorePlan:
     """Plan a restore. Reads the whole backup.
 
-    Raises :class:`CorruptData` for a segment that cannot be read, unless ``partial``.
+    Raises :class:`CorruptData` for a segment that cannot be read, unless ``partial``: then the
+    plan names what is lost, and lets the other agents continue.
     """
     # First: a later moment has the acts that a later value leaves out.
     hosted, damaged = _hosted(archive, partial)
@@ -132,6 +135,12 @@ def plan_restore(
         if not partial:
             _check(view, part)
         plan.partitions.append(part)
+    if partial:
+        advance("looking for what is lost")
+        survey = LossSurvey(view, plan.partitions, hosted)
+        plan.losses = survey.losses()
+        survey.mend()
+        plan.partitions = [view.again(part) for part in plan.partitions]
     _plan_lives(plan, hosted, advance)
     return plan
 
@@ -213,10 +222,9 @@ def restore(
     finally:
         target.close()
     return RestoredCluster(
-        **plan.figures(),
+        **plan.figures() | {"lost": (*plan.losses.lost, *writing.lost)},
         records=writing.records,
         seconds=time.perf_counter() - started,
-        lost=tuple(writing.lost),
     )
 
 

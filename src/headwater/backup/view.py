@@ -119,7 +119,7 @@ class BackupView(Archive):
         """The live records of a partition after segments were added."""
         found = live(self, part.partition, damaged=self._partial)
         found.damaged, found.behind = part.damaged, part.behind
-        found.is_loss_known = part.is_loss_known
+        found.missed, found.is_loss_known = part.missed, part.is_loss_known
         return found
 
     def _open(self) -> bool:

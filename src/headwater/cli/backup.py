@@ -34,6 +34,7 @@ from headwater.errors import ConfigError, CorruptData, HeadwaterError
 
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
+    from headwater.backup.losses import Losses
     from headwater.backup.prove import Proved
     from headwater.config import Config
 
@@ -42,6 +43,13 @@ _VERIFY_CACHE_BYTES = 128 << 20
 _RESTORE_CACHE_BYTES = 256 << 20
 _MAX_LISTED = 10
 _EMPTY = "the backup is EMPTY: it has no agents; run `headwater backup once`"
+_LOSSES = {
+    "lost": "the backup does not have all of its snapshots; it is restored as deleted",
+    "outdated": "its newest changes; it is restored at an earlier version",
+    "lost_inboxes": "messages in its inbox",
+    "lost_labels": "its last labels and status, so it runs even if it was stopped",
+    "lost_history": "earlier versions or checkpoints",
+}
 
 _to_option = service_option(services.BACKUP_TO, "url")
 
@@ -309,7 +317,7 @@ def _config_without_kafka() -> Config:
 @click.option(
     "--partial",
     is_flag=True,
-    help="Leave out damaged segments, and list the agents that are lost with them.",
+    help="Leave out damaged segments, and list what is lost with them.",
 )
 @dry_run_option
 @yes_option
@@ -338,6 +346,7 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         result: dict[str, Any] = record_json(found)
         for each in found.damaged:
             say(f"damaged: {each}")
+        _print_losses(found)
         for each in found.warnings:
             say(f"warning: {each}")
         what = (
@@ -350,8 +359,8 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         if confirm(what, yes=yes, dry_run=dry_run, final=True):
             done = restore(archive, config, plan, partial=partial, advance=advance)
             result = record_json(done)
-            for lost in done.lost:
-                say(f"lost: agent {lost}: the backup does not have all of its snapshots")
+            for lost in done.lost[len(found.lost) :]:
+                say(f"lost: agent {lost}: {_LOSSES['lost']}")
             say(f"{counted(done.records, 'record')} written in {done.seconds:.1f} s")
     if as_json:
         emit_json({"dry_run": dry_run, **result})
@@ -360,3 +369,13 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         if found.hosted:
             say(f"then start nodes, under any names, for {counted(found.hosted, 'agent')}")
     return Exit.FAILED if result.get("lost") or found.damaged else Exit.OK
+
+
+def _print_losses(found: Losses) -> None:
+    for field, text in _LOSSES.items():
+        for name in getattr(found, field):
+            say(f"lost: agent {name}: {text}")
+    for name, children in found.lost_children.items():
+        say(f"lost: agent {name}: its children {', '.join(children)}; awaited ones report an error")
+    for partition in found.uncertain:
+        say(f"partition {partition} may have lost more: the contents of a damaged part are unknown")
