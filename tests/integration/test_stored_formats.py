@@ -74,8 +74,10 @@ def test_messages_waits_and_children_continue(headwater_kafka, number):
 @pytest.mark.parametrize("source", ["topics", "backup"])
 def test_the_acts_of_format_4_hold_without_its_routes(headwater_kafka, tmp_path, source):
     acts = read_fixture(4)["acts"]
-    config = installed(headwater_kafka, acts["topics"] if source == "topics" else {})
-    if source == "backup":
+    if source == "topics":
+        config = installed(headwater_kafka, acts["topics"])
+    else:
+        config = fresh_config(headwater_kafka, partitions=None, profile="default")
         assert restored(config, saved(acts, tmp_path)).warnings == ()
     with headwater.connect(config) as hw, ExitStack() as services:
         if source == "topics":

@@ -28,7 +28,8 @@ NO_KAFKA = Config(bootstrap_servers="127.0.0.1:1")
 
 @pytest.mark.parametrize("number", range(1, FORMAT + 1))
 def test_a_backup_proves_the_hashes_that_the_same_program_got_in_format_2(number, tmp_path):
-    expected = {name: both[1] for name, both in read_fixture(2)["backup"]["hashes"].items()}
+    part = "backup" if number < 4 else "whole"  # with the events that were not compacted
+    expected = {name: both[1] for name, both in read_fixture(2)[part]["hashes"].items()}
     with open_backup(saved(read_fixture(number)["backup"], tmp_path), NO_KAFKA) as (tier, damaged):
         found = {each.agent_id: each.state_hash for each in prove(Archive(tier))}
     assert ({name: found[name] for name in expected}, damaged) == (expected, [])
