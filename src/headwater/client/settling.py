@@ -82,7 +82,7 @@ def _do_duties(client: Client, found: Recovered, life: LifeEntry, last: Deletion
     if not (found.head.exists and set(life.owed) - {Duty.INBOX}):
         return
     client._lives.children.complete(found)
-    if life.status == RouteStatus.QUARANTINED and not life.outcome:
+    if Duty.REPORT in life.owed and life.status == RouteStatus.QUARANTINED and not life.outcome:
         client._lives.report(found.agent_id, document, f"it is quarantined: {life.reason}")
     if not found.head.owned and document["session_id"]:  # no owner would note that this is done
         ids = {name: document[name] for name in ("session_id", "request_id")}
