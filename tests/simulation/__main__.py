@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from tests.simulation import runner
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.runner import Finished
-from tests.simulation.scenario import ACTIVITIES, FAULTS, Scenario, draw
+from tests.simulation.scenario import ACTIVITIES, FAULTS, LIVES, Scenario, draw
 
 STORY_LINES = 60
-NAMES = (*FAULTS, *ACTIVITIES)
+NAMES = tuple({**FAULTS, **ACTIVITIES, **LIVES})
 
 
 def arguments() -> argparse.Namespace:
@@ -32,6 +32,7 @@ def arguments() -> argparse.Namespace:
         "--only", metavar="FAULTS", help=f"with commas, of: {', '.join(NAMES)}; '' for none"
     )
     parser.add_argument("--without", metavar="FAULTS", help="leave these out of the random choice")
+    parser.add_argument("--lives", action="store_true", help="only short runs of agents' lives")
     parser.add_argument("--focus", metavar="TOPIC", help="the topic that loses its leaders")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="runs at a time")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a failure")
@@ -70,7 +71,7 @@ def tell(finished: Finished, given: argparse.Namespace) -> None:
 
 def replay(seed: int, given: argparse.Namespace) -> str:
     """The command that runs a seed again."""
-    options = ""
+    options = " --lives" * given.lives
     for name in ("only", "without"):
         if (names := getattr(given, name)) is not None:
             options += f" --{name} '{','.join(names)}'"
@@ -140,7 +141,8 @@ def main() -> int:
     single = given.seed is not None and given.minutes is None
     count = 1 if given.count is None and single else given.count
     seeds = itertools.count(first) if count is None else range(first, first + count)
-    draws = (draw(seed, given.only, given.without or (), given.focus) for seed in seeds)
+    without = given.without or ()
+    draws = (draw(seed, given.only, without, given.focus, lives=given.lives) for seed in seeds)
     return search(draws, given)
 
 

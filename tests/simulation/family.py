@@ -57,11 +57,11 @@ class Child(headwater.HostedAgent):
 KINDS = {each.kind: kind_of(each) for each in (Parent, Child)}
 
 
-def run_home(world, name):
+def run_home(world, name, kinds=KINDS):
     """A node with a supervisor."""
     while True:
         try:
-            node = Node(world.config(name), KINDS, NodeSettings(replicas=0))
+            node = Node(world.config(name), kinds, NodeSettings(replicas=0))
             run_node(node, threading.Event())
         except HeadwaterError as error:
             world.check_error(name, error)

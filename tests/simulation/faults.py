@@ -16,6 +16,11 @@ if TYPE_CHECKING:
 LONGEST_S = 60.0
 SPLIT_S = (5.0, 40.0)
 """From too short to be noticed to long enough for agents to move."""
+WITHIN_ACTS = (
+    "start.", "spawn.", "life.", "delete.", "inbox.", "transaction.after_commit",
+    "session.before_claim", "session.after_claim", "session.before_inbox_deleted",
+)  # fmt: skip
+"""How the crash points begin at which a run of lives has most of its faults."""
 
 
 class Faults:
@@ -34,7 +39,7 @@ class Faults:
             "pauses": self._pause, "kills": self._kill, "crashes": self._crash, "cuts": self._cut,
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,
             "outages": self._take_down, "isolations": self._isolate, "splits": self._split,
-            "tiers": self._lose_tiers, "rules": self._deploy,
+            "tiers": self._lose_tiers, "rules": self._deploy, "routes": self._delete_routes,
         }  # fmt: skip
         self._acts = [act for name, act in acts.items() if scenario.has(name)]
 
@@ -78,6 +83,8 @@ class Faults:
         rare = proc.name.startswith("node-") and name.startswith(("spawn.", "start.", "inbox."))
         if rare and self.scenario.has("crashes") and not self._stopped and self.sim.rnd() < 0.15:
             self._doomed[proc] = 0
+        if self.scenario.has("lives") and name.startswith(WITHIN_ACTS) and not self._stopped:
+            self._interrupt_act(proc, name)
         if proc not in self._doomed:
             return
         self._doomed[proc] -= 1
@@ -85,6 +92,19 @@ class Faults:
             self.world.say(proc.name, f"FAULT: dies at the crash point {name}")
             self._replace(proc)
             self.sim.die()
+
+    def _interrupt_act(self, proc: kernel.Process, name: str) -> None:
+        """Between two writes of one act: die, or be suspended until the id has another life."""
+        chance = self.sim.rnd() * (4 if name.startswith(("session.", "inbox.")) else 1)
+        if chance < 0.04 and self.scenario.has("crashes"):
+            self.count += 1
+            self._doomed[proc] = 0
+        elif 0.04 <= chance < 0.1 and self.scenario.has("pauses"):
+            self.count += 1
+            seconds = self.sim.rng.uniform(0.1, 7)
+            self.world.say(proc.name, f"FAULT: suspended at {name} for {seconds:.3f} s")
+            self.sim.pause(proc, seconds)
+            self.sim.sleep(0)
 
     def _strike(self) -> None:
         if self._stopped:
@@ -155,6 +175,11 @@ class Faults:
             self.release += 1
             self.world.say("operator", f"FAULT: release {self.release} has other transitions")
             self._kill(self.sim.rng.choice(nodes))
+
+    def _delete_routes(self, _: kernel.Process) -> None:
+        """Whoever next writes a route creates the topic again."""
+        if self.sim.rnd() < 0.5 and brokers.cluster.delete(self.world.topic("routes")):
+            self.world.say("operator", "FAULT: the topic routes is deleted")
 
     def _split(self, _: kernel.Process) -> None:
         if self.sim.split_until <= self.sim.now:

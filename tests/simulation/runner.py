@@ -75,9 +75,10 @@ def prepare(mutation: Mutation | None = None) -> None:
 
 
 def _simulate(scenario: Scenario) -> dict[str, Any]:
+    from tests.simulation.lives import LivesWorld
     from tests.simulation.world import World
 
-    return asdict(World(scenario).run())
+    return asdict((LivesWorld if scenario.has("lives") else World)(scenario).run())
 
 
 def run_all(scenarios: Iterable[Scenario], jobs: int) -> Iterator[Finished]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 FAULTS: Mapping[str, float] = {
     "stalls": 0.4,  # a thread gets no processor for up to 10 s
@@ -55,6 +55,23 @@ ACTIVITIES: Mapping[str, float] = {
     "messages": 1.0,  # clients send to one agent, wait and take
     "children": 1.0,  # hosted agents wait, and spawn others
 }
+
+LIVES: Mapping[str, float] = {
+    "lives": 1.0,  # callers start agents, which spawn a child for each message
+    "crowds": 0.5,  # threads of a program spawn children, and sessions without a claim do
+    "transactions": 0.4,  # they pay and spawn
+    "deletions": 0.6,  # ids are deleted, and used again
+    "erasures": 0.5,  # by callers, and by the agent's own step
+    "stops": 0.4,
+    "labels": 0.4,
+    "restores": 0.3,  # of parents, also of deleted ones
+    "backup": 0.25,  # of a random moment; it is restored, and its agents have to finish
+    "leases": 0.2,
+    "routes": 0.25,  # a fault: this topic is deleted
+}
+"""The activities of a run of lives, which has no others."""
+LIVES_SHARE = 0.3
+"""Of all seeds."""
 
 _LATER = (
     "splits",
@@ -110,8 +127,12 @@ def draw(
     only: Collection[str] | None = None,
     without: Collection[str] = (),
     focus: str | None = None,
+    *,
+    lives: bool = False,
 ) -> Scenario:
-    """The scenario of a seed. ``only`` replaces the random choice of activities and faults."""
+    """The scenario of a seed. ``only`` replaces the random choice of activities and faults. With
+    ``lives`` it is a run of lives, as some are anyway.
+    """
     rng = random.Random(f"scenario {seed}")
     shares = {**FAULTS, **ACTIVITIES}
     drawn = {n for n, share in shares.items() if n not in _LATER and rng.random() < share}
@@ -121,10 +142,14 @@ def draw(
         drawn -= {"splits", "rules"}
     if "backup" not in drawn:
         drawn.discard("tiers")
-    active = frozenset(drawn if only is None else only).difference(without)
+    of_lives = random.Random(f"lives {seed}")
+    if (of_lives.random() < LIVES_SHARE or lives) and "lives" not in without:
+        drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"}
+        drawn |= {name for name, share in LIVES.items() if of_lives.random() < share}
+    active = frozenset(drawn if only is None else [*only, *["lives"] * lives]).difference(without)
     stalls = "stalls" in active
     drawn_focus = rng.choice(["", "", "events", "heartbeats", "index", "snapshots"])
-    return Scenario(
+    scenario = Scenario(
         seed=seed,
         active=active,
         partitions=rng.choice([1, 2, 3]),
@@ -139,4 +164,13 @@ def draw(
         stall_p=10 ** -rng.uniform(1.5, 3.5) if stalls else 0.0,
         latency_s=10 ** -rng.uniform(2.5, 4),
         slow_s=rng.choice([0.05, 0.5, 3.0]),
+    )
+    if "lives" not in active:
+        return scenario
+    return replace(
+        scenario,
+        agents=of_lives.choice([1, 1, 2]),
+        clients=of_lives.choice([1, 2, 2, 3]),
+        length_s=of_lives.choice([6.0, 10.0, 15.0]),
+        fault_gap_s=of_lives.choice([0.5, 1.5, 4.0]),
     )

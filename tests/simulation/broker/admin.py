@@ -67,7 +67,7 @@ class AdminClient(Client):
         self, topics: Iterable[str], request_timeout: float = _TIMEOUT_S, **_: Any
     ) -> dict[str, Future[Any]]:
         def delete(name: str) -> KafkaError | None:
-            if self.cluster.topics.pop(name, None) is None:
+            if not self.cluster.delete(name):
                 return KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
             return None
 

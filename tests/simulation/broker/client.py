@@ -347,7 +347,7 @@ class Client:
 
     def partition(self, topic: str, number: int) -> Partition:
         """Raises what librdkafka does for one that does not exist."""
-        partitions = self.cluster.topics.get(topic, ())
+        partitions = self.cluster.topics.get(topic) or self.cluster.deleted.get(topic, ())
         if number >= len(partitions):
             raise failure(KafkaError._UNKNOWN_PARTITION)
         return partitions[number]

@@ -86,6 +86,7 @@ class Cluster:
         self.calm = True
         """Whether all brokers answer each other."""
         self.topics: dict[str, list[Partition]] = {}
+        self.deleted: dict[str, list[Partition]] = {}
         self.topic_ids: dict[str, int] = {}
         self.transactions: dict[str, Transaction] = {}
         self.groups: dict[str, Group] = {}
@@ -118,9 +119,21 @@ class Cluster:
             Partition(self, name, n, nodes[n % 3 : n % 3 + replication], settings, known_at)
             for n in range(partitions)
         ]
+        # Clients know a partition by its name, and continue with the new one.
+        for number, old in enumerate(self.deleted.pop(name, [])[:partitions]):
+            self.topics[name][number] = old.become(self.topics[name][number])
         if not self.calm:
             for node in [n for n, broker in self.brokers.items() if not broker.responsive]:
                 self._end_session(node, self.brokers[node].incident)
+
+    def delete(self, name: str) -> bool:
+        """Delete a topic; whether it existed."""
+        if name not in self.topics:
+            return False
+        self.deleted[name] = self.topics.pop(name)
+        for partition in self.deleted[name]:
+            partition.delete()
+        return True
 
     def partitions(self) -> Iterator[Partition]:
         """Those of all topics."""

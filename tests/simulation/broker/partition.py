@@ -225,6 +225,18 @@ class Partition(Log):
         self._refuse_waiting()
         self.answer_fetches()
 
+    def delete(self) -> None:
+        """Its topic is deleted: no broker leads it any more."""
+        self._deposed.clear()
+        self.in_sync = []
+        self.change_leader(NO_LEADER)
+
+    def become(self, new: Partition) -> Partition:
+        """Its topic is created again."""
+        kept = {"leader_epoch": self.leader_epoch + 1, "fetches": self.fetches}
+        vars(self).update(vars(new), **kept)
+        return self
+
     def _refuse_waiting(self) -> None:
         """Send the producers away that wait at a broker which knows that it does not lead."""
         waiting, self._waiting = self._waiting, []

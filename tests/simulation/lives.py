@@ -1,0 +1,275 @@
+"""A run of lives: two nodes, compactors and callers, and what must hold when the faults have ended.
+
+The judge first only looks: every act has to be completed without a caller. Then it starts the
+stopped agents, and all have to finish. A cluster that is restored from a backup is judged alike.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+
+import headwater
+from headwater.backup import Archive
+from headwater.backup.restore import plan_restore, restore
+from headwater.errors import AgentNotFound, PointNotFound
+from headwater.fleet.deriving import labels_in
+from headwater.fleet.feed import decoded
+from headwater.fleet.records import Route
+from headwater.fleet.routes import LABELS, RouteTable
+from headwater.state.life import children_of, outcome_of, parent_of, start_of
+from headwater.tiers import open_tier
+from tests.simulation import callers, family, kernel, services
+from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
+from tests.simulation.broker import cluster as brokers
+from tests.simulation.ledger import BrokenPromise
+from tests.simulation.world import RESTORED, World
+
+PATIENCE_S = 100.0
+LASTING_S = 2.5
+"""A result has to last so long: the reconciler may yet spoil it."""
+
+
+@dataclass(frozen=True)
+class Found:
+    """An agent that exists, and the payloads of its unread messages by topic."""
+
+    document: dict
+    is_owned: bool
+    unread: dict[str, list]
+
+    @property
+    def reported(self):
+        reports = [*reports_in(self.document), *self.unread.get("children", ())]
+        return {each["agent_id"]: each for each in reports}
+
+
+class LivesWorld(World):
+    """Few agents and a short time, in which their ids have several lives."""
+
+    def __init__(self, scenario):
+        super().__init__(scenario)
+        self.roots = ["a", "b"][: scenario.agents]
+        self.model = Biographies(scenario.partitions)
+        self._prefix = "headwater."
+        callers.LoopBoss.world = self
+
+    def config(self, name):
+        return super().config(name).with_(prefix=self._prefix)
+
+    def restart(self, name):
+        """No strategy moves agents here, so a node keeps its name."""
+        if name in self.jobs:
+            self._launch(name, self.jobs[name])
+
+    @contextmanager
+    def call(self, what, agent_id, value=None, refusals=()):
+        """Tell the model of a call. After an error other than ``refusals``, its outcome is open."""
+        who, call = self.sim.running().proc.name, self.model.begin(what, agent_id, value)
+        self.say(who, f"{what} {agent_id} {value or ''} at offset {call.began}")
+        try:
+            yield
+        except refusals:
+            self.model.end(call, is_refused=True)
+            raise
+        self.model.end(call, is_done=True)
+        self.say(who, f"{what} {agent_id} has returned at offset {call.ended}")
+
+    def _populate(self):
+        self._start_services(self.scenario.compactors, nodes=self.sim.rng.choice([1, 1, 2]))
+        for _ in range(self.scenario.clients):
+            self.start("client", lambda world, name: callers.Caller(world, name).run())
+        if self.scenario.has("backup"):
+            self.start("backup", services.run_backup)
+            moment_s = self.scenario.length_s * (0.2 + 0.8 * self.sim.rnd())
+            self.sim.after(moment_s, services.keep_backup, "disturbed")
+        self.sim.process("judge", self._judge)
+        self.faults.start()
+
+    def _start_services(self, compactors, nodes):
+        for _ in range(compactors):
+            self.start("compactor", services.run_compactor)
+        for _ in range(nodes):
+            self.start("node", partial(family.run_home, kinds=callers.KINDS))
+
+    def _judge(self):
+        self.sim.sleep(self.scenario.length_s)
+        self.faults.stop()
+        self.closing = True
+        self.say("judge", "all faults have ended")
+        self._await(lambda: (f"{n} does not end" for n in self.jobs if n.startswith("client")), 0)
+        self.model.check()
+        with headwater.connect(self.config("judge")) as hw:
+            self._await(partial(self._unsettled, hw, is_exact=True))
+            self._check_erased(hw)
+            copy = self.scenario.has("backup") and self.sim.rng.choice(["disturbed"] * 3 + ["all"])
+            if copy == "all":
+                self._await(self._uncopied, 0)
+                services.keep_backup(copy)
+            self.model.check()
+            self._check_rights()
+            if not copy:
+                self._finish(hw)
+        if copy:
+            self._judge_restored(copy)
+        self.sim.done = True
+
+    def _uncopied(self):
+        self.sim.sleep(3 * services.BACKUP_INTERVAL.total_seconds())
+        yield from ()
+
+    def _judge_restored(self, copy):
+        """The installation is lost, and restored into an empty cluster."""
+        self.jobs.clear()
+        for proc in self.sim.processes:
+            if proc.alive and proc.name != "judge":
+                self.sim.kill(proc)
+        self._prefix = f"{RESTORED}{copy}."
+        archive = Archive(open_tier(f"memory:{copy}"))
+        try:
+            plan = plan_restore(archive)
+        except PointNotFound:  # no backup had begun yet
+            if copy == "all":
+                raise
+            return
+        restore(archive, self.config("judge"), plan)
+        self.say("judge", f"has restored the backup {copy!r}")
+        with headwater.connect(self.config("judge")) as hw:
+            for problem in _impossible(self._look(hw)):
+                raise BrokenPromise(f"the restored cluster never was: {problem}")
+            self._start_services(1, nodes=1)
+            self._await(partial(self._unsettled, hw, is_exact=copy == "all"))
+            self._finish(hw)
+
+    def _await(self, problems, lasting_s=LASTING_S):
+        """Until there are none."""
+        deadline_s, pause_s = self.sim.now + PATIENCE_S, 0.5
+        while True:
+            if (problem := next(problems(), None)) is None and lasting_s:
+                self.sim.sleep(lasting_s)
+                problem = next(problems(), None)
+            if problem is None:
+                return
+            if self.sim.now > deadline_s:
+                self.model.check()
+                errors = {c.reconciler.error for c in self.compactors.values() if c.reconciler}
+                raise BrokenPromise(" ".join([f"after {PATIENCE_S:.0f} s, {problem}", *errors]))
+            self.sim.sleep(pause_s := min(1.5 * pause_s, 10))
+
+    def _look(self, hw):
+        found = {}
+        for name in hw.agents():
+            with suppress(AgentNotFound):
+                recovered, unread = hw.recover(name), {}
+                for message in hw.inbox(name):
+                    unread.setdefault(message.topic, []).append(message.payload)
+                found[name] = Found(recovered.agent.document, recovered.head.owned, unread)
+        return found
+
+    def _unsettled(self, hw, *, is_exact):
+        """Unless the cluster ``is_exact``, it may lack any of the acts in the model."""
+        yield from self.model.leftovers() if self._prefix == "headwater." else ()
+        agents = self._look(hw)
+        yield from _impossible(agents)
+        yield from _incomplete(agents)
+        for routes, labels in self._routes():
+            for name in sorted({*agents, *routes, *labels}):
+                yield from self._misrouted(name, agents.get(name), routes.get(name), is_exact)
+                allowed = self.model.labels(name) if is_exact else self._labels_ever(name, agents)
+                if labels.get(name, {}) not in allowed:
+                    yield f"{name} has the labels {labels.get(name)}, and none of {allowed}"
+        for name, found in agents.items() if is_exact else ():
+            if lost := self.model.unread(name) - set(found.unread.get("orders", ())):
+                yield f"{name} has lost the messages {lost}"
+
+    def _labels_ever(self, name, agents):
+        start = start_of(agents[name].document) if name in agents else None
+        first = start.labels if start else {}
+        return [first, {}, *(each.value for each in self.model.calls_of(name, "label"))]
+
+    def _routes(self):
+        """Routes and labels by agent: as readers resolve them, and as compaction will leave them."""
+        table, last = RouteTable(), {}
+        for log in brokers.cluster.topics.get(f"{self._prefix}routes", ()):
+            for message in log.read(log.start, log.high, committed=True, max_bytes=1 << 40)[0]:
+                last[key := message.key().decode()] = decoded(Route, message)
+                if not key.startswith(LABELS):
+                    table.take(key, last[key])
+        labels = {k.removeprefix(LABELS): labels_in(r) for k, r in last.items() if k[0] == "!"}
+        yield {route.agent_id: route for route in table.all()}, labels
+        yield {key: route for key, route in last.items() if route and key[0] != "!"}, labels
+
+    def _misrouted(self, name, found, route, is_exact):
+        start = found and start_of(found.document)
+        if not start or route is None:
+            yield from [f"{name} has the start {start}, and the route {route}"] * bool(start or route)
+            return
+        if outcome_of(found.document) is not None:
+            allowed = {"DONE"}
+        elif is_exact:
+            allowed = self.model.statuses(self.model.present(name))
+        else:
+            allowed = {s for life in self.model.lives[name] for s in self.model.statuses(life)}
+            stops = self.model.calls_of(name, "stop", "erase", "restore")
+            allowed |= {"RUNNING", "STOPPED", "DONE"} if stops else {"RUNNING"}
+        if route.kind != start.kind or route.status.value not in allowed:
+            yield f"{name} is a {start.kind} and {' or '.join(sorted(allowed))}, but has {route}"
+        elif route.needs_node and (found.unread or not (found.is_owned and route.node_id)):
+            yield f"{name} does not run, with the unread messages {found.unread} and {route}"
+        elif route.needs_node and start.parent and found.reported.keys() == children_of(
+            found.document
+        ).keys():
+            yield f"{name} does not finish, with {route}"
+
+    def _check_erased(self, hw):
+        for life in filter(self.model.is_erased, self.model.all()):
+            with suppress(AgentNotFound, PointNotFound):
+                hw.at(life.agent_id, life.versions[-1].number)
+                raise BrokenPromise(f"{life} was erased, and can be read")
+
+    def _finish(self, hw):
+        self.say("judge", "has all agents finish")
+        for name, found in self._look(hw).items():
+            if (start := start_of(found.document)) and outcome_of(found.document) is None:
+                hw.start(name, kind=start.kind)
+                if start.parent is None:
+                    hw._inboxes.send(name, callers.FINISH, topic="wishes", unlimited=True)
+        self._await(partial(self._unfinished, hw), 0)
+        self.model.check()
+
+    def _unfinished(self, hw):
+        agents = self._look(hw)
+        yield from _impossible(agents)
+        yield from _incomplete(agents)
+        for name, found in agents.items():
+            if start_of(found.document) and outcome_of(found.document) is None:
+                yield f"{name} does not finish: it has {found.reported}; {list(hw.routes())}"
+
+
+def _impossible(agents) -> Iterator[str]:
+    """What no moment has."""
+    accounts = [agents[name].document["data"] for name in callers.ACCOUNTS if name in agents]
+    if sum(each.get("balance", 0) for each in accounts):
+        yield f"half of a transaction counts: {accounts}"
+    for name, found in agents.items():
+        unread = found.unread.get("children", ())
+        yield from (f"{name}: {each}" for each in wrong_reports(found.document, unread))
+        if parent := parent_of(found.document):
+            above = agents[parent].document if parent in agents else None
+            token = token_of(found.document)
+            if above is None or name not in children_of(above) or token_of(above) != token:
+                yield f"{name} of {token} exists without its parent"
+        for child, report in found.reported.items():
+            if report["value"] and child in agents and outcome_of(agents[child].document) is None:
+                yield f"{name} has the report of {child}, which has not finished"
+
+
+def _incomplete(agents) -> Iterator[str]:
+    for name, found in agents.items():
+        for child in children_of(found.document).keys() - found.reported.keys():
+            if child not in agents:
+                yield f"{name} has spawned {child}, which neither exists nor has reported"
+            elif outcome_of(agents[child].document) is not None:
+                yield f"{name} lacks the report of {child}, which has finished"
