@@ -233,7 +233,8 @@ class LivesWorld(World):
         self.say("judge", "has all agents finish")
         for name, found in self._look(hw).items():
             if (start := start_of(found.document)) and outcome_of(found.document) is None:
-                hw.start(name, kind=start.kind)
+                with self.call("start", name):
+                    hw.start(name, kind=start.kind)
                 if start.parent is None:
                     hw._inboxes.send(name, callers.FINISH, topic="wishes", unlimited=True)
         self._await(partial(self._unfinished, hw), 0)
