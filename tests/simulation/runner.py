@@ -12,6 +12,7 @@ import selectors
 import signal
 import sys
 import time
+import traceback
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -137,6 +138,8 @@ def _fork(scenario: Scenario) -> tuple[int, int]:
         result = json.dumps(_simulate(scenario)).encode()
         with os.fdopen(write, "wb") as pipe:
             pipe.write(result)
+    except Exception:  # noqa: BLE001 - the exit below would hide it
+        traceback.print_exc()
     finally:
         sys.stderr.flush()
         os._exit(0)
