@@ -6,11 +6,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from headwater.client import Client
-from headwater.fleet.records import Route
+from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import Head
 from headwater.node.background import TaskPool
 from headwater.node.hosted import AgentKind
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_life
 from headwater.state.life import start_of
 
 
@@ -44,23 +45,35 @@ class RouteChecks:
         route = self.known(found.agent_id)
         if not self._fits(route, found, kind, before):
             route = self._client._directory.route(found.agent_id)
-            return route if self._fits(route, found, kind, before) else None
-        return route
+            if not self._fits(route, found, kind, before):
+                return None
+        return None if route is None or self._was_stopped(route, found, before) else route
+
+    def _was_stopped(self, route: Route, found: Recovered, before: Head | None) -> bool:
+        """A route may be late, or kept from a topic that was deleted. If another process than the
+        route's has claimed the agent, the log says whether that has stopped it.
+        """
+        start = start_of(found.agent.document)
+        if _names_owner(route, before) or (start and start.epoch == found.head.epoch - 1):
+            return False
+        life = noted_life(self._client._recovery, found.agent_id)
+        is_halted = life.status in (RouteStatus.STOPPED, RouteStatus.QUARANTINED)
+        return is_halted and life.epoch >= route.epoch
 
     def _fits(
         self, route: Route | None, found: Recovered, kind: AgentKind, before: Head | None
     ) -> bool:
         if route is None or self._kinds.get(route.kind) is not kind:
             return False
-        is_routes = before and (before.incarnation, before.epoch) == (
-            route.incarnation,
-            route.epoch,
-        )
         document = found.agent.document
-        if is_routes and document["session_id"] and start_of(document) is None:
+        if _names_owner(route, before) and document["session_id"] and start_of(document) is None:
             return True  # the route's process had it until this claim, and has not deleted it
         return self._client._lives.is_routed(found, route)
 
     def remove_if_void(self, agent_id: str) -> None:
         """Soon: remove an agent's route if it is that of a deleted life."""
         self._tasks.submit(partial(self._client._lives.forget, agent_id, with_labels=False))
+
+
+def _names_owner(route: Route, head: Head | None) -> bool:
+    return head is not None and (head.incarnation, head.epoch) == (route.incarnation, route.epoch)

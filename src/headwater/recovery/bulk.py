@@ -19,6 +19,7 @@ from headwater.errors import (
     Unprovable,
     UnsupportedFormat,
 )
+from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import (
     PATCHING,
@@ -32,7 +33,15 @@ from headwater.log.fold import (
     new_agent,
 )
 from headwater.log.inboxes import is_inbox
-from headwater.log.lives import RUNTIME_MARK, LifeEntry, after_deletion, after_patch
+from headwater.log.lives import (
+    LIFE_HEADER,
+    RUNTIME_MARK,
+    LifeEntry,
+    after_deletion,
+    after_note,
+    after_patch,
+    decode_life_note,
+)
 from headwater.log.records import parse
 from headwater.log.snapshots import (
     PROOF_ERRORS,
@@ -82,6 +91,21 @@ def agent_lives(
             head, life = next_life(recovery, head, life, message)
         if head.exists:
             yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
+
+
+def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
+    """One agent's life with its notes, at the end of the log."""
+    key = agent_id.encode()
+    index, tails, _ = _indexed(recovery, recovery.partition_of(agent_id), {key})
+    head, life = (index.entry(key) or _no_entry(key)).head, index.life(key)
+    for message in tails.get(key, ()):
+        head, life = next_life(recovery, head, life, message)
+        # SystemError: the name of a header is not UTF-8.
+        with suppress(UndecodableRecord, UnsupportedFormat, SystemError):
+            if note := dict(raw_headers(message) or ()).get(LIFE_HEADER):
+                writer = parse(key, message.value()).incarnation
+                life = after_note(life, decode_life_note(note), head, writer)
+    return life
 
 
 def _listed(
@@ -372,7 +396,7 @@ def _indexed(
     recovery: Recovery, partition: int, wanted: set[bytes] | None
 ) -> tuple[IndexPartition, dict[bytes, list[Message]], int]:
     """A partition's index, the events after it by key, and the offset after the last one."""
-    index = recovery.index(partition)
+    index = recovery.index(partition, wanted)
     try:
         return index, *_tails(recovery, partition, index, wanted)
     except Unprovable:  # events were deleted since, see Recovery.from_index

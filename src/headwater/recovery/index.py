@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 
@@ -187,12 +187,15 @@ class IndexFollower:
             value, next_offset = index.entries.get(key), index.next_offset
         return _decoded(key, value), next_offset
 
-    def partition(self, partition: int) -> IndexPartition:
-        """A copy of one whole partition."""
+    def partition(self, partition: int, keys: Collection[bytes] | None = None) -> IndexPartition:
+        """A copy of one whole partition, or of what it has for some agents."""
         self.wait()
         with self._lock:
             index = self._partitions[partition]
-            entries, lives = dict(index.entries), dict(index.lives)
+            entries, lives = (
+                dict(table) if keys is None else {key: table[key] for key in keys if key in table}
+                for table in (index.entries, index.lives)
+            )
             return IndexPartition(entries, index.next_offset, index.skips, lives)
 
     def close(self) -> None:

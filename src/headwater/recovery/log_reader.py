@@ -155,10 +155,10 @@ class LogReader:
         with self.scans.lend() as reader:
             yield from reader.scan(name, partition, None, end)
 
-    def index(self, partition: int) -> IndexPartition:
-        """One whole partition of the index."""
+    def index(self, partition: int, keys: set[bytes] | None = None) -> IndexPartition:
+        """One whole partition of the index; with ``keys``, it may lack the other agents."""
         if self._index is not None:
-            return self._index.partition(partition)
+            return self._index.partition(partition, keys)
         return self._read_index(partition, None)
 
     def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
