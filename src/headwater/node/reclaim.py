@@ -175,7 +175,10 @@ class OrphanClaimer:
             return False
         # If the log names this node as the owner, that was a previous process, or a release of this
         # one that never arrived.
-        return not head.deleted and (not head.owned or head.node_id == self._node_id)
+        if head.owned and head.node_id != self._node_id:
+            self._host.on_stolen(agent_id, 0)  # that process may have died
+            return False
+        return not head.deleted
 
     def _claim(
         self,

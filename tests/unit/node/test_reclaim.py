@@ -39,6 +39,8 @@ class Stage:
         self.host: Any = SimpleNamespace(
             slots=self.slots, kinds_by_name={"K": "K"}, mode=NodeMode.RUNNING, claim=self._claim
         )
+        self.followed: list[str] = []
+        self.host.on_stolen = lambda agent_id, _: self.followed.append(agent_id)
         host: Any = self.host
         self.orphans = OrphanClaimer(
             host, fleet, lambda agent_id: self.head, OURS, lambda: self.now_s
@@ -78,6 +80,12 @@ def test_agents_that_are_not_orphaned_are_left_alone() -> None:
     theirs.head = owned(THEIRS)
     for stage in (here, theirs, stopped):
         assert stage.after(3 * ORPHANED_AFTER_S) == []
+
+
+def test_an_agent_of_this_node_that_another_process_owns_is_followed_until_it_is_free() -> None:
+    stage = Stage()
+    stage.head = owned(THEIRS)
+    assert (stage.after(ORPHANED_AFTER_S + 5), stage.followed) == ([], ["a"])
 
 
 def test_an_agent_that_cannot_be_recovered_keeps_no_other_from_being_claimed() -> None:
