@@ -91,6 +91,8 @@ class FreeAgent(SessionBase):
                 "a transaction changes it only through its session, or while it has no owner",
             )
         self._head: Head = recovered.head
+        self._is_blank = bool(recovered.version and not recovered.agent.document["session_id"])
+        """Deleted, or revived by a claim since."""
         self._next_offset = recovered.next_offset
 
     @property
@@ -107,7 +109,7 @@ class FreeAgent(SessionBase):
 
     def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
         """The record for a patch, which extends the agent's head."""
-        if self._head.deleted:
+        if self._is_blank:
             self._context.inboxes.renew(self._head)
         encoder = AttemptEncoder(self._context.lease, self._who)
         return encoder.extend(self._head, "CHANGE", patch, wall_ms())

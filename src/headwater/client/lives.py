@@ -14,6 +14,7 @@ from typing import Any
 
 from headwater.agent.claim import ask_for_release, same_session
 from headwater.agent.context import Context
+from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step
@@ -129,12 +130,19 @@ class AgentLives:
         while True:
             found = context.recovery.look(agent_id)
             head, document = found.head, found.agent.document
-            if head.exists and (start.parent or start_of(document) or self.is_routed(found, route)):
+            # A claim that has met the DELETE revives an id, and its process may have died.
+            is_blank = head.exists and head.version and not document["session_id"]
+            is_taken = head.exists and not is_blank and start.parent
+            if is_taken or start_of(document) or self.is_routed(found, route):
                 return False, head, document
+            if is_blank:
+                delete_inherited_inbox(context, found)
             spawned = parent_version(found) if parent_version else None
             # A rival start that has come first meanwhile is found in the next round.
             with suppress(Conflict), releasing(self._open_for_start(found)) as session:
-                if start_of(session._document) is not None:
+                if start_of(session._document) or (
+                    start.parent and session._document["session_id"]
+                ):
                     continue
                 try:
                     first = start._replace(epoch=max(head.epoch, session.epoch - 1))

@@ -192,6 +192,34 @@ def test_a_late_route_does_not_run_a_successor(hw):
     assert hw.get("reused").version == version
 
 
+def test_a_late_route_does_not_resume_a_stopped_agent(hw):
+    hw.start("halted", kind=Echo)
+    waits(hw, "halted")
+    hw.stop("halted")
+    hw.send("halted", "bye")
+    stopped = hw.recover("halted")
+    late = route_without_node("halted", "Echo", RouteStatus.RUNNING, stopped.head.epoch, "")
+    hw._directory.write("halted", {"halted": late})
+    soon(lambda: hw.locate("halted").status is not RouteStatus.RUNNING, "it is corrected")
+    assert hw.get("halted").version == stopped.version
+
+
+def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
+    with headwater.connect(new_config(headwater_kafka)) as hw:
+        for name in ("root", "paid", "root/1"):
+            with hw.agent(name) as agent, agent.change() as state:
+                state.status = "old"
+            hw.send(name, "for the old one")
+            with dying_at("session.before_inbox_deleted"):
+                hw.delete(name)
+            hw._own(name, None, timedelta(seconds=PATIENCE)).release()
+        hw.start("root", kind="Nobody")
+        with hw.transaction() as tx:
+            tx.change("paid").spawn("root/1", kind="Nobody", task="new")
+        assert hw.get("root/1").state.task == "new"
+        assert [hw.inbox(name) for name in ("root", "paid", "root/1")] == [[]] * 3
+
+
 @pytest.mark.long
 def test_routes_are_derived_again_with_the_acts_of_format_3(headwater_kafka):
     with installation(config := new_config(headwater_kafka)) as (hw, node):
