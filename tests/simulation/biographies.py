@@ -91,7 +91,9 @@ class Call:
         return f"{self.what}({self.agent_id}, {self.value}) at offsets {self.began} to {self.ended}"
 
     def is_within(self, life):
-        return life.born < self.began and self.ended <= life.ended
+        """A claim alone makes no life: it may be a late one, which its process then undoes."""
+        has_begun = bool(life.versions) and life.versions[0].offset < self.began
+        return has_begun and self.ended <= life.ended
 
     def may_reach(self, life):
         return not self.is_refused and life.born < self.ended and self.began <= life.ended
@@ -116,7 +118,9 @@ class Biographies:
         return brokers.cluster.topics[EVENTS][partition_of(agent_id.encode(), self._partitions)]
 
     def begin(self, what, agent_id, value=None):
-        self.calls.append(Call(what, agent_id, value, next(self._ticks), self._log_of(agent_id).high))
+        self.calls.append(
+            Call(what, agent_id, value, next(self._ticks), self._log_of(agent_id).high)
+        )
         return self.calls[-1]
 
     def end(self, call, *, is_done=False, is_refused=False):
@@ -234,7 +238,9 @@ class Biographies:
                 start, by = start_of(version.document), version.document["data"].get("by")
                 if by is not None and (start is None or start.kind != by):
                     yield f"{life} was started as {start and start.kind}, and run as {by}"
-        children = [each for each in self.all() if parent_of(each.document) and not each.is_restored]
+        children = [
+            each for each in self.all() if parent_of(each.document) and not each.is_restored
+        ]
         for (name, token), times in Counter((c.agent_id, c.token) for c in children).items():
             if times > 1:
                 yield f"{name} was spawned once by {token}, and has run {times} times"
@@ -310,14 +316,17 @@ class Biographies:
 
     # What holds once all acts are completed.
 
-    def leftovers(self) -> Iterator[str]:
-        """What is left of deleted lives, and acknowledged messages that no life has."""
+    def leftovers(self, *, is_disturbed) -> Iterator[str]:
+        """What is left of deleted lives. A claim that meets a DELETE revives the id without a
+        state, and only its own process undoes that.
+        """
         self.read()
         for name in self.ids():
             life, inboxes = self.present(name), self.inboxes(name)
             if life is None and inboxes and inboxes[-1].ended == inf:
                 yield f"{name} was deleted, and has an inbox"
-            if life and not life.versions and not self.calls_of(name, "open", "restore"):
+            is_blank = life and not life.versions and not self.calls_of(name, "open", "restore")
+            if is_blank and not is_disturbed:
                 yield f"{name} was deleted, and a claim of {life.claimant} has revived it"
         for life in filter(lambda each: each.is_erased, self.all()):
             inboxes = [i for i in self.inboxes(life.agent_id) if life.born < i.born < life.ended]

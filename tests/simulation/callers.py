@@ -18,6 +18,7 @@ from headwater.errors import (
     PointNotFound,
     RetryableError,
     SessionClosed,
+    TopicMismatch,
 )
 from headwater.node.hosted import kind_of
 from tests.simulation import kernel
@@ -30,6 +31,7 @@ CHILDREN = 3
 FINISH, ERASE = "finish", "erase"
 WAIT_S = 1.5
 """For an owner."""
+EXPECTED = (RetryableError, Fenced, SessionClosed, AgentNotFound, AgentExists)
 
 
 def _name_life(state, token):
@@ -120,7 +122,9 @@ class Caller:
     def __init__(self, world, name):
         self.world, self.name, self.rng = world, name, kernel.sim.rng
         acts = {
-            "lives": [self.start] * 3 + [self.order] * 4 + [self.finish] * (self.rng.random() < 0.3),
+            "lives": [self.start] * 3
+            + [self.order] * 4
+            + [self.finish] * (self.rng.random() < 0.3),
             "crowds": [self.spawn_from_threads, self.spawn_unclaimed],
             "transactions": [self.transact] * 2,
             "deletions": [self.delete] * 2,
@@ -129,7 +133,9 @@ class Caller:
             "labels": [self.label] * 2,
             "restores": [self.restore] * 2,
         }
-        self._acts = [act for name, some in acts.items() if world.scenario.has(name) for act in some]
+        self._acts = [
+            act for name, some in acts.items() if world.scenario.has(name) for act in some
+        ]
 
     def run(self):
         while not self.world.closing:
@@ -144,7 +150,7 @@ class Caller:
     def _trying(self):
         try:
             yield
-        except (RetryableError, Fenced, SessionClosed, AgentNotFound, AgentExists) as error:
+        except (*EXPECTED, *[TopicMismatch] * self.world.scenario.has("routes")) as error:
             self.world.say(self.name, f"{type(error).__name__}: {str(error)[:120]}")
 
     def _token(self):

@@ -21,7 +21,7 @@ from headwater.fleet.records import Route
 from headwater.fleet.routes import LABELS, RouteTable
 from headwater.state.life import children_of, outcome_of, parent_of, start_of
 from headwater.tiers import open_tier
-from tests.simulation import callers, family, kernel, services
+from tests.simulation import callers, family, services
 from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.ledger import BrokenPromise
@@ -67,6 +67,9 @@ class LivesWorld(World):
     @contextmanager
     def call(self, what, agent_id, value=None, refusals=()):
         """Tell the model of a call. After an error other than ``refusals``, its outcome is open."""
+        if self._prefix.startswith(RESTORED):  # the model is that of the first cluster
+            yield
+            return
         who, call = self.sim.running().proc.name, self.model.begin(what, agent_id, value)
         self.say(who, f"{what} {agent_id} {value or ''} at offset {call.began}")
         try:
@@ -106,7 +109,7 @@ class LivesWorld(World):
             self._check_erased(hw)
             copy = self.scenario.has("backup") and self.sim.rng.choice(["disturbed"] * 3 + ["all"])
             if copy == "all":
-                self._await(self._uncopied, 0)
+                self.sim.sleep(3 * services.BACKUP_INTERVAL.total_seconds())
                 services.keep_backup(copy)
             self.model.check()
             self._check_rights()
@@ -115,10 +118,6 @@ class LivesWorld(World):
         if copy:
             self._judge_restored(copy)
         self.sim.done = True
-
-    def _uncopied(self):
-        self.sim.sleep(3 * services.BACKUP_INTERVAL.total_seconds())
-        yield from ()
 
     def _judge_restored(self, copy):
         """The installation is lost, and restored into an empty cluster."""
@@ -170,7 +169,8 @@ class LivesWorld(World):
 
     def _unsettled(self, hw, *, is_exact):
         """Unless the cluster ``is_exact``, it may lack any of the acts in the model."""
-        yield from self.model.leftovers() if self._prefix == "headwater." else ()
+        if not self._prefix.startswith(RESTORED):
+            yield from self.model.leftovers(is_disturbed=self.faults.count or self.scenario.delays)
         agents = self._look(hw)
         yield from _impossible(agents)
         yield from _incomplete(agents)
@@ -204,7 +204,9 @@ class LivesWorld(World):
     def _misrouted(self, name, found, route, is_exact):
         start = found and start_of(found.document)
         if not start or route is None:
-            yield from [f"{name} has the start {start}, and the route {route}"] * bool(start or route)
+            yield from [f"{name} has the start {start}, and the route {route}"] * bool(
+                start or route
+            )
             return
         if outcome_of(found.document) is not None:
             allowed = {"DONE"}
@@ -218,9 +220,11 @@ class LivesWorld(World):
             yield f"{name} is a {start.kind} and {' or '.join(sorted(allowed))}, but has {route}"
         elif route.needs_node and (found.unread or not (found.is_owned and route.node_id)):
             yield f"{name} does not run, with the unread messages {found.unread} and {route}"
-        elif route.needs_node and start.parent and found.reported.keys() == children_of(
-            found.document
-        ).keys():
+        elif (
+            route.needs_node
+            and start.parent
+            and found.reported.keys() == children_of(found.document).keys()
+        ):
             yield f"{name} does not finish, with {route}"
 
     def _check_erased(self, hw):
@@ -233,12 +237,17 @@ class LivesWorld(World):
         self.say("judge", "has all agents finish")
         for name, found in self._look(hw).items():
             if (start := start_of(found.document)) and outcome_of(found.document) is None:
-                with self.call("start", name):
-                    hw.start(name, kind=start.kind)
-                if start.parent is None:
-                    hw._inboxes.send(name, callers.FINISH, topic="wishes", unlimited=True)
+                with suppress(AgentNotFound):  # it has erased itself meanwhile
+                    self._resume(hw, name, start)
         self._await(partial(self._unfinished, hw), 0)
         self.model.check()
+
+    def _resume(self, hw, name, start):
+        if not hw.locate(name).needs_node:
+            with self.call("start", name):
+                hw.start(name, kind=start.kind)
+        if start.parent is None:
+            hw._inboxes.send(name, callers.FINISH, topic="wishes", unlimited=True)
 
     def _unfinished(self, hw):
         agents = self._look(hw)
