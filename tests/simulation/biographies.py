@@ -18,6 +18,7 @@ from headwater.log.deletions import ERASES
 from headwater.log.fold import VERSIONED, Admission, fold, new_agent
 from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.records import parse
+from headwater.state.belongings import attached_to
 from headwater.state.life import children_of, parent_of, start_of
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.ledger import BrokenPromise
@@ -300,19 +301,18 @@ class Biographies:
             for call in calls:
                 if call.is_done and call.is_within(life):
                     yield f"{life} has outlived {call}"
-            relatives = [
-                other
-                for name in ancestors(life.agent_id)
-                for other in self.lives.get(name, ())
-                if other is life or other.token == life.token
-            ]
-            is_asked = any(
-                call.may_reach(other) or (call.what == "erase" and other is not life)
-                for other in relatives
-                for call in self.calls_of(other.agent_id, "delete", "erase")
-            )
-            if life.ended < inf and not is_asked:
+            if life.ended < inf and not self._asked_for(life):
                 yield f"{life} was deleted at offset {life.ended}, which no caller had asked for"
+
+    def _asked_for(self, life):
+        """Of a life and its ancestors, those that a caller may have deleted."""
+        return [
+            other
+            for name in ancestors(life.agent_id)
+            for other in self.lives.get(name, ())
+            if other is life or other.token == life.token
+            if any(call.may_reach(other) for call in self.calls_of(name, "delete", "erase"))
+        ]
 
     # What holds once all acts are completed.
 
@@ -328,9 +328,12 @@ class Biographies:
             is_blank = life and not life.versions and not self.calls_of(name, "open", "restore")
             if is_blank and not is_disturbed:
                 yield f"{name} was deleted, and a claim of {life.claimant} has revived it"
+        for life in self.all():
+            if life.ended < inf and not any(o.ended < inf for o in self._asked_for(life)):
+                yield f"{life} was deleted with an ancestor, which was not deleted"
         for life in filter(lambda each: each.is_erased, self.all()):
             inboxes = [i for i in self.inboxes(life.agent_id) if life.born < i.born < life.ended]
-            listed = children_of(life.document)
+            listed = children_of(life.document) | attached_to(life.agent_id, life.document)
             children = [each for each in self.family(life) if each.agent_id in listed]
             for other in (*inboxes, *children):
                 if not self.is_erased(other):

@@ -129,6 +129,7 @@ class Caller:
             "transactions": [self.transact] * 2,
             "deletions": [self.delete] * 2,
             "erasures": [self.erase, self.erase, self.have_erased],
+            "attachments": [self.attach] * 2,
             "stops": [self.stop] * 2,
             "labels": [self.label] * 2,
             "restores": [self.restore] * 2,
@@ -148,9 +149,10 @@ class Caller:
 
     @contextmanager
     def _trying(self):
+        expected = (*EXPECTED, TopicMismatch) if self.world.scenario.has("routes") else EXPECTED
         try:
             yield
-        except (*EXPECTED, *[TopicMismatch] * self.world.scenario.has("routes")) as error:
+        except expected as error:
             self.world.say(self.name, f"{type(error).__name__}: {str(error)[:120]}")
 
     def _token(self):
@@ -194,6 +196,16 @@ class Caller:
     def spawn_unclaimed(self, root):
         with self.world.call("open", root), self.hw.agent(root, claim=None) as session:
             self._change(session)
+
+    def attach(self, root):
+        """As an adapter does: first the owner's change, and then only a first version."""
+        with self.world.call("open", root), self.hw.agent(root, timeout=WAIT_S) as session:
+            with session.change() as state:
+                _name_life(state, self._token())
+                state.attach(name := f"{root}/page-{self.world.count()}")
+            token = session.state.data["life"]
+        with self.hw.agent(name, claim=None) as page, page.change(expected_version=0) as state:
+            state.data["life"] = token
 
     def transact(self, root):
         """Pays, and spawns a child of the payer or of ``root``."""

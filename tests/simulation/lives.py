@@ -19,7 +19,9 @@ from headwater.fleet.deriving import labels_in
 from headwater.fleet.feed import decoded
 from headwater.fleet.records import Route
 from headwater.fleet.routes import LABELS, RouteTable
-from headwater.state.life import children_of, outcome_of, parent_of, start_of
+from headwater.state.belongings import attached_to
+from headwater.state.life import children_of, outcome_of, start_of
+from headwater.state.model import new_document
 from headwater.tiers import open_tier
 from tests.simulation import callers, family, services
 from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
@@ -190,7 +192,7 @@ class LivesWorld(World):
         return [first, {}, *(each.value for each in self.model.calls_of(name, "label"))]
 
     def _routes(self):
-        """Routes and labels by agent: as readers resolve them, and as compaction will leave them."""
+        """Routes and labels by agent: as readers resolve them, and as compaction leaves them."""
         table, last = RouteTable(), {}
         for log in brokers.cluster.topics.get(f"{self._prefix}routes", ()):
             for message in log.read(log.start, log.high, committed=True, max_bytes=1 << 40)[0]:
@@ -266,11 +268,11 @@ def _impossible(agents) -> Iterator[str]:
     for name, found in agents.items():
         unread = found.unread.get("children", ())
         yield from (f"{name}: {each}" for each in wrong_reports(found.document, unread))
-        if parent := parent_of(found.document):
-            above = agents[parent].document if parent in agents else None
-            token = token_of(found.document)
-            if above is None or name not in children_of(above) or token_of(above) != token:
-                yield f"{name} of {token} exists without its parent"
+        if (owner := name.rpartition("/")[0]) and (token := token_of(found.document)):
+            above = agents[owner].document if owner in agents else new_document()
+            listed = children_of(above) | attached_to(owner, above)
+            if name not in listed or token_of(above) != token:
+                yield f"{name} of {token} exists without the agent that it belongs to"
         for child, report in found.reported.items():
             if report["value"] and child in agents and outcome_of(agents[child].document) is None:
                 yield f"{name} has the report of {child}, which has not finished"

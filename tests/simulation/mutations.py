@@ -429,5 +429,119 @@ _ALL = (
     ),
 )
 
-MUTATIONS = {mutation.name: mutation for mutation in _ALL}
+_OF_LIVES = (
+    # Only the caller completes an act.
+    Mutation(
+        name="spawn-left-to-caller",
+        module="headwater.client.settling",
+        replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
+        seeds=30,
+        only=("lives", "transactions", "crashes"),
+    ),
+    Mutation(
+        name="deletion-left-to-caller",
+        module="headwater.client.deleting",
+        replace={"if stopped.belongings or parent_of(session._document) is not None:": "if False:"},
+        seeds=30,
+        only=("lives", "erasures", "crashes"),
+    ),
+    Mutation(
+        name="inbox-left-to-caller",
+        module="headwater.client.settling",
+        replace={"if Duty.INBOX in life.owed and (": "if False and ("},
+        seeds=30,
+        only=("lives", "erasures", "crashes"),
+    ),
+    Mutation(
+        name="attached-not-erased",
+        module="headwater.state.belongings",
+        replace={"attached.items() if kept or not keep}": "attached.items() if False}"},
+        seeds=30,
+        only=("lives", "erasures", "attachments"),
+    ),
+    Mutation(
+        name="stop-only-in-routes",
+        module="headwater.fleet.directory",
+        replace={"{route.agent_id: route}, status_note(route))": "{route.agent_id: route})"},
+        seeds=30,
+        only=("lives", "stops", "routes"),
+    ),
+    # Several callers complete it, unfenced.
+    Mutation(
+        name="spawn-repeated",
+        module="headwater.client.children",
+        replace={"if not child.head.sequence:": "if True:"},
+        seeds=30,
+        only=("lives", "crowds", "erasures", "pauses"),
+    ),
+    Mutation(
+        name="spawn-outlives-parent",
+        module="headwater.client.deleting",
+        replace={"self._prevent_creation(owner, belonging)": "pass"},
+        seeds=30,
+        only=("lives", "transactions", "erasures", "pauses"),
+    ),
+    # A reference names an id, and not one life of it.
+    Mutation(
+        name="route-names-an-id",
+        module="headwater.node.host",
+        replace={"elif not (again or explicit) and (": "elif False and ("},
+        seeds=30,
+        only=("lives", "crowds", "erasures", "pauses"),
+    ),
+    Mutation(
+        name="report-names-an-id",
+        module="headwater.agent.inbox_writer",
+        replace={"if letter.life is not None and": "if False and"},
+        seeds=30,
+        only=("lives", "erasures", "pauses"),
+    ),
+    Mutation(
+        name="route-outlives-agent",
+        module="headwater.client.settling",
+        replace={
+            "    directory.write(agent_id, recorded.corrections(life, head))\n": (
+                "    directory.write(agent_id, recorded.corrections(life, head) if life.kind else {})\n"
+            )
+        },
+        seeds=30,
+        only=("lives", "erasures", "crashes", "pauses"),
+    ),
+    # Compaction keeps a late route of an older epoch.
+    Mutation(
+        name="late-route-kept",
+        module="headwater.fleet.deriving",
+        replace={"self._shadowed.add(key)": "pass"},
+        seeds=30,
+        only=("lives", "stops", "pauses"),
+    ),
+    # A backup is several moments.
+    Mutation(
+        name="backup-of-several-moments",
+        module="headwater.backup.view",
+        replace={"view.names, view.is_limited = within, True": "pass"},
+        seeds=30,
+        only=("lives", "transactions", "backup", "pauses"),
+    ),
+    # A restore rewinds part of a life.
+    Mutation(
+        name="restore-loses-reports",
+        module="headwater.client.restoring",
+        replace={"if not (children := children_of(document) | children_of(past)):": "if True:"},
+        seeds=30,
+        only=("lives", "restores"),
+    ),
+    Mutation(
+        name="undone-deletion-repeats-work",
+        module="headwater.client.restoring",
+        replace={
+            "        present = last.agent.document if last and is_same_life else past\n": "        present = past\n"
+        },
+        seeds=30,
+        only=("lives", "restores", "deletions"),
+    ),
+)
+"""The causes for which the log decides a life (decision 0071)."""
+
+MUTATIONS = {mutation.name: mutation for mutation in (*_ALL, *_OF_LIVES)}
 """By name."""

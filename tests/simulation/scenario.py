@@ -62,6 +62,7 @@ LIVES: Mapping[str, float] = {
     "transactions": 0.4,  # they pay and spawn
     "deletions": 0.6,  # ids are deleted, and used again
     "erasures": 0.5,  # by callers, and by the agent's own step
+    "attachments": 0.3,  # as a graph's pages
     "stops": 0.4,
     "labels": 0.4,
     "restores": 0.3,  # of parents, also of deleted ones
