@@ -130,6 +130,11 @@ class Copier:
         """The offsets up to which all records are in the backup; None while unknown."""
         return None if self._reach is None else self._seen
 
+    @property
+    def segments(self) -> Sequence[SegmentName]:
+        """The chain on the tier, as of the last :meth:`copy`."""
+        return self._segments
+
     def copy(self, index_end: int, asked_s: float) -> None:
         """Copy new records; those of the index up to before ``index_end``, which was read after
         ``asked_s`` by ``time.monotonic()``.

@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -25,7 +25,7 @@ from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 from headwater.tiers import Tier
 
 from .copier import HOLD, Copier, Copies, SnapshotCopier
-from .moments import MomentTaker
+from .moments import Copied, MomentTaker
 from .routes import RouteCopier
 from .source import Pins, Source, begin, check
 
@@ -278,7 +278,8 @@ class Backup:
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
             # One instance does it for all.
             noting = partial(trying_again, errors=self._errors)
-            _take_moment(self._moments, self._routes, copied, noting, compare or bool(grown))
+            listed = {p: each.segments if each in grown else () for p, each in copied.items()}
+            _take_moment(self._moments, self._routes, listed, noting, compare or bool(grown))
         for copier in copied.values():
             if stop.is_set():
                 return
@@ -388,7 +389,8 @@ def run_once(
                 copier.copy(end, asked_s)
                 copied[partition] = copier
         moments = MomentTaker(source, archive, segment_bytes)
-        _take_moment(moments, RouteCopier(source, archive), copied, partial(_noting, failed=failed))
+        listed = {partition: copier.segments for partition, copier in copied.items()}
+        _take_moment(moments, RouteCopier(source, archive), listed, partial(_noting, failed=failed))
         for partition, copier in copied.items():
             copier.copies.events = moments.events[partition]
             with _noting(f"partition {partition}", failed):
@@ -402,7 +404,7 @@ def run_once(
 def _take_moment(
     moments: MomentTaker,
     routes: RouteCopier,
-    copied: Container[int],
+    copied: Copied,
     noting: Callable[[str], AbstractContextManager[None]],
     compare: bool = True,
 ) -> None:

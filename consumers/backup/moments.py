@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Container, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from confluent_kafka import Message
@@ -40,6 +40,9 @@ log = logging.getLogger("headwater.backup")
 
 _IN_PARTS = b"\xa5parts"
 
+Copied = Mapping[int, Sequence[SegmentName]]
+"""The partitions that a pass has brought up to date, with their segments if it has listed them."""
+
 
 class MomentTaker:
     """Takes the moments of all partitions. Not thread-safe."""
@@ -55,16 +58,15 @@ class MomentTaker:
         self._last: BackupMoment | None = None
         self._places: dict[int, tuple[Offsets, tuple[Offsets, int]]] = {}
 
-    def take(self, copied: Container[int], *, compare: bool = True) -> bool:
+    def take(self, copied: Copied, *, compare: bool = True) -> bool:
         """Save a moment; without ``compare`` only if the last one is outdated or has a tail.
-        ``copied`` are the partitions whose segments this pass has brought up to date. Returns
-        whether the backup's moment is current.
+        Returns whether the backup's moment is current.
         """
         source, asked_s = self._source, time.monotonic()
         if not compare and self._is_current():
             self.complete_at = asked_s
             return True
-        places = [place for p in range(source.partitions) if (place := self._place(p))]
+        places = [place for p in range(source.partitions) if (place := self._place(p, copied))]
         if len(places) < source.partitions:
             return False
         for p, (reach, position) in enumerate(places):
@@ -87,11 +89,11 @@ class MomentTaker:
         is_compacted = bool(cuts) and all(cut.position == cut.end for cut in cuts)
         return is_compacted and self._source.event_ends() == [cut.end for cut in cuts]
 
-    def _place(self, partition: int) -> tuple[Offsets, int] | None:
+    def _place(self, partition: int, copied: Copied) -> tuple[Offsets, int] | None:
         """Where the last whole copy of a partition ends, and the compactor's position there. None
         while it lacks life entries.
         """
-        names: list[SegmentName] = self._archive.chain(partition)
+        names = copied.get(partition) or self._archive.chain(partition)
         known = self._places.get(partition)
         if known is None or known[0] != end_of(names):
             whole = list(names)
