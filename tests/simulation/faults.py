@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from math import log
 from typing import TYPE_CHECKING
@@ -17,7 +18,8 @@ LONGEST_S = 60.0
 SPLIT_S = (5.0, 40.0)
 """From too short to be noticed to long enough for agents to move."""
 WITHIN_ACTS = (
-    "start.", "spawn.", "life.", "delete.", "inbox.", "transaction.after_commit",
+    "start.", "spawn.before", "spawn.after", "life.", "delete.", "inbox.",
+    "transaction.after_commit",
     "session.before_claim", "session.after_claim", "session.before_inbox_deleted",
 )  # fmt: skip
 """How the crash points begin at which a run of lives has most of its faults."""
@@ -35,6 +37,7 @@ class Faults:
         self._stopped = False
         self._doomed: dict[kernel.Process, int] = {}
         """Crash points that a process survives before it dies at one."""
+        self._favourite = random.Random(scenario.seed).choice(WITHIN_ACTS)
         acts = {
             "pauses": self._pause, "kills": self._kill, "crashes": self._crash, "cuts": self._cut,
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,
@@ -95,11 +98,14 @@ class Faults:
 
     def _interrupt_act(self, proc: kernel.Process, name: str) -> None:
         """Between two writes of one act: die, or be suspended until the id has another life."""
-        chance = self.sim.rnd() * (4 if name.startswith(("session.", "inbox.")) else 1)
-        if chance < 0.04 and self.scenario.has("crashes"):
+        share = 0.01 if name.startswith(("session.", "inbox.")) else 0.04
+        share = 0.3 if name.startswith(self._favourite) else share
+        # No later call of a run completes its last acts by chance.
+        is_last = self.sim.now > kernel.START_S + self.scenario.length_s - 1.5
+        if self.scenario.has("crashes") and self.sim.rnd() < share * (4 if is_last else 0.7):
             self.count += 1
             self._doomed[proc] = 0
-        elif 0.04 <= chance < 0.1 and self.scenario.has("pauses"):
+        elif self.scenario.has("pauses") and self.sim.rnd() < share:
             self.count += 1
             seconds = self.sim.rng.uniform(0.1, 7)
             self.world.say(proc.name, f"FAULT: suspended at {name} for {seconds:.3f} s")

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import headwater
+import headwater.node.reclaim
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
 from headwater.errors import AgentNotFound, PointNotFound
@@ -57,6 +58,7 @@ class LivesWorld(World):
         self.model = Biographies(scenario.partitions)
         self._prefix = "headwater."
         callers.LoopBoss.world = self
+        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0  # idle time costs as much as any
 
     def config(self, name):
         return super().config(name).with_(prefix=self._prefix)
@@ -155,7 +157,7 @@ class LivesWorld(World):
                 return
             if self.sim.now > deadline_s:
                 self.model.check()
-                errors = {c.reconciler.error for c in self.compactors.values() if c.reconciler}
+                errors = {c.reconciler.problem() for c in self.compactors.values() if c.reconciler}
                 raise BrokenPromise(" ".join([f"after {PATIENCE_S:.0f} s, {problem}", *errors]))
             self.sim.sleep(pause_s := min(1.5 * pause_s, 10))
 
