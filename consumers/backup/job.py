@@ -278,7 +278,7 @@ class Backup:
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
             # One instance does it for all.
             noting = partial(trying_again, errors=self._errors)
-            listed = {p: each.segments if each in grown else () for p, each in copied.items()}
+            listed = {p: each.segments if each in grown else None for p, each in copied.items()}
             _take_moment(self._moments, self._routes, listed, noting, compare or bool(grown))
         for copier in copied.values():
             if stop.is_set():

@@ -40,7 +40,7 @@ log = logging.getLogger("headwater.backup")
 
 _IN_PARTS = b"\xa5parts"
 
-Copied = Mapping[int, Sequence[SegmentName]]
+Copied = Mapping[int, Sequence[SegmentName] | None]
 """The partitions that a pass has brought up to date, with their segments if it has listed them."""
 
 
@@ -93,7 +93,8 @@ class MomentTaker:
         """Where the last whole copy of a partition ends, and the compactor's position there. None
         while it lacks life entries.
         """
-        names = copied.get(partition) or self._archive.chain(partition)
+        if (names := copied.get(partition)) is None:
+            names = self._archive.chain(partition)
         known = self._places.get(partition)
         if known is None or known[0] != end_of(names):
             whole = list(names)

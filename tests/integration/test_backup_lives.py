@@ -73,9 +73,8 @@ def test_transfers_and_their_receipts_are_whole_in_each_restore(headwater_kafka,
             if number == 1:
                 stack.enter_context(compacting(config))
             once(config, url)
-            assert (
-                restored(new := fresh_config(headwater_kafka, partitions=None), url).warnings == ()
-            )
+            new = fresh_config(headwater_kafka, partitions=None)
+            assert restored(new, url).warnings == ()
             with headwater.connect(new) as there:
                 steps = {
                     each.agent_id: each.agent.document["step"] for each in there.recover_many()

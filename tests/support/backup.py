@@ -136,7 +136,7 @@ class Bench:
         try:
             self._copier.copy(self.source.end(INDEX, 0), time.monotonic())
             if moment:
-                MomentTaker(self.source, self.archive, self._sizes[0]).take({0: ()})
+                MomentTaker(self.source, self.archive, self._sizes[0]).take({0: None})
             self._copier.tidy()
             if moment:
                 self._copier.erase()

@@ -46,8 +46,8 @@ class BackupMoment(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """Its key on the tier, which sorts after those of earlier moments. Of two instances' moments
-        the one with more segments is later, since that instance deletes the other's tail files.
+        """Its key on the tier, which sorts after those of earlier moments. Of two instances'
+        moments the one that reaches further is later: it deletes the other's tail files.
         """
         ends, reach = sum(c.end for c in self.cuts), sum(sum(c.reach) for c in self.cuts)
         return f"{FOLDER}{reach:020}-{ends:020}"
