@@ -25,7 +25,7 @@ from headwater.client.lives import AgentLives
 from headwater.client.repair import Repairer
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, Conflict, Unprovable
+from headwater.errors import AgentNotFound, AgentOwned, Conflict, Unprovable
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote
 from headwater.recovery import Recovered
@@ -103,11 +103,24 @@ class _FamilyDeletion(ExitStack):
         self._how = how
         self._erase = how != Duty.DELETE
         self._timeout = timeout
+        self._noted = ""
         if self._erase:  # an older compactor would take it for a plain deletion
             context.recovery.formats.require()
 
     def finish(self, root: _Stopped) -> None:
         """Delete what belongs to an agent, and then itself."""
+        try:
+            self._walk(root)
+        except AgentOwned as error:
+            if not self._noted:
+                raise
+            raise AgentOwned(
+                f"{error}. The deletion of agent {self._noted!r} has begun, and the compactor "
+                "completes it once that agent is free",
+                error.epoch,
+            ) from error
+
+    def _walk(self, root: _Stopped) -> None:
         path, seen = [root], {root.agent_id}
         while path:
             owner = path[-1]
@@ -152,6 +165,7 @@ class _FamilyDeletion(ExitStack):
             deletion = DeletionNote(version=session.version, epoch=session.epoch, how=self._how)
             note = LifeNote(at=wall_ms(), deletion=deletion)
             self._context.directory.write(session.agent_id, {}, note)
+            self._noted = session.agent_id
 
     def stop(
         self, agent_id: str, belonging: Belonging | None = None, version: int | None = None

@@ -51,7 +51,7 @@ from headwater.state.life import (
     start_of,
 )
 from headwater.state.model import Document
-from headwater.state.runtime import set_runtime
+from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import Spawn
 from headwater.threads import check_cancelled
 
@@ -92,7 +92,7 @@ class AgentLives:
         first = start_of(document)
         present = None if created else present_route(route, document)
         kind = present.kind if present else (first or start).kind
-        if start.parent is not None and parent_of(document) != start.parent:
+        if start.parent is not None and not (created or self._is_child(start.parent, document)):
             raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
         # A node writes the present name of a renamed kind into the route.
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
@@ -104,6 +104,11 @@ class AgentLives:
         elif start.parent is None and (present is None or _is_resumable(present, first)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
+
+    def _is_child(self, parent: str, document: Document) -> bool:
+        """Of the parent's present life: that of a deleted one can be restored by itself."""
+        spawned = runtime_of(document).get(SPAWNED)
+        return parent_of(document) == parent and (not spawned or self.has_version(parent, spawned))
 
     def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> None:
         directory = self._context().directory

@@ -18,14 +18,17 @@ from headwater.agent.restored import Restored
 from headwater.agent.session import Session
 from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.client.reporting import inbox_of, send_owed_reports, try_owed_reports
-from headwater.errors import Unprovable
+from headwater.clock import wall_ms
+from headwater.errors import AgentNotFound, HeadwaterError, PointNotFound, Unprovable
+from headwater.fleet.deriving import derived_routes
 from headwater.log.deletions import WITH_OWNER
 from headwater.log.inboxes import id_of_key, inbox_id, messages_of
+from headwater.log.lives import NO_LIFE, LifeNote, UndoNote, after_deletion, after_restore
 from headwater.log.notes import CheckpointType
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.checkpoints import RESTORES
-from headwater.recovery.travel import PastState, last_state
+from headwater.recovery.travel import PastState, at, last_state
 from headwater.state.belongings import belongings_of, keep_belongings, thread_labels
 from headwater.state.inbox import CURSOR, InboxCursor
 from headwater.state.ledger import restore_ledger
@@ -39,6 +42,7 @@ from headwater.state.life import (
     start_of,
 )
 from headwater.state.model import Document, new_document
+from headwater.state.patch import SET
 from headwater.state.reports import (
     AWAITED,
     FORMER,
@@ -53,13 +57,16 @@ from headwater.state.values import copy_value, pack
 def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     """See ``Session.restore``; the caller has the session's turn."""
     agent_id, before = session.agent_id, session.version
-    document = _restored_state(session, target.agent.document)
+    was_deleted = not session._document["session_id"]
+    document = _restored_state(session, target)
     if pack(session._document) == pack(document):
         return Restored(agent_id=agent_id, version=before, before=before, target=target)
     details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
     label = f"before version {target.version} was restored"
     kept, _ = session._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
     size_bytes = session._write_restore(document)
+    if was_deleted:
+        _derive_routes(session, document)
     try_owed_reports(session._context, agent_id, document, session.version)
     return Restored(
         agent_id=agent_id,
@@ -71,8 +78,40 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     )
 
 
-def _restored_state(session: Session, past: Document) -> Document:
-    context, agent_id = session._context, session.agent_id
+def complete_undo(context: Context, found: Recovered, undo: UndoNote) -> None:
+    """Continue the undoing of a deletion, unless the agent has been written since."""
+    if not found.head.exists or found.version != undo.version:
+        return
+    with suppress(PointNotFound, AgentNotFound):  # erased, or no longer kept
+        target = at(context.recovery, found.agent_id, undo.target)
+        timeout_s = CLAIM_TIMEOUT.total_seconds() / 3 + found.head.lease_ms / 500
+        session = own(context, same_session(target), "wait", timeout_s, found.version)
+        with releasing(session):
+            if session.version == undo.version:
+                session._restore_to(PastState(recovered=target), reason="its caller had ended")
+
+
+def _derive_routes(session: Session, document: Document) -> None:
+    """Those of an agent whose deletion was undone. The compactor writes them, too."""
+    deleted = after_deletion(NO_LIFE, session.version, session.epoch, 0)
+    life = after_restore(deleted, [(SET, ("tool_contexts",), document["tool_contexts"])])
+    records = derived_routes(session.agent_id, life, session.epoch)
+    with suppress(HeadwaterError):
+        session._context.directory.write(session.agent_id, {k: r for k, r in records.items() if r})
+
+
+def _check_same_life(agent_id: str, version: int, past: Document, present: Document) -> None:
+    """Refuse a mix of two agents: the state of one with the kind or the relatives of the other."""
+    starts = start_of(past), start_of(present)
+    if starts[0] not in (None, starts[1]) and starts[1] is not None:
+        raise PointNotFound(
+            f"agent {agent_id!r}: version {version} is that of an earlier agent with this id, "
+            "which was deleted; fork it to another id instead"
+        )
+
+
+def _restored_state(session: Session, target: Recovered) -> Document:
+    context, agent_id, past = session._context, session.agent_id, target.agent.document
     present: Document = session._document
     if pack(present) == pack(past):
         return present
@@ -80,9 +119,15 @@ def _restored_state(session: Session, past: Document) -> Document:
         last = last_state(context.recovery, agent_id, session.version)
         is_same_life = last is not None and start_of(last.agent.document) == start_of(past)
         present = last.agent.document if last and is_same_life else past
+        if any(belongings_of(agent_id, present)):
+            if last is not None and any(belongings_of(agent_id, last.agent.document)):
+                _check_same_life(agent_id, target.version, past, last.agent.document)
+            undo = UndoNote(version=session.version, target=target.version)
+            context.directory.write(agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
         _restore_belongings(session, present)
         if labels := thread_labels(agent_id, past):
             context.directory.set_labels(agent_id, labels)
+    _check_same_life(agent_id, target.version, past, present)
     document: Document = copy_value(past)
     restore_ledger(document, present)
     restore_runtime(document, present)

@@ -9,6 +9,7 @@ from headwater.agent.claim import Claimant
 from headwater.agent.owning import releasing
 from headwater.agent.steps import complete_step
 from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.restoring import complete_undo
 from headwater.client.sync import Client
 from headwater.errors import AgentOwned, Conflict, Unprovable
 from headwater.fleet.deriving import RecordedRoutes
@@ -59,6 +60,10 @@ def settle_life(
         return
     life = with_runtime(life, runtime_of(found.agent.document))
     life = life if head.owned else after_release(life)
+    if Duty.UNDO in life.owed and life.undo is not None and found.version == life.undo.version:
+        complete_undo(client._context, found, life.undo)
+        if recovery.look(agent_id).version != found.version:
+            return
     how = next((each for each in reversed(DELETIONS) if each in life.owed), None)
     if how is not None and client._deleter.complete(found, how, life):
         return

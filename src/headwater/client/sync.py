@@ -669,17 +669,17 @@ class Client:
         # Before the claim, which would create an agent that does not exist.
         past = travel(self._recovery, check_agent_id(agent_id), moment)
         with releasing(self._own(agent_id, session, timeout)) as opened:
-            if opened.version > past.recovered.version:  # it may have been erased meanwhile
-                indexed = self._recovery.lookup(opened._partition, opened._key)
-                try:
+            try:
+                if opened.version > past.recovered.version:  # it may have been erased meanwhile
+                    indexed = self._recovery.lookup(opened._partition, opened._key)
                     self._recovery.deletions.check_readable(
                         opened.agent_id, past.recovered.version, indexed
                     )
-                except PointNotFound:
-                    if not opened._document["session_id"]:  # the claim has revived it
-                        opened.delete()
-                    raise
-            return opened._restore_to(past, reason=reason)
+                return opened._restore_to(past, reason=reason)
+            except PointNotFound:
+                if not opened._document["session_id"]:  # the claim has revived it
+                    opened.delete()
+                raise
 
     def before_restore(self, agent_id: IdLike) -> Checkpoint:
         """The checkpoint of the state before an agent's last restore; :class:`PointNotFound` if

@@ -44,6 +44,8 @@ class Duty(StrEnum):
     """Whatever the state says: after a RESTORE."""
     INBOX = "inbox"
     """The inbox of a deleted agent exists."""
+    UNDO = "undo"
+    """A deletion is being undone."""
     DELETE = "delete"
     EXPIRE = "expire"
     ERASE = "erase"
@@ -75,6 +77,15 @@ class DeletionNote(msgspec.Struct, frozen=True, kw_only=True):
     how: str
 
 
+class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
+    """Undoes a deletion, with the agent's belongings, by restoring the version ``target``, if the
+    agent is still at ``version``.
+    """
+
+    version: int
+    target: int
+
+
 class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An act outside of the chain. ``at`` is in ms since 1970. A note that ``is_imported`` from
     ``routes`` yields to those with a later time.
@@ -84,6 +95,7 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: StatusNote | None = None
     labels: dict[str, str] | None = None
     deletion: DeletionNote | None = None
+    undo: UndoNote | None = None
     is_imported: bool = False
 
 
@@ -112,6 +124,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     labels_at: int = 0
     owed: tuple[str, ...] = ()
     deletion_epoch: int = 0
+    undo: UndoNote | None = None
     revision: int = 0
 
     def owing(self, duty: str) -> LifeEntry:
@@ -169,6 +182,8 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         life = replace(life, status_at=max(life.status_at, note.at))
         if note.is_imported and not life.has_start:
             life = life.owing(Duty.REVIEW)
+    if note.undo is not None and head.exists and note.undo.version == head.version:
+        life = replace(life.owing(Duty.UNDO), undo=note.undo)
     deletion = note.deletion
     if deletion is not None and (deletion.version, deletion.epoch) == (head.version, head.epoch):
         is_valid = head.exists and deletion.how in DELETIONS
@@ -227,7 +242,7 @@ def after_restore(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
     """The entry after a RESTORE. An agent whose deletion it undoes waits for a start, unless its
     parent waits for it.
     """
-    restored = after_patch(life, ops).owing(Duty.REVIEW)
+    restored = after_patch(replace(life, undo=None), ops).without(Duty.UNDO).owing(Duty.REVIEW)
     is_undone = restored.kind and not life.kind and life.born_version and not restored.is_child
     return replace(restored, status=_STOPPED) if is_undone else restored
 

@@ -31,6 +31,7 @@ _LONGEST_BACK_OFF_S = 60.0
 _LONGEST_YIELD_S = 5.0
 _LONGEST_ERROR = 200
 _MISSED_START_S = 1.0
+_FENCING_S = 0.05
 _LONGEST_TIMER_S = 600.0
 """Due times are of the wall clock, which may be set; timers are not."""
 _MOST_TERMINAL_STEPS = 3
@@ -163,6 +164,7 @@ class AgentSlot:
         "held",
         "kind",
         "last_error",
+        "lease_holds",
         "next_claim_s",
         "next_step_s",
         "noted",
@@ -193,6 +195,7 @@ class AgentSlot:
         """Its route's next status, if the agent is to be released as soon as that is possible."""
         self.noted: RouteStatus | None = None
         """The status that the agent's log has for its kind, as far as this node knows."""
+        self.lease_holds: Callable[[], bool] = lambda: True
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
         self.waiting = False
@@ -313,6 +316,8 @@ class AgentSlot:
             now_s = self._clock()
             if (wait_s := self._due_s() - now_s) > 0:
                 return wait_s
+            if not self.lease_holds():  # after a suspension, the watchdog may not have run yet
+                return _FENCING_S
             self.backing_off = False
             self.step_started_s = now_s
             self.step_started_at = wall_ms()

@@ -69,6 +69,10 @@ class LeaseGuard:
         """Time until the lease expires; negative after that."""
         return self._lease.clock.term.until_s - self._lease.clock.now()
 
+    def holds(self) -> bool:
+        """Whether the lease holds under which the node runs its agents."""
+        return self._generation is None or self._lease.holds(self._generation)
+
     def check(self) -> None:
         """Fence the node if its lease has expired, or resume it."""
         term = self._lease.clock.term

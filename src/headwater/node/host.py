@@ -110,6 +110,7 @@ class AgentHost:
         self.replicas: Callable[[Iterable[str]], Mapping[str, Recovered]] = lambda _: {}
         self.on_lost: Callable[[AgentSlot], None] = lambda _: None
         self.on_stolen: Callable[[str, int], None] = lambda *_: None
+        self.lease_holds: Callable[[], bool] = lambda: True
         self.strained: Callable[[], bool] = lambda: False
         self.routes = RouteChecks(client, self.kinds_by_name, tasks)
         self._heartbeats = heartbeats
@@ -188,7 +189,7 @@ class AgentHost:
                     continue
                 slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind)
                 slot.step_interval_s = self.step_interval_s
-                slot.held = int(routed_first)
+                slot.held, slot.lease_holds = int(routed_first), self.lease_holds
                 slot.set_mode(
                     paused=agent_id in paused,
                     read_only=self.read_only,

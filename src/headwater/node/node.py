@@ -135,6 +135,7 @@ class Node:
         self.fleet.on_outdated = self.host.publish_route
         self.fleet.on_derived = self.host.follow_route
         self.fleet.on_late = self.host.check_route
+        self.host.lease_holds = self.guard.holds
         self.host.strained = lambda: self.lease.strained
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
         self.meter = ResourceMeter(settings.data_dir)

@@ -2,7 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import pytest
@@ -218,6 +218,40 @@ def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
             tx.change("paid").spawn("root/1", kind="Nobody", task="new")
         assert hw.get("root/1").state.task == "new"
         assert [hw.inbox(name) for name in ("root", "paid", "root/1")] == [[]] * 3
+
+
+def test_the_undoing_of_a_deletion_is_completed_without_its_caller(hw):
+    with hw.agent("undone") as agent, agent.change() as state:
+        state.status = "open"
+        state.spawn("undone/1", kind=Echo)
+    version = hw.get("undone").version
+    hw.delete("undone")
+    with dying_at("life.after_note"):
+        hw.restore("undone", version)
+    soon(lambda: hw.get("undone").state.status == "open", "it is back")
+    hw.send("undone/1", "bye")
+    soon(lambda: reports(hw, "undone") == [("undone/1", ["bye"])], "so is its child")
+
+
+def test_an_earlier_life_is_not_mixed_with_a_later_one(hw):
+    def live(task):
+        hw.start("mixed", kind="Nobody", task=task)
+        with hw.agent("mixed") as agent, agent.change() as state:
+            state.spawn("mixed/1", kind="Nobody", task=task)
+        return hw.get("mixed").version, hw.get("mixed/1").version
+
+    parent, child = live("alice")
+    hw.delete("mixed")
+    live("bob")
+    for _ in ("beside its successor", "after that was deleted, too"):
+        with pytest.raises(headwater.PointNotFound, match="an earlier agent with this id"):
+            hw.restore("mixed", parent)
+        with suppress(AgentNotFound):
+            hw.delete("mixed")
+    assert not {"mixed", "mixed/1"} & set(hw.agents())
+    hw.restore("mixed/1", child)
+    live("carol")
+    assert ["exists already" in each.payload["error"] for each in hw.inbox("mixed")] == [True]
 
 
 @pytest.mark.long

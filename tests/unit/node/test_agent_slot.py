@@ -224,3 +224,11 @@ def test_suspension_of_the_process_extends_deadlines(slot: AgentSlot, clock: Man
     slot.extend_deadline(4)
     assert not slot.is_overdue(clock.now_s)
     assert slot.end_step(run, 0.0) == 4
+
+
+def test_no_step_begins_between_the_end_of_the_lease_and_the_fencing(slot):
+    slot.start_run(run := AgentRun(FakeSession(), Worker, None))
+    slot.lease_holds = lambda: False
+    assert slot.begin_step(run) > 0 and not slot.stepping
+    slot.lease_holds = lambda: True
+    assert slot.begin_step(run) == 0
