@@ -138,14 +138,24 @@ class Caller:
             act for name, some in acts.items() if world.scenario.has(name) for act in some
         ]
 
+        self._deletions = [act for act in self._acts if act in (self.delete, self.erase)]
+
     def run(self):
+        self.world.busy.add(self.name)
         while not self.world.closing:
             with self._trying(), headwater.connect(self.world.config(self.name)) as self.hw:
                 while not self.world.closing:
                     with self._trying():
-                        self.rng.choice(self._acts)(self.rng.choice(self.world.roots))
-                    kernel.sim.sleep(self.rng.choice([0.01, 0.1, 0.5, 1.0]) * kernel.sim.rnd())
-        self.world.jobs.pop(self.name, None)
+                        self.turn(self.rng.choice(self.world.roots))
+        self.world.busy.discard(self.name)
+
+    def turn(self, root):
+        """The last calls of a run are often deletions, so that no later life hides their remains."""
+        is_last = kernel.sim.now > kernel.START_S + self.world.scenario.length_s - 1
+        try:
+            self.rng.choice((is_last and self._deletions) or self._acts)(root)
+        finally:
+            kernel.sim.sleep(self.rng.choice([0.01, 0.1, 0.5, 1.0]) * kernel.sim.rnd())
 
     @contextmanager
     def _trying(self):
@@ -240,7 +250,7 @@ class Caller:
         self._use_again(root)
 
     def _use_again(self, root):
-        if self.rng.random() < 0.4:
+        if self.rng.random() < 0.4 and not self.world.closing:
             self.start(root)
 
     def label(self, root):
@@ -262,3 +272,22 @@ class Caller:
                     session.restore(number)
         if self.rng.random() < 0.5:
             self.start(root)
+
+
+class Rival(Caller):
+    """While another process is suspended within an act, ends the life that the act is about."""
+
+    def turn(self, root):
+        faults = self.world.faults
+        if faults.overtaken is None:
+            kernel.sim.sleep(0.1)
+            return
+        try:
+            if self.rng.random() < 0.4:
+                kernel.sim.sleep(2.5)  # the reconciler comes first
+            endings = self._deletions + [self.stop] * (self.stop in self._acts)
+            self.rng.choice(endings or self._acts)(root)
+            for _ in range(self.rng.randrange(3)):
+                self.rng.choice(self._acts)(root)
+        finally:
+            faults.resume_overtaken()

@@ -18,7 +18,7 @@ LONGEST_S = 60.0
 SPLIT_S = (5.0, 40.0)
 """From too short to be noticed to long enough for agents to move."""
 WITHIN_ACTS = (
-    "start.", "spawn.before", "spawn.after", "life.", "delete.", "inbox.",
+    "start.", "spawn.before", "spawn.after", "report.", "life.", "delete.", "inbox.",
     "transaction.after_commit",
     "session.before_claim", "session.after_claim", "session.before_inbox_deleted",
 )  # fmt: skip
@@ -34,6 +34,8 @@ class Faults:
         self.release = 0
         """That of the agents' code on nodes that start now."""
         self.tiers = tiers.TierOutages(self.sim)
+        self.overtaken: kernel.Process | None = None
+        """A process that is suspended within an act, until the rival has had its turn."""
         self._stopped = False
         self._doomed: dict[kernel.Process, int] = {}
         """Crash points that a process survives before it dies at one."""
@@ -98,6 +100,8 @@ class Faults:
 
     def _interrupt_act(self, proc: kernel.Process, name: str) -> None:
         """Between two writes of one act: die, or be suspended until the id has another life."""
+        if proc.name not in self.world.jobs:
+            return
         share = 0.01 if name.startswith(("session.", "inbox.")) else 0.04
         share = 0.3 if name.startswith(self._favourite) else share
         # No later call of a run completes its last acts by chance.
@@ -107,10 +111,20 @@ class Faults:
             self._doomed[proc] = 0
         elif self.scenario.has("pauses") and self.sim.rnd() < share:
             self.count += 1
-            seconds = self.sim.rng.uniform(0.1, 7)
+            is_overtaken = self.overtaken is None and self.sim.rnd() < 0.6
+            self.overtaken = proc if is_overtaken else self.overtaken
+            seconds = 15 if is_overtaken else self.sim.rng.uniform(0.1, 5)
             self.world.say(proc.name, f"FAULT: suspended at {name} for {seconds:.3f} s")
             self.sim.pause(proc, seconds)
             self.sim.sleep(0)
+
+    def resume_overtaken(self) -> None:
+        """The rival has had its turn."""
+        proc, self.overtaken = self.overtaken, None
+        if proc is not None and proc.paused_until > self.sim.now:
+            self.world.say(proc.name, "continues")
+            proc.paused_until = self.sim.now
+            self.sim.after(0.0, self.sim.resume, proc)
 
     def _strike(self) -> None:
         if self._stopped:

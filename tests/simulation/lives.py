@@ -56,6 +56,8 @@ class LivesWorld(World):
         super().__init__(scenario)
         self.roots = ["a", "b"][: scenario.agents]
         self.model = Biographies(scenario.partitions)
+        self.busy: set[str] = set()
+        """The callers that may be within a call, or are about to be replaced."""
         self._prefix = "headwater."
         callers.LoopBoss.world = self
         headwater.node.reclaim.ORPHANED_AFTER_S = 5.0  # idle time costs as much as any
@@ -88,6 +90,8 @@ class LivesWorld(World):
         self._start_services(self.scenario.compactors, nodes=self.sim.rng.choice([1, 1, 2]))
         for _ in range(self.scenario.clients):
             self.start("client", lambda world, name: callers.Caller(world, name).run())
+        if self.scenario.has("pauses"):
+            self.sim.process("client-rival", lambda: callers.Rival(self, "client-rival").run())
         if self.scenario.has("backup"):
             self.start("backup", services.run_backup)
             moment_s = self.scenario.length_s * (0.2 + 0.8 * self.sim.rnd())
@@ -106,7 +110,7 @@ class LivesWorld(World):
         self.faults.stop()
         self.closing = True
         self.say("judge", "all faults have ended")
-        self._await(lambda: (f"{n} does not end" for n in self.jobs if n.startswith("client")), 0)
+        self._await(lambda: (f"{n} does not end" for n in sorted(self.busy)), 0)
         self.model.check()
         with headwater.connect(self.config("judge")) as hw:
             self._await(partial(self._unsettled, hw, is_exact=True))

@@ -485,7 +485,7 @@ _OF_LIVES = (
     Mutation(
         name="route-names-an-id",
         module="headwater.node.host",
-        replace={"elif not (again or explicit) and (": "elif False and ("},
+        replace={"not (again or explicit)\n": "False\n"},
         seeds=30,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
@@ -505,7 +505,7 @@ _OF_LIVES = (
             )
         },
         seeds=30,
-        only=("lives", "erasures", "crashes", "pauses"),
+        only=("lives", "erasures", "labels", "crashes", "pauses"),
     ),
     # Compaction keeps a late route of an older epoch.
     Mutation(

@@ -68,6 +68,8 @@ LIVES: Mapping[str, float] = {
     "restores": 0.3,  # of parents, also of deleted ones
     "backup": 0.25,  # of a random moment; it is restored, and its agents have to finish
     "leases": 0.2,
+    "pauses": 0.4,  # besides the share of all seeds: these two faults strike within acts
+    "crashes": 0.3,
     "routes": 0.25,  # a fault: this topic is deleted
 }
 """The activities of a run of lives, which has no others."""

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from headwater.agent.context import Context
+from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, HeadwaterError, TooLarge, Unprovable
 from headwater.log.inboxes import has_key, inbox_id
 from headwater.recovery import Recovered
@@ -38,6 +39,7 @@ class Report(NamedTuple):
         """Send it to the life that had ``parent_version``, or to the one that continues it after an
         undone deletion. Without a version, that is the present one.
         """
+        crash_point("report.before_send")
         if parent_version is not None and self.send(context, 0, parent_version):
             return
         try:
