@@ -258,7 +258,10 @@ class Biographies:
                     c.agent_id != life.agent_id or c.may_reach(life) or life.is_restored
                     for c in calls
                 )
-                if report["error"] and not (is_asked and report["error"] == "it was deleted"):
+                others = self.lives.get(report["agent_id"], ())
+                is_taken = any(each.is_restored and each.token != life.token for each in others)
+                causes = ["it was deleted"] * is_asked + ["exists already"] * is_taken
+                if report["error"] and not any(each in report["error"] for each in causes):
                     yield f"{life} has the report {report}"
 
     def takers(self):

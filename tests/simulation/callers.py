@@ -235,13 +235,15 @@ class Caller:
             self.hw.stop(root, timeout=10)
 
     def delete(self, root):
-        name = self._relative(root)
-        if name == root and self.rng.random() < 0.8:
+        self._delete(self._relative(root))
+        self._use_again(root)
+
+    def _delete(self, name):
+        if name in self.world.roots and self.rng.random() < 0.8:
             with suppress(AgentNotFound):
-                self.stop(root)
+                self.stop(name)
         with self.world.call("delete", name), suppress(AgentNotFound):
             self.hw.delete(name, timeout=WAIT_S)
-        self._use_again(root)
 
     def erase(self, root):
         name = self._relative(root)
@@ -260,6 +262,8 @@ class Caller:
 
     def restore(self, root):
         """To a version of the present life; or of the last one, which undoes its deletion."""
+        if self._deletions and self.rng.random() < 0.3:
+            self._delete(root)
         with suppress(AgentNotFound):
             self.stop(root)
         with self.world.call("restore", root), self.hw.agent(root, timeout=WAIT_S) as session:

@@ -18,7 +18,7 @@ LONGEST_S = 60.0
 SPLIT_S = (5.0, 40.0)
 """From too short to be noticed to long enough for agents to move."""
 WITHIN_ACTS = (
-    "start.", "spawn.before", "spawn.after", "report.", "life.", "delete.", "inbox.",
+    "start.", "spawn.before", "spawn.after", "report.", "life.", "delete.", "undelete.", "inbox.",
     "transaction.after_commit",
     "session.before_claim", "session.after_claim", "session.before_inbox_deleted",
 )  # fmt: skip

@@ -144,7 +144,10 @@ class LivesWorld(World):
         restore(archive, self.config("judge"), plan)
         self.say("judge", f"has restored the backup {copy!r}")
         with headwater.connect(self.config("judge")) as hw:
-            for problem in _impossible(self._look(hw)):
+            agents = self._look(hw)
+            # While a deletion is undone, belongings are there before their owner.
+            orphans = () if self.scenario.has("restores") else _orphans(agents)
+            for problem in (*_impossible(agents), *orphans):
                 raise BrokenPromise(f"the restored cluster never was: {problem}")
             self._start_services(1, nodes=1)
             self._await(partial(self._unsettled, hw, is_exact=copy == "all"))
@@ -180,6 +183,7 @@ class LivesWorld(World):
         if not self._prefix.startswith(RESTORED):
             yield from self.model.leftovers(is_disturbed=self.faults.count or self.scenario.delays)
         agents = self._look(hw)
+        self.model.read()
         yield from _impossible(agents)
         yield from _incomplete(agents)
         for routes, labels in self._routes():
@@ -219,11 +223,11 @@ class LivesWorld(World):
         if outcome_of(found.document) is not None:
             allowed = {"DONE"}
         elif is_exact:
-            allowed = self.model.statuses(self.model.present(name))
+            life = self.model.present(name)
+            allowed = self.model.statuses(life) if life else set()  # it was deleted just now
         else:
-            allowed = {s for life in self.model.lives[name] for s in self.model.statuses(life)}
             stops = self.model.calls_of(name, "stop", "erase", "restore")
-            allowed |= {"RUNNING", "STOPPED", "DONE"} if stops else {"RUNNING"}
+            allowed = {"RUNNING", "STOPPED", "DONE"} if stops else {"RUNNING"}
         if route.kind != start.kind or route.status.value not in allowed:
             yield f"{name} is a {start.kind} and {' or '.join(sorted(allowed))}, but has {route}"
         elif route.needs_node and (found.unread or not (found.is_owned and route.node_id)):
@@ -274,17 +278,22 @@ def _impossible(agents) -> Iterator[str]:
     for name, found in agents.items():
         unread = found.unread.get("children", ())
         yield from (f"{name}: {each}" for each in wrong_reports(found.document, unread))
-        if (owner := name.rpartition("/")[0]) and (token := token_of(found.document)):
-            above = agents[owner].document if owner in agents else new_document()
-            listed = children_of(above) | attached_to(owner, above)
-            if name not in listed or token_of(above) != token:
-                yield f"{name} of {token} exists without the agent that it belongs to"
         for child, report in found.reported.items():
             if report["value"] and child in agents and outcome_of(agents[child].document) is None:
                 yield f"{name} has the report of {child}, which has not finished"
 
 
+def _orphans(agents) -> Iterator[str]:
+    for name, found in agents.items():
+        if (owner := name.rpartition("/")[0]) and (token := token_of(found.document)):
+            above = agents[owner].document if owner in agents else new_document()
+            listed = children_of(above) | attached_to(owner, above)
+            if name not in listed or token_of(above) != token:
+                yield f"{name} of {token} exists without the agent that it belongs to"
+
+
 def _incomplete(agents) -> Iterator[str]:
+    yield from _orphans(agents)
     for name, found in agents.items():
         for child in children_of(found.document).keys() - found.reported.keys():
             if child not in agents:

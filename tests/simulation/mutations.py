@@ -540,6 +540,13 @@ _OF_LIVES = (
         seeds=30,
         only=("lives", "restores", "deletions"),
     ),
+    Mutation(
+        name="undoing-left-to-caller",
+        module="headwater.client.settling",
+        replace={"if life.undone and": "if False and"},
+        seeds=30,
+        only=("lives", "restores", "deletions", "attachments", "crashes"),
+    ),
 )
 """The causes for which the log decides a life (decision 0071)."""
 

@@ -65,7 +65,7 @@ LIVES: Mapping[str, float] = {
     "attachments": 0.3,  # as a graph's pages
     "stops": 0.4,
     "labels": 0.4,
-    "restores": 0.3,  # of parents, also of deleted ones
+    "restores": 0.35,  # of parents, also of deleted ones
     "backup": 0.25,  # of a random moment; it is restored, and its agents have to finish
     "leases": 0.2,
     "pauses": 0.4,  # besides the share of all seeds: these two faults strike within acts
