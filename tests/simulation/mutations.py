@@ -543,7 +543,7 @@ _OF_LIVES = (
     Mutation(
         name="undoing-left-to-caller",
         module="headwater.client.settling",
-        replace={"if life.undone and": "if False and"},
+        replace={"if Duty.UNDO in life.owed and": "if False and"},
         seeds=30,
         only=("lives", "restores", "deletions", "attachments", "crashes"),
     ),

@@ -19,6 +19,7 @@ from headwater.agent.session import Session
 from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.client.reporting import inbox_of, send_owed_reports, try_owed_reports
 from headwater.clock import wall_ms
+from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, HeadwaterError, PointNotFound, Unprovable
 from headwater.fleet.deriving import derived_routes
 from headwater.log.deletions import WITH_OWNER
@@ -162,6 +163,7 @@ def _restore_belongings(owner: Session, document: Document) -> None:
         with releasing(own(context, who, "wait", timeout_s, deleted.version)) as session:
             if session.version == deleted.version:
                 session._restore_to(PastState(recovered=last), reason="with its owner")
+        crash_point("undelete.after_belonging")
 
 
 def _keep_own_report(
