@@ -1,6 +1,7 @@
 """A restore, an undone deletion and a repair leave a parent one report of each child."""
 
 import uuid
+from contextlib import suppress
 
 import pytest
 
@@ -201,6 +202,34 @@ def test_a_family_finishes_on_a_node_after_its_deletion_was_undone(headwater_kaf
         hw.start("chat", kind=Chat)
         hw.send("chat/echo", "bye")
         assert [each["value"] for each in hw.result("chat", timeout=60)] == [["bye"]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_overtaken_undoing_of_a_deletion_is_taken_back(hw, config, monkeypatch, is_deleted):
+    def fail(*_):
+        raise Unavailable("interrupted")
+
+    def tasks():
+        names = [name for name in hw.agents() if name.startswith(family.id)]
+        with suppress(AgentNotFound):
+            return {name: hw.get(name).state.task for name in names}
+
+    family = Family(hw)
+    hw.delete(family.id)
+    with monkeypatch.context() as patched, pytest.raises(Unavailable):
+        patched.setattr("headwater.client.restoring.crash_point", fail)
+        hw.restore(family.id, family.spawned)
+    assert family.a in tasks()
+    if is_deleted:
+        hw.delete(family.id)
+    else:
+        with hw.agent(family.id) as agent, agent.change() as state:
+            state.spawn(family.a, kind="Child", task="new")
+    expected = {} if is_deleted else {family.id: None, family.a: "new"}
+    with compacting(config):
+        eventually(lambda: tasks() == expected, 60, "the children are deleted again", 0.2)
+    assert is_deleted or hw.inbox(family.id) == []
 
 
 @pytest.mark.long

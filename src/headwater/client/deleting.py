@@ -32,8 +32,9 @@ from headwater.recovery import Recovered
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.travel import last_state
 from headwater.state.belongings import PAGE_PREFIX, Belonging, Relation, belongings_of
-from headwater.state.life import AgentOutcome, StartRecord, parent_of
+from headwater.state.life import SPAWNED, AgentOutcome, StartRecord, parent_of
 from headwater.state.model import Document, new_document
+from headwater.state.runtime import runtime_of
 from headwater.state.spawns import spawns_of
 
 _COMPLETION_TIMEOUT = timedelta(seconds=10)
@@ -91,6 +92,11 @@ class AgentDeleter:
         ):
             deletion.finish(deletion.resume(found, stops=head.epoch != life.deletion_epoch))
         return not is_past
+
+    def delete_returned(self, found: Recovered, version: int) -> None:
+        """Take back the undoing of the deletion at ``version``, which a write has overtaken."""
+        with _FamilyDeletion(self._context(), Duty.DELETE, _COMPLETION_TIMEOUT) as deletion:
+            deletion.delete_returned(found, version)
 
 
 class _FamilyDeletion(ExitStack):
@@ -201,6 +207,40 @@ class _FamilyDeletion(ExitStack):
         if not found.head.exists:
             return self._deleted_before(found, None)
         return self.owned(self._own(found, stops=stops), None)
+
+    def delete_returned(self, present: Recovered, version: int) -> None:
+        """Delete what was deleted with an agent at ``version``, and has returned without it. What
+        has not returned gets another DELETE, against which a stalled restore loses.
+        """
+        agent_id, document = present.agent_id, present.agent.document
+        listed = {each.agent_id for each in belongings_of(agent_id, document, kept=True)}
+        seen = {agent_id, *(listed - spawns_of(document).keys())}
+        last = last_state(self._context.recovery, agent_id, version)
+        owners = [] if last is None else [last]
+        for owner in owners:
+            for each in belongings_of(owner.agent_id, owner.agent.document):
+                if each.agent_id not in seen and (past := self._delete_again(each, owner.version)):
+                    owners.append(past)
+                seen.add(each.agent_id)
+
+    def _delete_again(self, belonging: Belonging, owner_version: int) -> Recovered | None:
+        """Returns its last state, if it belonged to the life that had ``owner_version``."""
+        while (found := self._look(belonging)).head.deleted:
+            if found.head.request_id != WITH_OWNER or self._append_deletion(found, erase=False):
+                break
+        last: Recovered | None = found
+        if not (has_state := found.agent.document["session_id"]):
+            last = last_state(self._context.recovery, found.agent_id, found.version)
+        is_child = has_state and belonging.relation is Relation.CHILD
+        if last is None or not (is_child or found.head.request_id == WITH_OWNER):
+            return None
+        document = last.agent.document
+        if runtime_of(document).get(SPAWNED, 0) > owner_version or not belonging.includes(document):
+            return None
+        if found.head.exists:
+            with suppress(AgentNotFound):
+                self.finish(self.stop(found.agent_id, belonging))
+        return last
 
     def owned(
         self, session: Session, belonging: Belonging | None, *, has_turn: bool = False

@@ -35,7 +35,9 @@ from headwater.fleet.deriving import FAILED_REASON, route_without_node
 from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
+from headwater.log.lives import Duty
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import Message
 from headwater.state.life import (
@@ -93,6 +95,10 @@ class AgentLives:
         present = None if created else present_route(route, document)
         kind = present.kind if present else (first or start).kind
         if start.parent is not None and not (created or self._is_child(start.parent, document)):
+            if parent_version is not None:  # raises if this call is the one that is late
+                parent_version(context.recovery.look(agent_id))
+            if Duty.UNDO in noted_life(context.recovery, start.parent).owed:
+                raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
             raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
         # A node writes the present name of a renamed kind into the route.
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):

@@ -60,7 +60,9 @@ def settle_life(
         return
     life = with_runtime(life, runtime_of(found.agent.document))
     life = life if head.owned else after_release(life)
-    if Duty.UNDO in life.owed and life.undo is not None and found.version == life.undo.version:
+    if Duty.UNDO in life.owed and life.undo is not None:
+        if found.version > life.undo.version:
+            client._deleter.delete_returned(found, life.undo.version)
         complete_undo(client._context, found, life.undo)
         if recovery.look(agent_id).version != found.version:
             return

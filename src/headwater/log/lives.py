@@ -79,7 +79,7 @@ class DeletionNote(msgspec.Struct, frozen=True, kw_only=True):
 
 class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
     """Undoes a deletion, with the agent's belongings, by restoring the version ``target``, if the
-    agent is still at ``version``.
+    agent is still at ``version``. If not, the belongings that have returned are deleted again.
     """
 
     version: int
@@ -182,7 +182,7 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         life = replace(life, status_at=max(life.status_at, note.at))
         if note.is_imported and not life.has_start:
             life = life.owing(Duty.REVIEW)
-    if note.undo is not None and head.exists and note.undo.version == head.version:
+    if note.undo is not None and note.undo.version >= (life.undo or note.undo).version:
         life = replace(life.owing(Duty.UNDO), undo=note.undo)
     deletion = note.deletion
     if deletion is not None and (deletion.version, deletion.epoch) == (head.version, head.epoch):
@@ -215,7 +215,8 @@ def after_deletion(
         born_epoch=epoch,
         status_at=max(at, life.status_at),
         labels_at=max(at, life.labels_at),
-        owed=(Duty.ERASE,) * is_owed,
+        owed=(Duty.ERASE,) * is_owed + (Duty.UNDO,) * (Duty.UNDO in life.owed),
+        undo=life.undo if Duty.UNDO in life.owed else None,
         deletion_epoch=life.deletion_epoch * is_owed,
         revision=life.revision + 1,
     )
