@@ -150,7 +150,7 @@ class Caller:
         self.world.busy.discard(self.name)
 
     def turn(self, root):
-        """The last calls of a run are often deletions, so that no later life hides their remains."""
+        """The last calls are often deletions, so that no later life hides their remains."""
         is_last = kernel.sim.now > kernel.START_S + self.world.scenario.length_s - 1
         try:
             self.rng.choice((is_last and self._deletions) or self._acts)(root)

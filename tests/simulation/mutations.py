@@ -500,8 +500,8 @@ _OF_LIVES = (
         name="route-outlives-agent",
         module="headwater.client.settling",
         replace={
-            "    directory.write(agent_id, recorded.corrections(life, head))\n": (
-                "    directory.write(agent_id, recorded.corrections(life, head) if life.kind else {})\n"
+            "(agent_id, recorded.corrections(life, head))": (
+                "(agent_id, recorded.corrections(life, head) if life.kind else {})"
             )
         },
         seeds=30,
@@ -534,9 +534,7 @@ _OF_LIVES = (
     Mutation(
         name="undone-deletion-repeats-work",
         module="headwater.client.restoring",
-        replace={
-            "        present = last.agent.document if last and is_same_life else past\n": "        present = past\n"
-        },
+        replace={"present = last.agent.document if last and is_same_life else": "present ="},
         seeds=30,
         only=("lives", "restores", "deletions"),
     ),
