@@ -466,6 +466,13 @@ _OF_LIVES = (
         seeds=30,
         only=("lives", "stops", "routes"),
     ),
+    Mutation(
+        name="stop-undone-by-route",
+        module="headwater.node.routing",
+        replace={"return is_halted and life.epoch >= route.epoch": "return False"},
+        seeds=30,
+        only=("lives", "stops", "routes", "pauses"),
+    ),
     # Several callers complete it, unfenced.
     Mutation(
         name="spawn-repeated",
