@@ -33,7 +33,11 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("--without", metavar="FAULTS", help="leave these out of the random choice")
     parser.add_argument("--lives", action="store_true", help="only short runs of agents' lives")
-    parser.add_argument("--focus", metavar="TOPIC", help="the topic that loses its leaders")
+    parser.add_argument(
+        "--focus",
+        metavar="TOPIC",
+        help="the topic that loses its leaders; or a crash point of lives",
+    )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="runs at a time")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a failure")
     parser.add_argument("--verbose", action="store_true", help="tell the story of each seed")

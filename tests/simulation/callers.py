@@ -150,10 +150,13 @@ class Caller:
         self.world.busy.discard(self.name)
 
     def turn(self, root):
-        """The last calls are often deletions, so that no later life hides their remains."""
-        is_last = kernel.sim.now > kernel.START_S + self.world.scenario.length_s - 1
+        """Half of the runs end with a deletion, so that no later call hides its remains."""
+        scenario, acts = self.world.scenario, self._acts
+        is_last = kernel.sim.now > kernel.START_S + scenario.length_s - 1.5
+        if is_last and self._deletions and scenario.seed % 2:
+            self.world.closing, acts = True, self._deletions
         try:
-            self.rng.choice((is_last and self._deletions) or self._acts)(root)
+            self.rng.choice(acts)(root)
         finally:
             kernel.sim.sleep(self.rng.choice([0.01, 0.1, 0.5, 1.0]) * kernel.sim.rnd())
 

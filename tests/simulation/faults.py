@@ -39,7 +39,8 @@ class Faults:
         self._stopped = False
         self._doomed: dict[kernel.Process, int] = {}
         """Crash points that a process survives before it dies at one."""
-        self._favourite = random.Random(scenario.seed).choice(WITHIN_ACTS)
+        favourite = random.Random(scenario.seed).choice(WITHIN_ACTS)
+        self._favourite = scenario.focus if scenario.focus in WITHIN_ACTS else favourite
         acts = {
             "pauses": self._pause, "kills": self._kill, "crashes": self._crash, "cuts": self._cut,
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,

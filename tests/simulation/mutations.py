@@ -451,6 +451,7 @@ _OF_LIVES = (
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=30,
         only=("lives", "erasures", "crashes"),
+        focus="session.before_inbox_deleted",
     ),
     Mutation(
         name="attached-not-erased",
@@ -487,6 +488,7 @@ _OF_LIVES = (
         replace={"self._prevent_creation(owner, belonging)": "pass"},
         seeds=30,
         only=("lives", "transactions", "erasures", "pauses"),
+        focus="spawn.before",
     ),
     # A reference names an id, and not one life of it.
     Mutation(
@@ -502,6 +504,7 @@ _OF_LIVES = (
         replace={"if letter.life is not None and": "if False and"},
         seeds=30,
         only=("lives", "erasures", "pauses"),
+        focus="report.",
     ),
     Mutation(
         name="route-outlives-agent",
@@ -512,7 +515,8 @@ _OF_LIVES = (
             )
         },
         seeds=30,
-        only=("lives", "erasures", "labels", "crashes", "pauses"),
+        only=("lives", "erasures", "labels", "crashes"),
+        focus="session.before_inbox_deleted",
     ),
     # Compaction keeps a late route of an older epoch.
     Mutation(

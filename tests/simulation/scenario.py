@@ -109,7 +109,9 @@ class Scenario:
     fault_gap_s: float
     """The mean time between two faults."""
     focus: str
-    """The topic whose partitions lose their leaders; empty: any."""
+    """The topic whose partitions lose their leaders; empty: any. In a run of lives it can be one of
+    ``faults.WITHIN_ACTS`` instead.
+    """
     quantum: int
     stall_p: float
     latency_s: float
