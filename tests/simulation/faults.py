@@ -34,6 +34,8 @@ class Faults:
         self.release = 0
         """That of the agents' code on nodes that start now."""
         self.tiers = tiers.TierOutages(self.sim)
+        self.at_points: dict[str, Callable[[], object]] = {}
+        """What to call once, at a crash point."""
         self.overtaken: kernel.Process | None = None
         """A process that is suspended within an act, until the rival has had its turn."""
         self._stopped = False
@@ -81,6 +83,7 @@ class Faults:
     def crash_point(self, name: str) -> None:
         """A process comes to a named place of the code."""
         proc = self.sim.running().proc
+        self.at_points.pop(name, lambda: None)()
         split = self.sim.split_until > self.sim.now and not self._stopped
         if split and proc.name.startswith("node-") and "claim" in name and self.sim.rnd() < 0.2:
             self.world.say("network", f"its split ends while {proc.name} claims agents")

@@ -95,9 +95,16 @@ class LivesWorld(World):
         if self.scenario.has("backup"):
             self.start("backup", services.run_backup)
             moment_s = self.scenario.length_s * (0.2 + 0.8 * self.sim.rnd())
-            self.sim.after(moment_s, services.keep_backup, "disturbed")
+            self.sim.after(moment_s, self._copy_backup)
         self.sim.process("judge", self._judge)
         self.faults.start()
+
+    def _copy_backup(self):
+        """Now, or within its next pass, when it has saved only some partitions."""
+        copy = partial(services.keep_backup, "disturbed")
+        copy()
+        if self.sim.rnd() < 0.7:
+            self.faults.at_points["backup.after_save"] = copy
 
     def _start_services(self, compactors, nodes):
         for _ in range(compactors):

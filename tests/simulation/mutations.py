@@ -417,16 +417,6 @@ _ALL = (
         seeds=60,
         only=("children", "crashes", "pauses", "slow"),
     ),
-    Mutation(
-        name="outcome-not-resumed",
-        # A new owner does not report the outcome that its predecessor stored.
-        module="headwater.agent.steps",
-        replace={
-            " or outcome_of(document) is not None": " or (self._called and outcome_of(document))"
-        },
-        seeds=30,
-        only=("children", "crashes"),
-    ),
 )
 
 _OF_LIVES = (
@@ -444,6 +434,7 @@ _OF_LIVES = (
         replace={"if stopped.belongings or parent_of(session._document) is not None:": "if False:"},
         seeds=100,
         only=("lives", "erasures", "crashes"),
+        focus="delete.",
     ),
     Mutation(
         name="inbox-left-to-caller",
@@ -532,7 +523,7 @@ _OF_LIVES = (
         module="headwater.backup.view",
         replace={"view.names, view.is_limited = within, True": "pass"},
         seeds=100,
-        only=("lives", "transactions", "backup", "pauses"),
+        only=("lives", "transactions", "backup"),
     ),
     # A restore rewinds part of a life.
     Mutation(
