@@ -59,7 +59,7 @@ def test_a_step_has_its_changes_and_effects_without_their_content(config, spans,
     node = Node(config.with_(node_id=name, lease="30s"), {name: kind_of(cls)}, NodeSettings())
     try:
         node.start()
-        list(node.host.claim(node.host.kinds, 60))
+        node.client.start(name, kind=name)
         eventually(lambda: spans("step"), 90, "a step ends")
         node.client.recover(name)
     finally:

@@ -22,6 +22,7 @@ from headwater.errors import (
     UnsupportedValue,
 )
 from headwater.log.fold import OUTSIDE, Admission, Agent, admit, genesis, new_agent
+from headwater.log.inboxes import is_inbox
 from headwater.log.records import StateChange, parse
 from headwater.recovery.recover import Failed, OnProgress, Recovery
 from headwater.recovery.replay import Replay, begin_at_oldest
@@ -132,6 +133,8 @@ def _partition(
     erased = {name: e.version for name, e in recovery.deletions.erasures(number, wanted).items()}
     for event in recovery.events(number, wanted, first, end, on_progress):
         key = event.key() or b""
+        if wanted is None and is_inbox(key):
+            continue
         run = runs.get(key)
         if run is None:
             name = key.decode(errors="replace")
