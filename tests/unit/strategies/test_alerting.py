@@ -208,7 +208,7 @@ def test_a_backup_is_stale_after_a_third_of_its_hold(fleet):
 @pytest.mark.parametrize(("per_s", "names"), [(1000, []), (400, ["CompactorLag"])])
 def test_lag_is_the_age_of_the_backlog_and_not_its_size(per_s, names):
     stats, now_s = SimpleNamespace(), 0
-    compactor = SimpleNamespace(stats=lambda: stats)
+    compactor = SimpleNamespace(stats=lambda: stats, reconciler=None)
     metrics = CompactorMetrics(compactor, timedelta(seconds=60), lambda: now_s)
     for now_s in range(120):
         done, end = now_s * per_s, now_s * 1000 + 5000
