@@ -26,6 +26,7 @@ from headwater.agent.publisher import Publisher
 from headwater.agent.session import Session
 from headwater.agent.transaction import NamedWriter, Transaction, TransactionWriters
 from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.restoring import restore_owned
 from headwater.config import Config
 from headwater.errors import Unavailable, Unprovable
 from headwater.kafka import clients
@@ -406,6 +407,7 @@ class MemoryProcess:
             directory=SimpleNamespace(forget=lambda _: None),
             lives=made,
             inboxes=Inboxes(lambda: self.context),
+            restore=restore_owned,
         )
 
     def open(self) -> Session:

@@ -18,7 +18,6 @@ from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
 from headwater.client.children import ParentVersion
 from headwater.client.lives import AgentLives
-from headwater.client.restoring import restore_owned
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
 from headwater.log.fold import Agent, Head, apply_all, fold, new_agent
@@ -157,7 +156,6 @@ class MemoryProcess:
             inboxes=_MemoryInboxes(self),
             lives=self.lives,
             delete=self._delete,
-            restore=restore_owned,
         )
 
     def reach(self, point: str) -> None:
