@@ -276,7 +276,9 @@ def _started(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
     if life.kind:  # notes have come first, and say more
         return life
     life = replace(life, labels=start["labels"] or life.labels)
-    born_epoch = max(life.born_epoch, start.get("epoch", 0))
+    # A start of an existing agent must not make its noted deletion look like an earlier life's.
+    is_doomed = life.has_epoch(life.deletion_epoch) and set(life.owed) & set(DELETIONS)
+    born_epoch = life.born_epoch if is_doomed else max(life.born_epoch, start.get("epoch", 0))
     return replace(life, kind=start["kind"], status=_RUNNING, born_epoch=born_epoch)
 
 

@@ -125,3 +125,11 @@ def test_an_act_of_format_3_is_imported_although_a_derived_record_has_replaced_i
     for note in found.unseen(life, HEAD):
         life = after_note(life, note, HEAD, OTHER)
     assert (life.status, life.labels, found.unseen(life, HEAD)) == ("PAUSED", {}, [])
+
+
+def test_a_start_leaves_a_noted_deletion_in_its_life():
+    note = LifeNote(at=1, deletion=DeletionNote(version=7, epoch=5, how="erase"))
+    noted = after_note(NO_LIFE, note, HEAD, OWNER)
+    life = after_patch(noted, [(SET, [*PATH, "start"], {**START, "epoch": 5})])
+    assert (life.kind, life.owed) == ("Chat", ("erase",))
+    assert life.has_epoch(life.deletion_epoch)
