@@ -148,6 +148,11 @@ class LivesWorld(World):
             if copy == "all":
                 raise
             return
+        if warnings := plan.contents().warnings:  # as before the end of its first pass
+            self.say("judge", f"the backup says that it is not one moment: {warnings}")
+            if copy == "all":
+                raise BrokenPromise(f"the complete backup has warnings: {warnings}")
+            return
         restore(archive, self.config("judge"), plan)
         self.say("judge", f"has restored the backup {copy!r}")
         with headwater.connect(self.config("judge")) as hw:
