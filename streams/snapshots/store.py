@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 from confluent_kafka import Message, Producer
@@ -18,14 +19,16 @@ from headwater.errors import Fenced
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.reader import ReaderPool, runs
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.log.lives import LIFE_KEY
+from headwater.log.pages import ROOT_HEADER
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
 
+from .paging import PageWriter
 from .tracked import Position
 
 TRANSACTION_TIMEOUT_MS = 60_000
@@ -185,6 +188,7 @@ class KafkaStore:
         self._timeout_s = config.send_timeout.total_seconds()
         self._transactional_id = COMPACTOR.transactional_id(config, partition)
         doing = f"writing partition {partition}"
+        self._pages = PageWriter({}, {}, ())
         self._writer = TransactionalWriter(self._make_producer, self._timeout_s, doing)
 
     def _make_producer(self) -> Producer:
@@ -219,9 +223,14 @@ class KafkaStore:
 
     def _read_index(self, until: int) -> Committed:
         entries: dict[bytes, bytes] = {}
+        offsets: dict[bytes, int] = {}
         with self._readers.scans.lend() as reader:
             for batch in reader.scan(self._index, self._partition, None, until):
-                entries.update([(m.key() or b"", m.value() or b"") for m in batch])
+                keys = [m.key() or b"" for m in batch]
+                entries.update(zip(keys, [m.value() or b"" for m in batch], strict=True))
+                offsets.update(zip(keys, [m.offset() or 0 for m in batch], strict=True))
+        skips = [decode_skip(v).digest for key, v in entries.items() if key.startswith(SKIP_KEY)]
+        self._pages = PageWriter(offsets, entries, skips)
         return committed_in(entries)
 
     def begin(self) -> None:
@@ -239,8 +248,23 @@ class KafkaStore:
         self._writer.settle()
 
     def put_index(self, key: bytes, value: bytes | None) -> None:
-        """Write to the index."""
-        self._put(self._index, key, value)
+        """Write to the index; before the position, also the pages that are due."""
+        headers: Headers = None
+        if key == POSITION_KEY:
+            headers = [(ROOT_HEADER, b"%d" % self._pages.update(self))]
+        self._pages.unsettled += 1
+        written = partial(self._pages.note, key, value is None)
+        self._writer.put(self._index, self._partition, key, value, written, headers=headers)
+
+    def put_page(self, key: bytes, value: bytes, written: Callable[[int], None]) -> None:
+        """See :class:`PageOutput`."""
+        self._put(self._index, key, value, written)
+
+    def read_pages(self, offsets: range) -> list[bytes]:
+        """See :class:`PageOutput`."""
+        with self._readers.scans.lend() as reader:
+            batches = reader.scan(self._index, self._partition, offsets.start, offsets.stop)
+            return [message.value() or b"" for batch in batches for message in batch]
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
         """Write to checkpoints."""

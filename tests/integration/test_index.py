@@ -107,7 +107,9 @@ def test_a_follower_becomes_ready_while_the_index_keeps_growing(headwater_kafka)
         return producer.flush(30) == 0
 
     grow()
-    with closing(IndexFollower(config, 1, set())) as follower:
+    with closing(
+        IndexFollower(config, 1, set(), ReaderPool(config, clients.POINT_READS))
+    ) as follower:
         eventually(lambda: grow() and follower._ready.is_set(), 30, "it has caught up")
 
 
@@ -134,7 +136,9 @@ def test_a_follower_continues_after_its_offset_was_out_of_range(headwater_kafka,
         assert producer.flush(30) == 0
 
     put(b"a")
-    with closing(IndexFollower(config, 1, set())) as follower:
+    with closing(
+        IndexFollower(config, 1, set(), ReaderPool(config, clients.POINT_READS))
+    ) as follower:
         assert b"a" in follower.partition(0).entries
         eventually(beyond_the_end(monkeypatch, config.topic("index")), 30, "it has asked")
         put(b"b")

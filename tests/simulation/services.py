@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING
 import consumers.backup.copier
 import consumers.backup.job
 import headwater.agent.large
+import headwater.log.pages
+import headwater.recovery.index
+import streams.snapshots.paging
 from consumers.backup import Backup
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
@@ -50,6 +53,8 @@ POLICY = RetentionPolicy(
 PARTS_KEEP = timedelta(seconds=20)
 """Where changes are larger than a record."""
 headwater.agent.large.LONGEST_S = 2.0
+streams.snapshots.paging.TAIL, streams.snapshots.paging.MOST_ROWS = 40, (2, 4, 8)
+headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 2
 BACKUP = "backup"
 BACKUP_INTERVAL = timedelta(seconds=1)
 BACKUP_HOLD = timedelta(seconds=10)

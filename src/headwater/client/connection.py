@@ -77,9 +77,9 @@ def connect(
     """A connection to Headwater's Kafka.
 
     Without ``config`` it is read from environment and file, see :meth:`Config.load`;
-    ``settings`` override it. ``follow_index`` keeps the index in memory (about 600 bytes an
-    agent), and up to 32 MiB of events that recoveries have read repeatedly, so that others find
-    their snapshots at once and read only newer events.
+    ``settings`` override it. ``follow_index`` keeps recent entries of the index in memory (2.5 MB
+    for each partition), and up to 32 MiB of events that recoveries have read repeatedly, so that
+    others find their snapshots at once and read only newer events.
     ``migrations`` upgrades states that older code wrote; :class:`ConfigError` where a step of it
     is missing. ``types`` are the classes whose instances states may hold: Pydantic models,
     dataclasses, msgspec structs and enums.

@@ -53,6 +53,8 @@ class StillConnecting(Unavailable):
 class SerialRecovery(Recovery):
     """Reads snapshots with one consumer, where a node uses up to six for speed."""
 
+    keeps_whole_index = True  # it lists all agents
+
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
         return self._fetch(self.near, partition, offsets)

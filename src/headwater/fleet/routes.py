@@ -54,6 +54,7 @@ class RouteTable:
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
         self._pending: dict[str, Route] = {}
+        self._active: set[str] = set()
         self._generation = 0
         self._kept: set[str] = set()
         self._kept_until_s = 0.0
@@ -88,12 +89,15 @@ class RouteTable:
         if known is not None:
             self._by_node[known.node_id].discard(agent_id)
             self._pending.pop(agent_id, None)
+            self._active.discard(agent_id)
         if route is None:
             self._routes.pop(agent_id, None)
         else:
             self._routes[agent_id] = route
             self._by_node[route.node_id].add(agent_id)
-            if route.needs_node and not route.node_id:
+            if route.needs_node and route.node_id:
+                self._active.add(agent_id)
+            elif route.needs_node:
                 self._pending[agent_id] = route
         return route
 
@@ -115,6 +119,10 @@ class RouteTable:
     def all(self) -> list[Route]:
         """All routes, sorted by agent."""
         return self._of(self._routes)
+
+    def active(self) -> list[Route]:
+        """The routes of agents that nodes run, sorted by agent. Finished ones cost nothing."""
+        return self._of(self._active)
 
     def _of(self, agent_ids: Iterable[str]) -> list[Route]:
         # The thread that reads the topic may remove a route meanwhile.

@@ -127,8 +127,8 @@ class FleetFollower:
         return [] if self._routes is None else self._routes.pending()
 
     def routes(self) -> list[Route]:
-        """All routes."""
-        return [] if self._routes is None else self._routes.all()
+        """The routes of the agents that nodes run."""
+        return [] if self._routes is None else self._routes.active()
 
     def peer(self, node_id: str) -> NodeProcess | None:
         """The latest process of a node."""

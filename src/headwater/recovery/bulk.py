@@ -84,7 +84,7 @@ def agent_lives(
     recovery: Recovery, partition: int, wanted: set[bytes] | None
 ) -> Iterator[tuple[IndexEntry, LifeEntry]]:
     """Like :func:`agent_heads` for one partition, with lives by :func:`next_life`."""
-    index, tails, _ = _indexed(recovery, partition, wanted)
+    index, tails, _ = _indexed(recovery, partition, wanted, lives=True)
     for key, entry in _listed(index, tails, wanted):
         head, life = entry.head, index.life(key)
         for message in tails.get(key, ()):
@@ -96,7 +96,7 @@ def agent_lives(
 def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
     """One agent's life with its notes, at the end of the log."""
     key = agent_id.encode()
-    index, tails, _ = _indexed(recovery, recovery.partition_of(agent_id), {key})
+    index, tails, _ = _indexed(recovery, recovery.partition_of(agent_id), {key}, lives=True)
     head, life = (index.entry(key) or _no_entry(key)).head, index.life(key)
     for message in tails.get(key, ()):
         head, life = next_life(recovery, head, life, message)
@@ -393,10 +393,10 @@ def next_life(
 
 
 def _indexed(
-    recovery: Recovery, partition: int, wanted: set[bytes] | None
+    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, lives: bool = False
 ) -> tuple[IndexPartition, dict[bytes, list[Message]], int]:
     """A partition's index, the events after it by key, and the offset after the last one."""
-    index = recovery.index(partition, wanted)
+    index = recovery.index_of(partition, wanted, lives=lives)
     try:
         return index, *_tails(recovery, partition, index, wanted)
     except Unprovable:  # events were deleted since, see Recovery.from_index

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from itertools import islice
 
-from confluent_kafka import OFFSET_BEGINNING, KafkaError, Message, TopicPartition
+from confluent_kafka import KafkaError, Message, TopicPartition
 
-from headwater.clock import back_off
+from headwater.clock import back_off, suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
@@ -19,8 +21,10 @@ from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, Reader, ReaderPool
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
+from headwater.log.pages import ROOT_KEY, PageRoot, decode_root
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
+from headwater.recovery.pages import PageReader, PagesOutdated, find_tail
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.index")
@@ -34,6 +38,11 @@ _DOING = "following the index"
 # How many offsets a search for single records covers at first, and by what each step is larger.
 _FIRST_LOOK = 2048
 _FURTHER = 4
+FOLLOWED_ENTRIES = 4096
+"""How many entries of a partition a follower keeps, of those that pages cover."""
+_LONGEST_TAIL = 16_384
+"""Offsets. A root is far more recent, unless a compactor without pages has taken over."""
+_REUSE_S = 10.0
 
 
 @dataclass(slots=True)
@@ -97,6 +106,134 @@ def _decoded(key: bytes, value: bytes | None) -> IndexEntry | None:
         ) from error
 
 
+class IndexTail:
+    """The records of an index partition from its start or a root on, and the pages for older ones.
+    Each root lets it forget all but ``kept`` entries. Not thread-safe.
+    """
+
+    def __init__(
+        self, pages: PageReader, skips: set[bytes], kept: float, *, is_whole: bool
+    ) -> None:
+        self.index = IndexPartition(skips=skips)
+        self.is_whole = is_whole
+        self._pages = pages
+        self._kept = kept
+        self._root: PageRoot | None = None
+        self._removed: set[bytes] = set()
+        """The keys with a tombstone after the root."""
+
+    def take(self, messages: Iterable[Message]) -> None:
+        """Apply records in order."""
+        newest: dict[bytes | None, bytes | None] = {}
+        for message in messages:
+            if (key := message.key()) != ROOT_KEY:
+                newest[key] = message.value()
+                continue
+            self._apply(newest)
+            newest = {}
+            with suppress(UndecodableRecord):  # the one before still covers what was forgotten
+                self._begin_at(decode_root(message.value() or b""))
+        self._apply(newest)
+
+    def _apply(self, newest: dict[bytes | None, bytes | None]) -> None:
+        for key in filter(None, newest):
+            (self._removed.discard if newest[key] else self._removed.add)(key)
+            self.index.entries.pop(key, None)  # so that they are in the order of their changes
+        self.index.apply(newest.items())
+
+    def _begin_at(self, root: PageRoot) -> None:
+        self._root, self._removed = root, set()
+        self.index.skips.update(root.skips)
+        for values in (self.index.entries, self.index.lives):
+            if len(values) > self._kept:
+                self.is_whole = False
+                for key in list(islice(values, len(values) - int(self._kept))):
+                    del values[key]
+
+    def begin_lookup(self, keys: Collection[bytes], *, lives: bool) -> PendingLookup:
+        """What it holds of these agents now."""
+        index, missing = self.index, []
+        found = IndexPartition(next_offset=index.next_offset, skips=index.skips)
+        kinds = [(b"", index.entries, found.entries), (LIFE_KEY, index.lives, found.lives)]
+        for prefix, held, wanted in kinds[: 1 + lives]:
+            wanted.update({key: held[key] for key in keys if key in held})
+            missing += [prefix + key for key in keys if key not in held and not self.is_whole]
+        missing = [key for key in missing if key not in self._removed]
+        return PendingLookup(found, missing, self._root, self._pages)
+
+
+@dataclass(frozen=True, slots=True)
+class PendingLookup:
+    """The rest of a look-up, which needs no lock."""
+
+    found: IndexPartition
+    missing: list[bytes]
+    root: PageRoot | None
+    pages: PageReader
+
+    def finish(self) -> IndexPartition:
+        """Read the missing entries. Raises :class:`PagesOutdated`."""
+        if self.missing:
+            if self.root is None:
+                raise PagesOutdated
+            self.found.apply(self.pages.values(self.root, self.missing).items())
+        return self.found
+
+
+class PolledIndex:
+    """Looks agents up in one partition. Each call reads what was written since the last one, or
+    since the root. Thread-safe.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        scans: ReaderPool,
+        points: ReaderPool,
+        partition: int,
+        skips: set[bytes],
+    ) -> None:
+        self._topic = config.topic("index")
+        self._scans, self._points, self._partition, self._skips = scans, points, partition, skips
+        self._tail: IndexTail | None = None
+        self._first = self._begun = self._end = 0
+        self._read_s = -math.inf
+        self._lock = threading.Lock()
+
+    def lookup(self, keys: Collection[bytes], *, lives: bool = False) -> IndexPartition | None:
+        """None if the partition has no pages, or they keep changing."""
+        for _ in range(2):
+            asked_s = suspended_clock()
+            with self._lock:
+                # Callers that waited for the lock share a read that began after their calls.
+                tail = self._tail if self._read_s > asked_s else self._read()
+                if tail is None:
+                    return None
+                pending = tail.begin_lookup(keys, lives=lives)
+            try:
+                return pending.finish()
+            except PagesOutdated:
+                self._read_s = -math.inf
+        return None
+
+    def _read(self) -> IndexTail | None:
+        tail, self._tail, now_s = self._tail, None, suspended_clock()
+        with self._scans.lend() as reader:
+            first, end = reader.range(self._topic, self._partition)
+            is_recent = now_s - self._read_s < _REUSE_S and first == self._first
+            start: int | None = self._end
+            if tail is None or not (is_recent and self._end <= end <= self._begun + _LONGEST_TAIL):
+                start = find_tail(reader, self._topic, self._partition, first, end)
+                if start is None:
+                    return None
+                pages = PageReader(self._points, self._topic, self._partition)
+                tail, self._begun = IndexTail(pages, self._skips, 0, is_whole=start == first), start
+            for batch in reader.scan(self._topic, self._partition, start, end):
+                tail.take(batch)
+        self._tail, self._first, self._end, self._read_s = tail, first, end, now_s
+        return tail
+
+
 def read_index(
     config: Config,
     pool: ReaderPool,
@@ -157,13 +294,24 @@ def _has_no_skips(position: bytes | None) -> bool:
 
 
 class IndexFollower:
-    """Follows all index partitions and holds them in memory, about 600 bytes an agent. After
-    an error it reads them anew.
+    """Follows all index partitions, and keeps their recent entries, about 600 bytes each: all of
+    them with ``keeps_all``, or where there are no pages. After an error it reads them anew.
     """
 
-    def __init__(self, config: Config, partitions: int, skips: set[bytes]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        partitions: int,
+        skips: set[bytes],
+        points: ReaderPool,
+        *,
+        keeps_all: bool = False,
+    ) -> None:
         self._config = config
-        self._partitions = [IndexPartition(skips=skips) for _ in range(partitions)]
+        self._count, self._skips, self._points = partitions, skips, points
+        self._kept = math.inf if keeps_all else FOLLOWED_ENTRIES
+        self._partitions: list[IndexTail] = []
+        self._progress = 0
         self._lock = threading.Lock()
         self._ready = threading.Event()
         self._stop = threading.Event()
@@ -174,28 +322,32 @@ class IndexFollower:
     def wait(self) -> None:
         """Wait until every partition has been read to its end once."""
         timeout_s = self._config.read_timeout.total_seconds()
-        if not self._ready.wait(timeout_s):
-            raise Unavailable(f"reading the index took longer than {timeout_s:g} s; try again")
+        progress = self._progress
+        while not self._ready.wait(timeout_s):
+            if progress == (progress := self._progress):
+                raise Unavailable(f"reading the index: no answer in {timeout_s:g} s; try again")
         if (failure := self._failure) is not None:
             raise failure.with_traceback(None)
 
-    def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
-        """An agent's entry, and the offset where the tail of its events begins."""
+    def lookup(
+        self, partition: int, keys: Collection[bytes], *, lives: bool = False
+    ) -> IndexPartition | None:
+        """The entries of some agents; None if the follower is too far behind to find them."""
         self.wait()
         with self._lock:
-            index = self._partitions[partition]
-            value, next_offset = index.entries.get(key), index.next_offset
-        return _decoded(key, value), next_offset
+            pending = self._partitions[partition].begin_lookup(keys, lives=lives)
+        with suppress(PagesOutdated):
+            return pending.finish()
+        return None
 
-    def partition(self, partition: int, keys: Collection[bytes] | None = None) -> IndexPartition:
-        """A copy of one whole partition, or of what it has for some agents."""
+    def partition(self, partition: int) -> IndexPartition | None:
+        """A copy of one whole partition, if all of it is in memory."""
         self.wait()
         with self._lock:
-            index = self._partitions[partition]
-            entries, lives = (
-                dict(table) if keys is None else {key: table[key] for key in keys if key in table}
-                for table in (index.entries, index.lives)
-            )
+            index = (tail := self._partitions[partition]).index
+            if not tail.is_whole:
+                return None
+            entries, lives = dict(index.entries), dict(index.lives)
             return IndexPartition(entries, index.next_offset, index.skips, lives)
 
     def close(self) -> None:
@@ -220,13 +372,15 @@ class IndexFollower:
             self._stop.wait(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S))
 
     def _follow(self, consumer: AssignedConsumer) -> None:
-        """Read from the beginning. Until the ends are reached, lookups use what was read before."""
+        """Begin anew. Until the ends are reached, lookups use what was read before."""
         topic = self._config.topic("index")
-        partitions = [IndexPartition(skips=each.skips) for each in self._partitions]
-        behind = dict.fromkeys(range(len(partitions)), -1)
-        consumer.assign([TopicPartition(topic, p, OFFSET_BEGINNING) for p in behind])
+        starts, partitions = zip(*map(self._begin, range(self._count)), strict=True)
+        behind = dict.fromkeys(range(self._count), -1)
+        consumer.assign([TopicPartition(topic, *each) for each in enumerate(starts)])
+        is_shown = False
         while not self._stop.is_set():
             messages = consumer.read(_POLL_S)
+            self._progress += len(messages)
             with self._lock:
                 for message in messages:
                     number, error = message.partition() or 0, message.error()
@@ -240,9 +394,19 @@ class IndexFollower:
                         raise LogEndsEarlier(f"{_DOING}: the leader lacks the next record")
                     elif not is_retryable(error):
                         raise to_headwater(error, _DOING)
-            if not behind and self._partitions is not partitions:
-                self._partitions, self._failure = partitions, None
+            if not (behind or is_shown):
+                self._partitions, self._failure, is_shown = list(partitions), None, True
                 self._ready.set()
+
+    def _begin(self, partition: int) -> tuple[int, IndexTail]:
+        """A large partition is read from its root on."""
+        topic = self._config.topic("index")
+        with self._points.lend() as reader:
+            first, end = reader.range(topic, partition)
+            is_large = end - first > 2 * self._kept
+            start = (is_large and find_tail(reader, topic, partition, first, end)) or first
+        pages = PageReader(self._points, topic, partition)
+        return start, IndexTail(pages, self._skips, self._kept, is_whole=start == first)
 
 
 def _note_read(consumer: AssignedConsumer, behind: dict[int, int], message: Message) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from confluent_kafka import Message
@@ -17,8 +17,14 @@ from headwater.kafka.follower import Follower
 from headwater.kafka.outcomes import TransactionOutcomes
 from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import partition_of
-from headwater.log.snapshots import IndexEntry
-from headwater.recovery.index import IndexFollower, IndexPartition, read_entry, read_index
+from headwater.log.snapshots import POSITION_KEY, IndexEntry
+from headwater.recovery.index import (
+    IndexFollower,
+    IndexPartition,
+    PolledIndex,
+    read_entry,
+    read_index,
+)
 
 T = TypeVar("T")
 
@@ -28,6 +34,9 @@ OnProgress = Callable[[int, int], None]
 
 class LogReader:
     """The follower and the pools of readers for the topics of one cluster. Thread-safe."""
+
+    keeps_whole_index = False
+    """Whether following the index means keeping all of it in memory."""
 
     def __init__(self, config: Config, partitions: int, follow_index: bool = False) -> None:
         self.config = config
@@ -46,7 +55,15 @@ class LogReader:
         )
         self.skips: set[bytes] = set()
         """Digests of the records that operators decided to skip, as far as the index was read."""
-        self._index = IndexFollower(config, partitions, self.skips) if follow_index else None
+        self._polled = [
+            PolledIndex(config, self.scans, self.points, number, self.skips)
+            for number in range(partitions)
+        ]
+        self._index: IndexFollower | None = None
+        if follow_index:
+            self._index = IndexFollower(
+                config, partitions, self.skips, self.points, keeps_all=self.keeps_whole_index
+            )
 
     def close(self) -> None:
         """Stop following the index and close the readers."""
@@ -155,17 +172,34 @@ class LogReader:
         with self.scans.lend() as reader:
             yield from reader.scan(name, partition, None, end)
 
-    def index(self, partition: int, keys: set[bytes] | None = None) -> IndexPartition:
-        """One whole partition of the index; with ``keys``, it may lack the other agents."""
-        if self._index is not None:
-            return self._index.partition(partition, keys)
-        return self._read_index(partition, None)
+    def index(self, partition: int) -> IndexPartition:
+        """One whole partition of the index."""
+        followed = None if self._index is None else self._index.partition(partition)
+        return followed or self._read_index(partition, None)
+
+    def index_of(
+        self, partition: int, keys: Collection[bytes] | None, *, lives: bool = False
+    ) -> IndexPartition:
+        """A partition of the index with at least the entries of some agents (None: of all)."""
+        found = None if keys is None else self._paged(partition, keys, lives=lives)
+        return found or self.index(partition)
 
     def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
         """An agent's newest index entry, and the offset where the tail of its events begins."""
-        if self._index is not None:
-            return self._index.lookup(partition, key)
-        return self._reread(partition, key)
+        index = self._paged(partition, [key] * (key != POSITION_KEY), lives=False)
+        index = index or self._read_index(partition, key)
+        return index.entry(key), index.next_offset
+
+    def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
+        """:meth:`lookup` from the brokers, not from a follower."""
+        index = self._polled[partition].lookup([key]) or self._read_index(partition, key)
+        return index.entry(key), index.next_offset
+
+    def _paged(
+        self, partition: int, keys: Collection[bytes], *, lives: bool
+    ) -> IndexPartition | None:
+        found = None if self._index is None else self._index.lookup(partition, keys, lives=lives)
+        return found or self._polled[partition].lookup(keys, lives=lives)
 
     def from_index(self, agent_id: str, read: Callable[[IndexEntry | None, int], T]) -> T:
         """Call ``read`` with the result of :meth:`lookup` for an agent.
@@ -209,7 +243,3 @@ class LogReader:
         if key is None:
             return read_index(self.config, self.scans, partition, skips=self.skips)
         return read_entry(self.config, self.scans, partition, key, self.skips)
-
-    def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
-        index = self._read_index(partition, key)
-        return index.entry(key), index.next_offset

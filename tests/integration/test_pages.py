@@ -1,0 +1,121 @@
+"""Look-ups through the pages of the index, beside a model."""
+
+import random
+from contextlib import ExitStack, closing
+
+import pytest
+
+from headwater.kafka import clients, reader
+from headwater.kafka.topics import connect_topics
+from headwater.log import pages
+from headwater.log.lives import LIFE_KEY
+from headwater.log.skips import Skip, encode_skip
+from headwater.log.snapshots import POSITION_KEY
+from headwater.recovery import Recovery, index
+from streams.snapshots import paging
+from streams.snapshots.store import KafkaStore, Readers, encode_position
+from streams.snapshots.tracked import Position
+from tests.support.clusters import fresh_config
+from tests.support.processes import eventually
+
+pytestmark = pytest.mark.kafka
+
+KEYS = [b"agent-%d" % number for number in range(400)]
+
+
+class Index:
+    """One partition, written as compactors do, and what it should hold."""
+
+    def __init__(self, config, stack):
+        self.config, self._stack = config, stack
+        self._readers = stack.enter_context(closing(Readers(config)))
+        self.model, self.position, self.skips = {}, 0, set()
+        self.take_over()
+
+    def take_over(self):
+        self.store = self._stack.enter_context(closing(KafkaStore(self.config, 0, self._readers)))
+        self.store.take_over()
+
+    def commit(self, records, *, with_pages=True):
+        store, self.position = self.store, self.position + 1
+        position = encode_position(0, Position(self.position), "n", len(self.skips))
+        store.begin()
+        for key, value in (*records.items(), (POSITION_KEY, position)):
+            store.put_index(key, value) if with_pages else store._put(store._index, key, value)
+        store.settle()
+        store.commit()
+        self.model |= records
+
+    def is_shown_by(self, recovery, keys):
+        found = recovery.index_of(0, keys, lives=True)
+        if found.next_offset < self.position:
+            return False
+        assert [found.entries.get(key) for key in keys] == [self.model.get(key) for key in keys]
+        assert [found.lives.get(k) for k in keys] == [self.model.get(LIFE_KEY + k) for k in keys]
+        assert found.skips == self.skips
+        return True
+
+
+@pytest.fixture
+def written(headwater_kafka, monkeypatch):
+    monkeypatch.setattr(paging, "TAIL", 30)
+    monkeypatch.setattr(paging, "MOST_ROWS", (40, 100, 200))
+    monkeypatch.setattr(pages, "ROWS_A_PAGE", 16)
+    monkeypatch.setattr(index, "FOLLOWED_ENTRIES", 10)
+    connect_topics(config := fresh_config(headwater_kafka, partitions=1))
+    with ExitStack() as stack:
+        yield Index(config, stack)
+
+
+def test_look_ups_agree_with_a_model_through_takeovers_and_an_older_compactor(written):
+    chance, config = random.Random(1), written.config
+    with closing(Recovery(config, 1)) as plain, closing(Recovery(config, 1, True)) as following:
+        for number in range(30):
+            keys = [chance.choice([b"", LIFE_KEY]) + key for key in chance.sample(KEYS, 25)]
+            records = {key: None if chance.random() < 0.1 else b"%d" % number for key in keys}
+            if number == 7:
+                skip = Skip(offset=1, digest=bytes(32), reason="r", decided_by="d", decided_at=1)
+                records[skip.key] = encode_skip(skip)
+                written.skips.add(skip.digest)
+            written.commit(records, with_pages=number not in (7, 15, 16))
+            if number in (7, 16, 22):
+                written.take_over()
+            asked = chance.sample(KEYS, 30)
+            for recovery in (plain, following):
+                eventually(lambda: written.is_shown_by(recovery, asked), 30, "it is read")  # noqa: B023
+        assert len(following._index._partitions[0].index.entries) < 60
+    for follows in (False, True):
+        with closing(Recovery(config, 1, follows)) as new:
+            assert written.is_shown_by(new, KEYS)
+
+
+def test_a_new_id_costs_few_records_and_a_missing_page_hides_no_agent(written, monkeypatch):
+    for start in range(0, len(KEYS), 100):
+        written.commit(dict.fromkeys(KEYS[start : start + 100], b"entry"))
+    read_batch, fetched = reader.read_batch, []
+
+    def counted(*arguments):
+        fetched.extend(batch := read_batch(*arguments))
+        return batch
+
+    monkeypatch.setattr(reader, "read_batch", counted)
+    with closing(Recovery(written.config, 1)) as recovery:
+        eventually(lambda: written.is_shown_by(recovery, []), 30, "the commit is visible")
+        fetched.clear()
+        assert recovery.lookup(0, b"new") == (None, 4)
+        assert len(fetched) < 20
+
+    get_many = reader.Reader.get_many
+    monkeypatch.setattr(reader.Reader, "get_many", lambda *_: {})
+    with closing(Recovery(written.config, 1)) as recovery:
+        assert written.is_shown_by(recovery, KEYS)
+    monkeypatch.setattr(reader.Reader, "get_many", get_many)
+
+    producer = clients.producer(written.config)
+    producer.produce(written.config.topic("index"), b"", pages.page_key(3, 0), 0)
+    assert producer.flush(30) == 0
+    written.take_over()
+    written.commit({})
+    with closing(Recovery(written.config, 1)) as recovery:
+        eventually(lambda: written.is_shown_by(recovery, KEYS), 30, "the pages are built anew")
+        assert recovery._polled[0].lookup(KEYS) is not None
