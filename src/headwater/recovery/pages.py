@@ -39,7 +39,7 @@ def find_tail(reader: Reader, topic: str, partition: int, first: int, end: int) 
         batches = reader.scan(topic, partition, start, end)
         if positions := [m for batch in batches for m in batch if m.key() == POSITION_KEY]:
             with suppress(KeyError, TypeError, ValueError):
-                offset = int(dict(raw_headers(positions[-1]) or ())[ROOT_HEADER])  # type: ignore[arg-type]
+                offset = int(dict(raw_headers(positions[-1]) or ())[ROOT_HEADER])
                 return first if offset == NO_ROOT else offset if offset >= first else None
             return None
         end, size = start, size * _FURTHER
