@@ -140,7 +140,7 @@ class PerformanceDegradationDetector:
         # Steps per running agent: neither fewer agents nor idle ones are a degradation.
         at_work = [
             bool(a.step_started_at)
-            for a in process.agents.values()
+            for a in process.busy.values()
             if a.kind == kind.kind and a.state is AgentMode.RUNNING
         ]
         if at_work:

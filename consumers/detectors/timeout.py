@@ -96,7 +96,7 @@ class TimeoutDetector:
         before = self._paces.get(process.node_id, {})
         paces = self._paces[process.node_id] = {}
         now_ms = process.beat.sent_at
-        for agent_id, report in process.agents.items():
+        for agent_id, report in process.busy.items():
             pace = before.get(agent_id) or VersionPace(
                 report.epoch, report.version, now_ms, process.read_s
             )
@@ -125,7 +125,7 @@ class TimeoutDetector:
                 self._late.pop(node_id, None)
                 continue
             paces, late = self._paces.get(node_id, {}), self._late.get(node_id, {})
-            for agent_id, report in process.agents.items():
+            for agent_id, report in process.busy.items():
                 found = _again(process, report)
                 if late.get((agent_id, report.step_started_at), 0) >= _LATE_BEATS:
                     found = _overdue(process, report)

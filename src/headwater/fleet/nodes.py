@@ -8,6 +8,7 @@ Clocks of other machines decide nothing.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -57,6 +58,10 @@ class NodeProcess:
     all_listed: bool = False
     conditions: tuple[Condition, ...] | None = None
     _listed_through: str | None = None
+    _names: list[str] = field(default_factory=list)
+    """The ids in ``agents``, sorted; empty if they have to be sorted again."""
+    _busy: tuple[object, dict[str, AgentReport]] = field(default=(None, {}), repr=False)
+    """A value of ``agents``, and :attr:`busy` for it."""
 
     @property
     def mode(self) -> NodeMode:
@@ -82,20 +87,42 @@ class NodeProcess:
     def take(self, beat: Heartbeat, now_s: float) -> None:
         """Apply the process's next heartbeat, read at ``now_s``."""
         self.beat, self.read_s = beat, now_s
-        agents = dict(self.agents)
-        if beat.agents_complete:
-            agents = {name: a for name, a in agents.items() if not beat.lists(name)}
-        for agent in beat.agents:
-            if agent.state is AgentMode.GONE:
-                agents.pop(agent.agent_id, None)
-            else:
-                agents[agent.agent_id] = agent
-        self.agents = agents
+        self._take_agents(beat)
         if beat.agents_complete:
             self._note_range(beat)
             self.kinds = {k.kind: k for k in beat.kinds}
             self.peers = {p.node_id: p for p in beat.peers}
             self.resources = beat.resources
+
+    @property
+    def busy(self) -> dict[str, AgentReport]:
+        """Its agents without the waiting ones, of which there may be many thousands."""
+        agents, (known, busy) = self.agents, self._busy
+        if known is agents:
+            return busy
+        return {name: each for name, each in agents.items() if each.state is not AgentMode.WAITING}
+
+    def _take_agents(self, beat: Heartbeat) -> None:
+        """Takes time for the agents that the heartbeat is about, and little for the others."""
+        reports = {each.agent_id: each for each in beat.agents}
+        gone = [name for name, each in reports.items() if each.state is AgentMode.GONE]
+        if beat.agents_complete:
+            gone += [name for name in self._in_range(beat) if name not in reports]
+        agents, busy = self.agents | reports, self.busy | reports
+        if gone or len(agents) != len(self.agents):
+            self._names = []
+        for name in gone:
+            del agents[name]
+        for name in (*gone, *(n for n, each in reports.items() if each.state is AgentMode.WAITING)):
+            busy.pop(name, None)
+        self.agents, self._busy = agents, (agents, busy)
+
+    def _in_range(self, beat: Heartbeat) -> list[str]:
+        if not self._names or self._busy[0] is not self.agents:
+            self._names = sorted(self.agents)
+        names, through = self._names, beat.agents_through
+        end = bisect_right(names, through) if through else len(names)
+        return names[bisect_right(names, beat.agents_after) : end]
 
     def _note_range(self, beat: Heartbeat) -> None:
         if beat.agents_after not in ("", self._listed_through):

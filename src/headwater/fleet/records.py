@@ -330,12 +330,6 @@ class Heartbeat(_Record, frozen=True, kw_only=True):
                 agent.update(STORED_WAITING)
         return record
 
-    def lists(self, agent_id: str) -> bool:
-        """Whether ``agents`` would include this agent if the node had it."""
-        if not self.agents_complete or agent_id <= self.agents_after:
-            return False
-        return not self.agents_through or agent_id <= self.agents_through
-
 
 SUBJECT = "subject"
 """The field of a failure's context with :attr:`FailureEvent.subject`."""

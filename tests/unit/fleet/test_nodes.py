@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from headwater.fleet.nodes import NodeTable, ReceivedHeartbeat
+from msgspec.structs import replace
+
+from headwater.fleet.nodes import NodeProcess, NodeTable, ReceivedHeartbeat
 from headwater.fleet.records import (
     AgentMode,
     AgentReport,
@@ -102,3 +104,21 @@ def test_clients_and_services_are_kept_until_they_stop() -> None:
     assert set(nodes.others) == {one}
     nodes.take(beat(5000, three, role=ProcessRole.CLIENT))
     assert set(nodes.others) == {three}
+
+
+def test_only_agents_that_do_not_wait_are_busy():
+    def take(after, through, **states):
+        reports = [
+            AgentReport(agent_id=name, kind="K", state=each) for name, each in states.items()
+        ]
+        listed = {"agents_complete": True, "agents_after": after, "agents_through": through}
+        process.take(replace(process.beat, agents=reports, **listed), 0.0)
+        return sorted(process.agents), sorted(process.busy)
+
+    first = Heartbeat(node_id="n", incarnation=bytes(16), sequence=0, lease_ms=1, sent_at=0)
+    process = NodeProcess("n", bytes(16), 0, 0, 0, first)
+    running, waiting = AgentMode.RUNNING, AgentMode.WAITING
+    assert take("", "", a=running, b=waiting, c=running) == (["a", "b", "c"], ["a", "c"])
+    assert take("", "b", b=running) == (["b", "c"], ["b", "c"])
+    assert take("b", "", c=waiting, d=running) == (["b", "c", "d"], ["b", "d"])
+    assert take("c", "") == (["b", "c"], ["b"])
