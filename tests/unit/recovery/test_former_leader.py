@@ -18,6 +18,9 @@ class Log(LogReader):
         self.position, self.replicated = 5, replicated
         self.scans.doubt_leaders = lambda: setattr(self, "position", then)
 
+    def _paged(self, partition, keys, *, lives):
+        return None
+
     def _read_index(self, partition, key):
         return SimpleNamespace(next_offset=self.position, entry={}.get)
 
