@@ -232,6 +232,25 @@ def test_an_overtaken_undoing_of_a_deletion_is_taken_back(hw, config, monkeypatc
     assert is_deleted or hw.inbox(family.id) == []
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_erasure_reaches_what_an_overtaken_undoing_has_returned(hw, monkeypatch, is_deleted):
+    def fail(*_):
+        raise Unavailable("interrupted")
+
+    family = Family(hw)
+    hw.delete(family.id)
+    with monkeypatch.context() as patched, pytest.raises(Unavailable):
+        patched.setattr("headwater.client.restoring.crash_point", fail)
+        hw.restore(family.id, family.spawned)
+    assert family.a in hw.agents()
+    with hw.agent(family.id) as agent, agent.change() as state:
+        state.task = "a successor"
+    if is_deleted:
+        hw.delete(family.id)
+    hw.delete(family.id, erase=True)
+    assert [name for name in hw.agents() if name.startswith(family.id)] == []
+
+
 @pytest.mark.long
 def test_the_compactor_sends_what_a_restore_owes(hw, config, monkeypatch):
     family = Family(hw)

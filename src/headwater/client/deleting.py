@@ -29,6 +29,7 @@ from headwater.errors import AgentNotFound, AgentOwned, Conflict, Unprovable
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.travel import last_state
 from headwater.state.belongings import PAGE_PREFIX, Belonging, Relation, belongings_of
@@ -223,6 +224,17 @@ class _FamilyDeletion(ExitStack):
                     owners.append(past)
                 seen.add(each.agent_id)
 
+    def _take_back_undoing(self, agent_id: str) -> None:
+        """Before an erasure hides the state that names what an interrupted undoing has returned."""
+        recovery = self._context.recovery
+        with suppress(Unprovable):  # or a broken agent could not be erased
+            deletion = recovery.deletions.last(agent_id) if self._erase else None
+            if deletion is None or deletion.erases:
+                return
+            life = noted_life(recovery, agent_id)
+            if Duty.UNDO in life.owed and life.undo is not None:
+                self.delete_returned(recovery.look(agent_id), life.undo.version)
+
     def _delete_again(self, belonging: Belonging, owner_version: int) -> Recovered | None:
         """Returns its last state, if it belonged to the life that had ``owner_version``."""
         while (found := self._look(belonging)).head.deleted:
@@ -247,6 +259,7 @@ class _FamilyDeletion(ExitStack):
     ) -> _Stopped:
         """An agent that this process owns."""
         agent_id, document = session.agent_id, session._document
+        self._take_back_undoing(agent_id)
         left = deque([*self._belongings(agent_id, document), *self._inherited(agent_id, document)])
         remove, check = partial(self._remove, session, belonging is not None), session._renew_claim
         if not has_turn:
@@ -308,6 +321,7 @@ class _FamilyDeletion(ExitStack):
             raise AgentNotFound(f"agent {agent_id!r} is not in the log")
         erasure = context.recovery.deletions.last(agent_id, erasing=True)
         is_erased = erasure is not None and erasure.version == found.version
+        self._take_back_undoing(agent_id)
         document = self._last_state(found) if self._erase and not is_erased else new_document()
         if document["session_id"]:
             _check_owner(document, belonging)
