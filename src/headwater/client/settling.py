@@ -25,6 +25,7 @@ from headwater.log.lives import (
     with_runtime,
 )
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.state.runtime import runtime_of
 
@@ -69,7 +70,13 @@ def settle_life(
     how = next((each for each in reversed(DELETIONS) if each in life.owed), None)
     if how is not None and client._deleter.complete(found, how, life):
         return
-    directory.write(agent_id, recorded.corrections(life, head))
+    records = recorded.corrections(life, head)
+    if (route := records.get(agent_id)) and route.needs_node and head.epoch > life.epoch:
+        # The route has the head's epoch, and so would outrank a stop that the entry lacks.
+        latest = noted_life(recovery, agent_id)
+        if latest.epoch > life.epoch and latest.status != life.status:
+            return
+    directory.write(agent_id, records)
     if not (leave_to_owner and head.owned):
         _do_duties(client, found, life, last)
         propose(life.without(*Duty), found.next_offset)

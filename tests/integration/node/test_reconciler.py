@@ -9,12 +9,19 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, Done, crash
-from headwater.fleet.deriving import FAILED_REASON, labels_record, route_without_node
+from headwater.client.settling import settle_life
+from headwater.fleet.deriving import (
+    FAILED_REASON,
+    RecordedRoutes,
+    labels_record,
+    route_without_node,
+)
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka import clients
 from headwater.log.inboxes import inbox_id
+from headwater.recovery.bulk import noted_life
 from headwater.state.life import wait_of
 from headwater.state.spawns import spawns_of
 from tests.support.clusters import fresh_config
@@ -202,6 +209,16 @@ def test_a_late_route_does_not_resume_a_stopped_agent(hw):
     hw._directory.write("halted", {"halted": late})
     soon(lambda: hw.locate("halted").status is not RouteStatus.RUNNING, "it is corrected")
     assert hw.get("halted").version == stopped.version
+
+
+def test_no_route_is_derived_from_an_entry_that_lacks_a_stop(headwater_kafka):
+    with headwater.connect(new_config(headwater_kafka)) as hw:
+        hw.start("halted", kind=Echo)
+        behind = noted_life(hw._recovery, "halted")
+        hw.stop("halted")
+        hw._own("halted", None, timedelta(seconds=PATIENCE)).release()
+        settle_life(hw, "halted", behind, RecordedRoutes(), lambda *_: None)
+        assert hw._directory.route("halted").status is RouteStatus.STOPPED
 
 
 def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
