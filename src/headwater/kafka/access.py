@@ -70,7 +70,8 @@ class Role:
 
     They ``prune`` topics by deleting their oldest records, are members of the consumer group
     ``group``, and write in transactions whose ids begin with ``transactions``. With ``derives``
-    they also read the topics from which states derive.
+    they also read the topics from which states derive. With ``fences`` they claim agents, for which
+    they may have to abort a client's transaction.
     """
 
     name: str
@@ -81,6 +82,7 @@ class Role:
     group: str = ""
     transactions: str = ""
     derives: bool = False
+    fences: bool = False
 
     def group_id(self, config: Config) -> str:
         """The consumer group that shares the work among the processes of this role."""
@@ -106,8 +108,8 @@ class Role:
         if self.group:
             rights.append(_right(GROUP, [self.group_id(config)], "Read"))
         if self.transactions:
-            name = self.transactional_id(config)
-            rights.append(_right(TRANSACTIONAL_ID, [name], "Write", prefixed=True))
+            names = [role.transactional_id(config) for role in (self, *[CLIENT] * self.fences)]
+            rights.append(_right(TRANSACTIONAL_ID, names, "Write", prefixed=True))
         return rights
 
 
@@ -153,6 +155,7 @@ COMPACTOR = Role(
     writes=(*CLIENT.writes, SNAPSHOTS, INDEX, CHECKPOINTS, COMMITS),
     group="compactor",
     transactions="compactor",
+    fences=True,
 )
 DETECTOR = Role(
     name="detector",
@@ -180,6 +183,7 @@ RETENTION = Role(
     writes=(*CLIENT.writes, *_STATES, ROUTES, RECOVERY, OUTCOMES, ESCALATIONS),
     prunes=(EVENTS, DEAD_LETTERS, AUDIT),
     transactions="retention",
+    fences=True,
 )
 BACKUP = Role(
     name="backup",
