@@ -242,9 +242,16 @@ class Biographies:
         children = [
             each for each in self.all() if parent_of(each.document) and not each.is_restored
         ]
+        # A version that is restored after a deletion has the same token, and may spawn anew.
+        spawned = Counter(
+            (name, life.token)
+            for life in self.all()
+            for name in {name for each in life.versions for name in children_of(each.document)}
+            if not (life.is_restored and name in children_of(life.versions[0].document))
+        )
         for (name, token), times in Counter((c.agent_id, c.token) for c in children).items():
-            if times > 1:
-                yield f"{name} was spawned once by {token}, and has run {times} times"
+            if times > (due := max(spawned[name, token], 1)):
+                yield f"{name} was spawned {due} times by {token}, and has run {times} times"
 
     def _reports(self) -> Iterator[str]:
         """No state has two reports of a child, or one that was meant for another life."""
