@@ -9,6 +9,7 @@ import math
 import threading
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from confluent_kafka import Message
 
@@ -249,9 +250,13 @@ class AgentDirectory:
             crash_point("life.after_note")
         if records:
             sender = self._sender_for(_TOPIC, self._topic.identity())
-            headers = None if notes else DERIVED_HEADERS
+            # A tombstone with a later time than its note would look like an act of its own.
+            at = max((note.at for note in notes), default=0)
+            send = partial(sender.send, _TOPIC, headers=None if notes else DERIVED_HEADERS)
             try:
-                sent = [sender.send(_TOPIC, *each, headers=headers) for each in records.items()]
+                sent = [
+                    send(key, record, at=0 if record else at) for key, record in records.items()
+                ]
                 sender.settle(*sent)
             except HeadwaterError:
                 self._topic.doubt()

@@ -197,14 +197,17 @@ class Sender:
         by: str = "",
         headers: Headers = None,
         partition: int | None = None,
+        at: int = 0,
     ) -> DeliveryReport:
         """Send a record, or a tombstone for None, without waiting. ``by`` selects the partition if
-        the key does not; a topic that is not the fleet's needs ``partition``.
+        the key does not; a topic that is not the fleet's needs ``partition``. ``at`` is its time in
+        ms since 1970, if that is not now.
         """
         sent = DeliveryReport(f"writing to {topic}")
         value = None if record is None else record.encode()
         partition = partition_for(topic, by or key) if partition is None else partition
-        name, options = self._config.topic(topic), {"headers": headers} if headers else {}
+        name = self._config.topic(topic)
+        options = {k: v for k, v in (("headers", headers), ("timestamp", at)) if v}
         produce = partial(self._producer.produce, name, value, key.encode(), partition, sent)
         try:
             with mapped(sent.doing):

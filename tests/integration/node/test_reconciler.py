@@ -10,6 +10,7 @@ import pytest
 import headwater
 from headwater import AgentNotFound, Done, crash
 from headwater.client.settling import settle_life
+from headwater.clock import wall_ms
 from headwater.fleet.deriving import (
     FAILED_REASON,
     RecordedRoutes,
@@ -219,6 +220,20 @@ def test_no_route_is_derived_from_an_entry_that_lacks_a_stop(headwater_kafka):
         hw._own("halted", None, timedelta(seconds=PATIENCE)).release()
         settle_life(hw, "halted", behind, RecordedRoutes(), lambda *_: None)
         assert hw._directory.route("halted").status is RouteStatus.STOPPED
+
+
+def test_removed_labels_do_not_remove_those_of_a_later_start(headwater_kafka, monkeypatch):
+    config = new_config(headwater_kafka)
+    with headwater.connect(config) as hw:
+        hw.set_labels("named", {"of": "nobody"})
+        with monkeypatch.context() as patched:  # the note takes a second
+            patched.setattr("headwater.fleet.directory.wall_ms", lambda: wall_ms() - 1000)
+            hw.set_labels("named", {})
+        hw.start("named", kind=Echo, labels={"of": "start"})
+        as_format_3(hw, LABELS + "witness", labels_record("witness", {"of": "witness"}))
+        with compacting(config):
+            soon(lambda: noted_life(hw._recovery, "witness").labels, "routes are compared")
+        assert noted_life(hw._recovery, "named").labels == {"of": "start"}
 
 
 def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
