@@ -88,13 +88,17 @@ class InboxStore(Protocol):
 class SessionInbox:
     """The source of ``state.inbox``. It follows the inbox from its first use on."""
 
-    __slots__ = ("_feed", "_listeners", "_lock", "_open", "is_expected", "max_attempts")
+    __slots__ = (
+        "_feed", "_listeners", "_lock", "_offset", "_open", "is_expected", "is_void", "max_attempts"
+    )  # fmt: skip
 
     def __init__(self, store: InboxStore, agent_id: str, offset: int, max_attempts: int) -> None:
         self.max_attempts = max_attempts
         self.is_expected = False
         """Whether the next change probably takes messages, which are not loaded yet."""
-        self._open = partial(store.open, agent_id, offset)
+        self.is_void = False
+        """Whether the agent is deleted: what its inbox still has is not for a successor."""
+        self._open, self._offset = partial(store.open, agent_id), offset
         self._feed: InboxFeed | None = None
         self._listeners: dict[object, Notify] = {}
         self._lock = threading.RLock()
@@ -109,13 +113,19 @@ class SessionInbox:
         """The followed inbox."""
         with self._lock:
             if self._feed is None:
-                self._feed = self._open(partial(call_all, self._listeners.values()))
+                self._feed = self._open(self._offset, partial(call_all, self._listeners.values()))
             return self._feed
 
     def messages(self) -> Sequence[StoredMessage]:
         """See :meth:`InboxFeed.messages`."""
         self.is_expected = False
-        return self.feed.messages()
+        return () if self.is_void else self.feed.messages()
+
+    def begin_at(self, offset: int, *, is_void: bool) -> None:
+        """The id may have another life now: show no inbox from before ``offset``."""
+        self.is_expected |= self.is_used
+        self._offset, self.is_void = offset, is_void
+        self.close()
 
     def load(self) -> None:
         """Load the inbox. An error is left to the call that needs messages."""

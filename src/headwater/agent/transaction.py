@@ -94,6 +94,7 @@ class FreeAgent(SessionBase):
         self._is_blank = bool(recovered.version and not recovered.agent.document["session_id"])
         """Deleted, or revived by a claim since."""
         self._next_offset = recovered.next_offset
+        self._inbox.begin_at(recovered.next_offset, is_void=recovered.head.deleted)
 
     @property
     def version(self) -> int:

@@ -75,6 +75,7 @@ class UnclaimedSession(WritingSession):
         super().__init__(context, who, recovered)
         self._barriers = Barriers(context)
         self._appender = _SessionAppender(self)
+        self._inbox.is_void = recovered.head.deleted
         self._shows_newer = True
         """Whether a conflict has a copy of the state; a caller that only retries needs none."""
 
@@ -288,6 +289,8 @@ class UnclaimedSession(WritingSession):
 
     def _take(self, change: StateChange, offset: int) -> None:
         """Take in the admitted record at ``offset``."""
+        if (is_deleted := change.kind == "DELETE") or self._inbox.is_void:
+            self._inbox.begin_at(offset + 1, is_void=is_deleted)
         if self._open and self._sent is not None and change.digest == self._sent.hash:
             self._agent.head = advance(self._agent.head, change)
             self._close_draft()  # its draft stays
@@ -308,6 +311,7 @@ class UnclaimedSession(WritingSession):
     def _begin_at(self, recovered: Recovered) -> None:
         """The agent was recovered anew."""
         self._causality.recovered(self._partition, recovered.next_offset)
+        self._inbox.begin_at(recovered.next_offset, is_void=recovered.head.deleted)
         self._install(recovered.agent.document)
         self._folding = False
 

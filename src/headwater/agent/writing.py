@@ -192,7 +192,7 @@ class WritingSession(SessionBase, ABC):
         """Id and attempts of each message that can be taken. Does not wait for the brokers: what
         has to be read first follows with a call of :meth:`_on_message`'s function.
         """
-        stored = self._inbox.feed.arrived()
+        stored = () if self._inbox.is_void else self._inbox.feed.arrived()
         if stored is None:
             stored = self._inbox.messages()
         cursor = self._reader.inbox._cursor()
