@@ -7,6 +7,7 @@ compactor continue.
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
@@ -15,6 +16,7 @@ from datetime import timedelta
 from functools import partial
 
 from headwater.agent.append import Appender
+from headwater.agent.barriers import Barriers
 from headwater.agent.claim import ask_for_release, same_session
 from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
@@ -180,6 +182,8 @@ class _FamilyDeletion(ExitStack):
         """Own an agent. Raises :class:`AgentNotFound` if there is none to delete."""
         try:
             found = self._context.recovery.look(agent_id)
+            if not found.head.exists and (belonging is None or not found.head.deleted):
+                found = self._confirmed(found)
         except Unprovable:
             if belonging is not None and belonging.relation is not Relation.ATTACHED:
                 raise  # it may be another agent's
@@ -202,6 +206,13 @@ class _FamilyDeletion(ExitStack):
             self.note(session, stopped)
             session.ensure_ownership()  # or the note may be void
         return stopped
+
+    def _confirmed(self, absent: Recovered) -> Recovered:
+        """The agent after a barrier: an isolated broker may not know that it exists."""
+        context = self._context
+        deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
+        barrier = Barriers(context).append(absent.partition, deadline_s)
+        return context.recovery.look(absent.agent_id, until=barrier.offset + 1)
 
     def resume(self, found: Recovered, *, stops: bool) -> _Stopped:
         """:meth:`stop` for a deletion that was noted, and never for a successor."""
