@@ -107,7 +107,7 @@ class AgentLives:
             return False
         if first is not None and present is None and (created or head.epoch <= first.epoch):
             self._derive_start(agent_id, first, route)
-        elif start.parent is None and (present is None or _is_resumable(present, first)):
+        elif start.parent is None and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
 
@@ -377,7 +377,11 @@ def present_route(route: Route | None, document: Document) -> Route | None:
     return None if 0 < route.epoch <= start.epoch else route  # a restored route has epoch 0
 
 
-def _is_resumable(route: Route, start: StartRecord | None) -> bool:
-    """For an agent without an outcome. If its route says DONE, an earlier version was restored."""
+def _is_resumable(route: Route, start: StartRecord | None, head: Head) -> bool:
+    """For an agent without an outcome. If its route says DONE, an earlier version was restored. One
+    that waits for a node may have overtaken a stop, if the agent was claimed since its start.
+    """
+    if route.needs_node and not route.node_id and start is not None and head.epoch > start.epoch:
+        return True
     restored = route.status is RouteStatus.DONE and start is not None
     return restored or route.status is RouteStatus.STOPPED or bool(route.needed_version)

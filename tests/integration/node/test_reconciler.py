@@ -2,7 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 
 import pytest
@@ -250,6 +250,56 @@ def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
             tx.change("paid").spawn("root/1", kind="Nobody", task="new")
         assert hw.get("root/1").state.task == "new"
         assert [hw.inbox(name) for name in ("root", "paid", "root/1")] == [[]] * 3
+
+
+@pytest.mark.parametrize("how", ["opened after", "opened before", "transaction"])
+def test_a_successor_without_a_claim_takes_no_earlier_message(headwater_kafka, how):
+    with headwater.connect(new_config(headwater_kafka)) as hw, ExitStack() as stack:
+        with hw.agent("root") as agent, agent.change() as state:
+            state.status = "old"
+        hw.send("root", "for the old one")
+        if how == "opened before":
+            agent = stack.enter_context(hw.agent("root", claim=None))
+            assert agent.wait_for_message(timeout=PATIENCE)
+        with dying_at("session.before_inbox_deleted"):
+            hw.delete("root")
+        if how == "transaction":
+            with hw.transaction() as tx:
+                state = tx.change("root")
+                state.data["taken"] = [each.payload for each in state.inbox.take()]
+        else:
+            if how == "opened after":
+                agent = stack.enter_context(hw.agent("root", claim=None))
+            agent.refresh()
+            with agent.change() as state:
+                state.data["taken"] = [each.payload for each in state.inbox.take()]
+            hw.send("root", "for the new one")
+            with agent.change() as state:
+                assert [each.payload for each in state.inbox.take()] == ["for the new one"]
+        assert hw.get("root").state.data["taken"] == []
+
+
+def test_a_start_resumes_an_agent_whose_route_has_overtaken_its_stop(headwater_kafka):
+    with headwater.connect(new_config(headwater_kafka)) as hw:
+        hw.start("halted", kind=Echo)
+        hw.stop("halted")
+        epoch = hw.recover("halted").head.epoch
+        late = route_without_node("halted", "Echo", RouteStatus.RUNNING, epoch, "")
+        hw._directory.write("halted", {"halted": late})
+        hw.start("halted", kind=Echo)
+        assert noted_life(hw._recovery, "halted").status == "RUNNING"
+
+
+def test_an_erasure_does_not_trust_a_stale_broker(headwater_kafka, monkeypatch):
+    with headwater.connect(new_config(headwater_kafka)) as hw:
+        absent, look = hw._recovery.look("root"), hw._recovery.look
+        hw.start("root", kind=Echo)
+        stale = [absent]
+        monkeypatch.setattr(
+            hw._recovery, "look", lambda *args, **how: stale.pop() if stale else look(*args, **how)
+        )
+        hw.delete("root", erase=True)
+        assert look("root").head.deleted
 
 
 def test_the_undoing_of_a_deletion_is_completed_without_its_caller(hw):
