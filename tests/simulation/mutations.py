@@ -501,8 +501,8 @@ _OF_LIVES = (
         name="route-outlives-agent",
         module="headwater.client.settling",
         replace={
-            "(agent_id, recorded.corrections(life, head))": (
-                "(agent_id, recorded.corrections(life, head) if life.kind else {})"
+            "records = recorded.corrections(life, head)": (
+                "records = recorded.corrections(life, head) if life.kind else {}"
             )
         },
         seeds=100,
