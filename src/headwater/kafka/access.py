@@ -285,8 +285,11 @@ def _operations(described: Mapping[str, Future[Any]]) -> dict[str, frozenset[str
 def _group_operations(
     client: AdminClient, group: str, options: Mapping[str, Any]
 ) -> dict[str, frozenset[str]]:
-    """Asks again while the coordinator moves or loads, as it does for a cluster's first group."""
+    """Asks again while the coordinator moves or loads, as it does for a cluster's first group. A
+    request may also stay unanswered then, so each gets only a part of the time.
+    """
     deadline = time.monotonic() + options["request_timeout"]
+    options = {**options, "request_timeout": options["request_timeout"] / 3}
     pauses = back_offs(0.05, 1.0)
     while True:
         try:
