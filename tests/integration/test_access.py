@@ -248,6 +248,7 @@ def test_doctor_names_missing_rights_and_hanging_transactions(company: Company) 
     for words in (
         "--allow-principal User:newcomer --operation Read --topic company.layout",
         "--operation Write --transactional-id company.compactor --resource-pattern-type prefixed",
+        "--operation Write --transactional-id company.client --resource-pattern-type prefixed",
     ):
         assert words in lacking.stdout
     with pytest.raises(ConfigError, match="headwater topics plan"):

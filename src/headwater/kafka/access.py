@@ -7,7 +7,7 @@ more, and a test runs every role on a broker that allows nothing else.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from typing import Any
@@ -107,9 +107,10 @@ class Role:
             rights.append(_right(TOPIC, _names(config, self.prunes), "Delete"))
         if self.group:
             rights.append(_right(GROUP, [self.group_id(config)], "Read"))
-        if self.transactions:
-            names = [role.transactional_id(config) for role in (self, *[CLIENT] * self.fences)]
-            rights.append(_right(TRANSACTIONAL_ID, names, "Write", prefixed=True))
+        for role in (self, CLIENT) if self.fences else (self,):
+            if role.transactions:
+                name = role.transactional_id(config)
+                rights.append(_right(TRANSACTIONAL_ID, [name], "Write", prefixed=True))
         return rights
 
 
@@ -239,7 +240,7 @@ def missing_rights(config: Config, role: Role, sources: Iterable[str] = ()) -> l
 
 
 def _held(
-    config: Config, role: Role, rights: Iterable[AccessRight]
+    config: Config, role: Role, rights: Sequence[AccessRight]
 ) -> dict[str, dict[str, frozenset[str]]]:
     """The allowed operations on each resource, by kind and name."""
     client, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
@@ -253,11 +254,9 @@ def _held(
         held = {TOPIC: _operations(client.describe_topics(topics, **options)), GROUP: {}}
         if role.group:
             held[GROUP] = _group_operations(client, role.group_id(config), options)
-    held[TRANSACTIONAL_ID] = {}
-    if role.transactions:
-        # Kafka has no other way to ask. No writer uses this id, so none is fenced.
-        name = f"{role.transactional_id(config)}-doctor"
-        held[TRANSACTIONAL_ID] = {name: _transactional(config, name)}
+    # Kafka has no other way to ask. No writer uses these ids, so none is fenced.
+    ids = [f"{name}-doctor" for r in rights if r.resource == TRANSACTIONAL_ID for name in r.names]
+    held[TRANSACTIONAL_ID] = {name: _transactional(config, name) for name in ids}
     return held
 
 
