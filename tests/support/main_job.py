@@ -3,10 +3,12 @@
 import time
 from datetime import timedelta
 
+from confluent_kafka import KafkaException
+
 from headwater.backup.pin import read_pins
 from headwater.clock import wall_ms
 from headwater.fleet.records import FailureType
-from headwater.kafka import clients
+from headwater.kafka.groups import describe_group
 from tests.support.faulty_agents import DEADLINE_MS, PAUSE_MS
 from tests.support.fleet import spread
 from tests.support.nodes import nodes_on
@@ -65,16 +67,17 @@ def _start_services(fleet, number, env):
 
 
 def _await_members(fleet, count):
-    admin = clients.admin(fleet.config)
-    names = [fleet.config.prefix + group for group in GROUPS]
 
     def working(group):
-        members = [] if group.exception() else group.result().members
+        try:
+            members = describe_group(fleet.config, fleet.config.prefix + group, 5).members
+        except KafkaException:
+            return 0
         return sum(bool(member.assignment.topic_partitions) for member in members)
 
     def shared():
         assert all(each.running for each in fleet.programs), fleet.tails()
-        return all(working(g) == count for g in admin.describe_consumer_groups(names).values())
+        return all(working(group) == count for group in GROUPS)
 
     eventually(shared, PATIENCE_S, f"{count} of each service have partitions", step_s=0.2)
 

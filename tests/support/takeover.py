@@ -9,6 +9,7 @@ from confluent_kafka import ConsumerGroupState, KafkaException, Message, TopicPa
 
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable
+from headwater.kafka.groups import describe_group
 from headwater.log.sealing import decode_snapshot
 from tests.support.fleet import Fleet
 from tests.support.flood import Flood
@@ -50,9 +51,8 @@ def takeover_s(fleet: Fleet, victim: Callable[[], Program], heir: Callable[[], P
 
 def _owned(fleet: Fleet, node_id: str) -> set[int]:
     group = f"{fleet.config.prefix}compactor"
-    admin = clients.admin(fleet.config)
     try:
-        description = admin.describe_consumer_groups([group])[group].result(20)
+        description = describe_group(fleet.config, group, 20)
     except KafkaException as error:
         if not is_retryable(error.args[0]):
             raise

@@ -177,7 +177,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
             return
         yield from _transactions(config)
         yield _replication(config, client, cluster)
-        yield from _compactor(config, client, cluster)
+        yield from _compactor(config, cluster)
         yield from _fleet(config, cluster)
     except HeadwaterError as error:
         yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
@@ -465,12 +465,10 @@ def _min_insync_replicas(config: Config, client: AdminClient, names: list[str]) 
     return min((int(each.value) for each in settings if each and each.value), default=None)
 
 
-def _compactor(
-    config: Config, client: AdminClient, cluster: ClusterMetadata
-) -> Iterator[CheckResult]:
+def _compactor(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     from headwater.recovery.partition_states import partition_states
 
-    instances = _compactor_instances(config, client)
+    instances = _compactor_instances(config)
     count = min(len(cluster.topics[config.topic(each)].partitions) for each in ("events", "index"))
     states = partition_states(config, count)
     behind = [each for each in states if each.lag and each.blocked_by is None]
@@ -562,16 +560,16 @@ def _processes(processes: list[ProcessView]) -> CheckResult:
     )
 
 
-def _compactor_instances(config: Config, client: AdminClient) -> int | None:
+def _compactor_instances(config: Config) -> int | None:
     """The members of the compactor's consumer group; None if the brokers do not answer."""
     from headwater.kafka.errors import mapped
+    from headwater.kafka.groups import describe_group
 
     group = f"{config.prefix}compactor"
     timeout = config.read_timeout.total_seconds()
     try:
         with mapped("reading the compactor's consumer group"):
-            future = client.describe_consumer_groups([group], request_timeout=timeout)[group]
-            return len(future.result().members)
+            return len(describe_group(config, group, timeout).members)
     except Unavailable:
         return None
     except HeadwaterError:

@@ -6,19 +6,17 @@ more, and a test runs every role on a broker that allows nothing else.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
-from confluent_kafka.admin import AdminClient
 
-from headwater.clock import back_offs
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.errors import is_retryable, mapped
+from headwater.kafka.errors import mapped
+from headwater.kafka.groups import describe_group
 from headwater.kafka.topics import (
     ALL,
     AUDIT,
@@ -246,14 +244,12 @@ def _held(
     client, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
     named = [name for r in rights if r.resource == TOPIC and not r.prefixed for name in r.names]
     topics = TopicCollection(list(dict.fromkeys([*_names(config, (*ALL, *FLEET)), *named])))
-    options: dict[str, Any] = {
-        "include_authorized_operations": True,
-        "request_timeout": timeout_s,
-    }
     with mapped("asking for access rights"):
-        held = {TOPIC: _operations(client.describe_topics(topics, **options)), GROUP: {}}
-        if role.group:
-            held[GROUP] = _group_operations(client, role.group_id(config), options)
+        asked = client.describe_topics(
+            topics, include_authorized_operations=True, request_timeout=timeout_s
+        )
+        held = {TOPIC: _operations({name: each.result for name, each in asked.items()})}
+        held[GROUP] = _group_operations(config, role.group_id(config)) if role.group else {}
     # Kafka has no other way to ask. No writer uses these ids, so none is fenced.
     ids = [f"{name}-doctor" for r in rights if r.resource == TRANSACTIONAL_ID for name in r.names]
     held[TRANSACTIONAL_ID] = {name: _transactional(config, name) for name in ids}
@@ -264,11 +260,11 @@ _DENIED = (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.GROUP_AUTHORIZATION
 _ABSENT = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.GROUP_ID_NOT_FOUND)
 
 
-def _operations(described: Mapping[str, Future[Any]]) -> dict[str, frozenset[str]]:
+def _operations(described: Mapping[str, Callable[[], Any]]) -> dict[str, frozenset[str]]:
     found = {}
-    for name, future in described.items():
+    for name, describe in described.items():
         try:
-            operations = future.result().authorized_operations
+            operations = describe().authorized_operations
         except KafkaException as error:
             code = error.args[0].code()
             if code in _DENIED:
@@ -281,22 +277,10 @@ def _operations(described: Mapping[str, Future[Any]]) -> dict[str, frozenset[str
     return found
 
 
-def _group_operations(
-    client: AdminClient, group: str, options: Mapping[str, Any]
-) -> dict[str, frozenset[str]]:
-    """Asks again while the coordinator moves or loads, as it does for a cluster's first group. A
-    request may also stay unanswered then, so each gets only a part of the time.
-    """
-    deadline = time.monotonic() + options["request_timeout"]
-    options = {**options, "request_timeout": options["request_timeout"] / 3}
-    pauses = back_offs(0.05, 1.0)
-    while True:
-        try:
-            return _operations(client.describe_consumer_groups([group], **options))
-        except KafkaException as error:
-            if not is_retryable(error.args[0]) or time.monotonic() > deadline:
-                raise
-        time.sleep(next(pauses))
+def _group_operations(config: Config, group: str) -> dict[str, frozenset[str]]:
+    timeout_s = config.read_timeout.total_seconds()
+    ask = partial(describe_group, config, group, timeout_s, include_authorized_operations=True)
+    return _operations({group: ask})
 
 
 def _transactional(config: Config, name: str) -> frozenset[str]:

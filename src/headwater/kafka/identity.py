@@ -23,7 +23,10 @@ _WATCH_S = 2.0
 def topic_id(config: Config, name: str) -> str | None:
     """The id of one of Headwater's topics; None if it does not exist."""
     admin = clients.admin(config)  # must outlive the request
-    return _answer(_ask(admin, config, name), config.topic(name))
+    try:
+        return _answer(_ask(admin, config, name), config.topic(name))
+    finally:
+        del admin  # an error's traceback would keep it, and its threads, until a collection
 
 
 def _ask(admin: AdminClient, config: Config, name: str) -> Future[Any]:

@@ -15,6 +15,7 @@ from headwater.errors import ConfigError, RetryableError, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.capabilities import api_versions, has_new_groups
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.groups import describe_group
 from headwater.kafka.reader import read_batch
 
 log = logging.getLogger("headwater.kafka")
@@ -156,9 +157,8 @@ class GroupMember:
         admin = clients.admin(self._config)
         with mapped(f"looking for the group {self._group}"):
             topic = admin.list_topics(self._topic, timeout=_ANSWER_S).topics[self._topic]
-        asked = admin.describe_consumer_groups([self._group], request_timeout=_ANSWER_S)
         with suppress(KafkaException):
-            members = asked[self._group].result().members
+            members = describe_group(self._config, self._group, _ANSWER_S).members
             if self.consumer.memberid() in [member.member_id for member in members]:
                 return True
         if any(p.leader < 0 or len(p.isrs) < len(p.replicas) for p in topic.partitions.values()):

@@ -104,15 +104,16 @@ class AdminClient(Client):
 
     def describe_consumer_groups(
         self, names: Iterable[str], request_timeout: float = _TIMEOUT_S
-    ) -> dict[str, Future[Any]]:
+    ) -> dict[str, Any]:
         def describe(name: str) -> SimpleNamespace:
             members = self.cluster.groups[name]._members
             return SimpleNamespace(members=[SimpleNamespace(member_id=m) for m in members])
 
-        def request(name: str) -> Future[Any]:
-            return self._future(lambda: self._request(lambda: describe(name), request_timeout))
+        def request(name: str, timeout: float) -> Any:
+            return self._request(lambda: describe(name), min(timeout, request_timeout))
 
-        return {name: request(name) for name in names}
+        # The request is made when its caller waits.
+        return {name: SimpleNamespace(result=partial(request, name)) for name in names}
 
     # Offsets.
 

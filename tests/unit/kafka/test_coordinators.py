@@ -2,35 +2,51 @@
 
 from concurrent.futures import Future
 from types import SimpleNamespace
+from weakref import WeakSet
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, Unavailable
-from headwater.kafka import clients
+from headwater.kafka import clients, groups
 from headwater.kafka.access import _group_operations
 from headwater.upgrade.stopped import check_no_services
 
+CONFIG = Config(bootstrap_servers="127.0.0.1:1")
 
-def answering(*codes):
-    left = list(codes)
 
-    def describe(groups, **_):
+class Admin:
+    """Answers one request with the next error; never, for None."""
+
+    def __init__(self, codes, clients_alive):
+        assert not clients_alive, "the client of an earlier request would free its memory twice"
+        clients_alive.add(self)
+        self.code = codes.pop(0)
+
+    def describe_consumer_groups(self, groups, request_timeout, **_):
+        assert request_timeout == 3600
         future = Future()
-        future.set_exception(KafkaException(KafkaError(left.pop(0))))
+        if self.code is not None:
+            future.set_exception(KafkaException(KafkaError(self.code)))
         return {groups[0]: future}
 
-    return SimpleNamespace(describe_consumer_groups=describe)
+
+def answer_with(monkeypatch, *codes):
+    monkeypatch.setattr(clients, "admin", lambda _: Admin(left, alive))
+    monkeypatch.setattr(groups, "_FIRST_ATTEMPT_S", 0.01)
+    left, alive = list(codes), WeakSet()
 
 
 @pytest.mark.parametrize(
-    "code", ["NOT_COORDINATOR", "COORDINATOR_LOAD_IN_PROGRESS", "COORDINATOR_NOT_AVAILABLE"]
+    "code", ["NOT_COORDINATOR", "COORDINATOR_LOAD_IN_PROGRESS", "COORDINATOR_NOT_AVAILABLE", None]
 )
-def test_rights_are_asked_for_again_until_the_timeout(code):
-    codes = getattr(KafkaError, code), KafkaError.GROUP_AUTHORIZATION_FAILED
-    assert _group_operations(answering(*codes), "g", {"request_timeout": 60}) == {"g": set()}
-    with pytest.raises(KafkaException, match=code):
-        _group_operations(answering(*codes), "g", {"request_timeout": -1})
+def test_rights_are_asked_for_again_by_a_new_client_until_the_timeout(monkeypatch, code):
+    codes = code and getattr(KafkaError, code), KafkaError.GROUP_AUTHORIZATION_FAILED
+    answer_with(monkeypatch, *codes)
+    assert _group_operations(CONFIG, "g") == {"g": set()}
+    answer_with(monkeypatch, *codes)
+    with pytest.raises(KafkaException, match=code or "_TIMED_OUT"):
+        groups.describe_group(CONFIG, "g", 0.01)
 
 
 def test_an_upgrade_does_not_take_unlisted_groups_for_empty(monkeypatch):
@@ -39,4 +55,4 @@ def test_an_upgrade_does_not_take_unlisted_groups_for_empty(monkeypatch):
     admin = SimpleNamespace(list_consumer_groups=lambda **_: listed)
     monkeypatch.setattr(clients, "admin", lambda _: admin)
     with pytest.raises(Unavailable, match="not all brokers"):
-        check_no_services(Config(bootstrap_servers="127.0.0.1:1"))
+        check_no_services(CONFIG)
