@@ -6,10 +6,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
@@ -30,10 +32,12 @@ from headwater.fleet.records import (
     ProcessRole,
     RecoveryResult,
     Route,
+    RouteStatus,
 )
 from headwater.fleet.tables import TableUpdate, TopicTables
 
 # A repeated command gets a new reply, so older ones are not needed.
+_RESTED_S = 1.0
 _REPLIES_MS = 600_000
 _REPLIES_MAX = 20_000
 _STARTS_KEPT = 4
@@ -84,6 +88,9 @@ class FleetView:
         self.on_outcome: Callable[[int, RecoveryResult], None] = lambda partition, result: None
         self.on_escalation: Callable[[Escalation], None] = lambda escalation: None
         self.exists: Callable[[str], bool] = lambda agent_id: False
+        self.resting: Callable[[str], Route | None] = lambda agent_id: None
+        self._rested: dict[str, Route | None] = {}
+        self._rested_s = 0.0
         self.on_receipt: Callable[[str], None] = lambda key: None
 
     def start(self) -> None:
@@ -196,9 +203,18 @@ class FleetView:
         ]
 
     def route(self, agent_id: str) -> Route | None:
-        """The route of an agent."""
+        """The route of an agent. For one that sleeps it says DONE: no node has to run it."""
         with self._changed:
-            return self._routes.get(agent_id)
+            route = self._routes.get(agent_id)
+        if route is not None:
+            return route
+        if (now_s := suspended_clock()) > self._rested_s + _RESTED_S:
+            self._rested, self._rested_s = {}, now_s
+        if agent_id not in (rested := self._rested):
+            with suppress(HeadwaterError):
+                route = self.resting(agent_id)
+            rested[agent_id] = route and replace(route, status=RouteStatus.DONE)
+        return rested[agent_id]
 
     def is_unknown(self, agent_id: str) -> bool:
         """Whether an agent has no route, although the log does not say that it was deleted: the

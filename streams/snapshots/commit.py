@@ -13,9 +13,9 @@ from headwater.clock import wall_ms
 from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.crash import crash_point
 from headwater.errors import Unprovable
-from headwater.log.checkpoints import POLICY_KEY, checkpoint_key, encode_checkpoint
+from headwater.log.checkpoints import checkpoint_key, encode_checkpoint
 from headwater.log.deadletters import encode_letter
-from headwater.log.lives import LIFE_KEY
+from headwater.log.deletions import copy_key, is_deletion_key
 from headwater.log.sealing import Sealed, seal
 from headwater.log.snapshots import (
     FULL,
@@ -233,16 +233,17 @@ class Commit:
             counts.index_bytes += len(dirty.key) + len(value)
             counts.longest_chain = max(counts.longest_chain, len(entry.snapshots))
         counts.index_entries += len(plans)
-        for key, own in self._batch.policies.items():
-            store.put_index(POLICY_KEY + key, own or None)
-        for key, life in self._batch.lives.items():
-            store.put_index(LIFE_KEY + key, life)
+        for key, value in self._batch.records.items():
+            store.put_index(key, value or None)
+        store.put_rows(self._batch.rows, is_complete=self._batch.is_complete)
 
     def _write_checkpoints(self, plans: list[SnapshotPlan]) -> None:
         for plan in plans:
             for mark in plan.dirty.marks:
                 key = checkpoint_key(mark.agent_id, mark.checkpoint_id)
-                self._store.put_checkpoint(key, encode_checkpoint(mark))
+                self._store.put_checkpoint(key, value := encode_checkpoint(mark))
+                if is_deletion_key(key):
+                    self._store.put_index(copy_key(key), value)
                 self._counts.checkpoints += not mark.deleted
 
     def _pointers(self, plan: SnapshotPlan) -> tuple[Pointer, ...]:

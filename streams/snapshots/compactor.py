@@ -152,7 +152,7 @@ class Compactor:
         Raises Headwater's errors that no retry can resolve: settings, topics, access rights.
         """
         self._partitions = connect_topics(self._config)
-        self._readers = Readers(self._config)
+        self._readers = Readers(self._config, self._partitions)
         self._pool = ThreadPoolExecutor(2 * self._partitions + 4, "compactor")
         # The first request connects the client, so that later ones are fast.
         self._admin = clients.admin(self._config)

@@ -1,14 +1,16 @@
 """Admits the records of one events partition, and collects the changes for the next commit.
 
-Holds the heads of agents, not their states. Pure: :meth:`Ledger.take` is given the records, and
-:meth:`Ledger.harvest` returns what to commit.
+Holds the heads of recent agents, not their states. :meth:`Ledger.take` is given the records, and
+:meth:`Ledger.harvest` returns what to commit. Its only I/O is to look older agents up.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
 
 from confluent_kafka import Message
 from msgspec.structs import replace
@@ -17,7 +19,7 @@ from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.outcomes import raw_headers
 from headwater.log.chain import partition_of
-from headwater.log.checkpoints import mark, noted
+from headwater.log.checkpoints import POLICY_KEY, mark, noted
 from headwater.log.deadletters import DeadLetter, Header, dead_letter
 from headwater.log.deletions import deletion_mark
 from headwater.log.fold import (
@@ -29,22 +31,35 @@ from headwater.log.fold import (
     genesis,
     is_in_parts,
 )
+from headwater.log.inboxes import is_inbox
 from headwater.log.large import decode_large
-from headwater.log.lives import LIFE_HEADER, RUNTIME_MARK
+from headwater.log.lists import (
+    UNMARKED,
+    WITH_POLICY,
+    AgentFacts,
+    Rows,
+    changes_between,
+    key_in,
+    rows_of,
+)
+from headwater.log.lives import LIFE_HEADER, LIFE_KEY, RUNTIME_MARK
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
-from headwater.log.skips import Skip
 from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.text import Throttle
 
-from .lives import LifeTable
+from .lives import LifeTable, life_in
 from .policy import OFF, Schedule, triggered
-from .tracked import Batch, Chain, Position, Tracked
+from .rebuilding import UNREADABLE, facts_of
+from .recent import RecentIndex
+from .store import Committed
+from .tracked import Batch, Chain, Tracked
 
 log = logging.getLogger("headwater.compactor")
 
 _SWEEP = 100
 _SWEEP_MS = 100
+_DUE_AT_ONCE = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +76,6 @@ class _Pending:
     start: int
     agents: list[Tracked] = field(default_factory=list)
     dead_letters: list[DeadLetter] = field(default_factory=list)
-    policies: dict[bytes, bytes] = field(default_factory=dict)
     events: int = 0
     refused: int = 0
     size_bytes: int = 0
@@ -70,9 +84,8 @@ class _Pending:
 class Ledger:
     """Heads and pending changes of one partition.
 
-    ``entries`` are the index values by agent id. Each is decoded at the agent's first event, so
-    that a takeover of a million agents takes no longer than reading them. ``skips`` are the
-    operators' decisions to skip records, by offset.
+    It continues from what is ``committed``. An agent's entry is read and decoded at its first
+    event. Calls that have to read raise Headwater's errors, after which the ledger is void.
 
     ``gap`` is the offset of a record that came too early after a seek. Then read again from
     ``next_offset``: if the same record comes first once more, nothing is missing.
@@ -82,34 +95,44 @@ class Ledger:
         self,
         partition: int,
         partitions: int,
-        position: Position,
-        entries: dict[bytes, bytes],
+        committed: Committed,
         segment_bytes: int,
         policies: CheckpointPolicies = OFF,
-        skips: Mapping[int, Skip] | None = None,
-        own_policies: dict[bytes, bytes] | None = None,
-        lives: dict[bytes, bytes] | None = None,
     ) -> None:
+        position = committed.position
         self.partition = partition
         self.parked: Parked | None = None
         self.gap: int | None = None
-        self.lives = LifeTable(partitions, lives or {}, self._head_of)
+        self.committed_offset = position.next_offset
+        self.is_complete = self._was_complete = committed.is_complete
+        """As `RootPointer` says. The reconciler sets it."""
+        self.index = RecentIndex(committed.records, committed.older)
+        self.lives = LifeTable(partitions, self.index, self._head_of)
         self._sought = position.next_offset
         self._partitions = partitions
         self._position = position
-        self._entries = entries
         self._segment_bytes = segment_bytes
         self._agents: dict[bytes, Tracked] = {}
         self._pending = _Pending(position.next_offset)
-        self._skips = skips or {}
+        self._skips = committed.skips
         self._skipped = frozenset(skip.digest for skip in self._skips.values())
         self._throttle = Throttle(1.0)
-        self._schedule = Schedule(policies, own_policies)
-        possible = self._schedule.possible()
-        self._watching = any(policy.looks_at_changes for policy in possible)
-        by_time = any(policy.interval_ms is not None for policy in possible)
-        self._unswept = iter(tuple(entries) if by_time else ())
+        self._schedule = Schedule(policies, partial(self.index.get, POLICY_KEY))
+        self._watching = any(policy.looks_at_changes for _, policy in policies.all)
+        by_time = any(policy.interval_ms is not None for _, policy in policies.all)
+        self._unswept: Iterator[bytes] = (
+            iter([key for key in committed.records if not key.startswith(b"!")])
+            if committed.older is None
+            else self.listed(UNMARKED if by_time else WITH_POLICY)
+        )
         self._swept_ms = 0
+
+    def listed(self, prefix: bytes) -> Iterator[bytes]:
+        """The agents with a row of this prefix, as of the last commits. Any thread may ask."""
+        older, start = self.index.older, prefix
+        while older is not None and (rows := older.rows(prefix, start, _DUE_AT_ONCE)):
+            yield from map(key_in, rows)
+            start = rows[-1] + b"\0"
 
     @property
     def next_offset(self) -> int:
@@ -125,14 +148,15 @@ class Ledger:
     def has_pending(self) -> bool:
         """Whether there are changes to commit."""
         pending = self._pending
-        has_changed = bool(pending.agents or self.lives.pending)
-        return self._position.next_offset > pending.start or has_changed
+        has_changed = bool(pending.agents or self.index.before)
+        is_completed = self.is_complete != self._was_complete and pending.start > 0
+        return self._position.next_offset > pending.start or has_changed or is_completed
 
-    def take(self, messages: Iterable[Message]) -> None:
+    def take(self, messages: Sequence[Message]) -> None:
         """Process records in order, until one parks the partition."""
         agents, pending, position = self._agents, self._pending, self._position
         limit, watching = self._segment_bytes, self._watching
-        skips = self._skips
+        skips, is_loaded = self._skips, False
         if self.parked is not None:
             return
         for message in messages:
@@ -160,11 +184,17 @@ class Ledger:
                 if watching or RUNTIME_MARK in patch:
                     self._look_inside(agent, patch)
             else:
+                is_loaded = is_loaded or (agent is None and self._load_all(messages))
                 if not self._take_slowly(message, offset, key, value):
                     return
                 watching = self._watching
             pending.events += 1
             position.next_offset = offset + 1
+
+    def _load_all(self, messages: Sequence[Message]) -> bool:
+        keys = dict.fromkeys(each.key() for each in messages)
+        self.index.load(each for each in keys if each and not each.startswith(b"!"))
+        return True
 
     def check_next(self) -> None:
         """Check that the next record is the one at ``next_offset``. Call this after each seek, and
@@ -195,11 +225,15 @@ class Ledger:
         """Make the checkpoints that are due at ``now_ms`` (ms since 1970), also of idle agents.
         Those of agents on ``isolated`` nodes wait for another interval.
         """
+        if self.index.older is not None:
+            self.index.older.check()
         self.lives.adopt_proposed(self.next_offset)
+        self.lives.wake_due(now_ms)
         if now_ms - self._swept_ms >= _SWEEP_MS:
             self._swept_ms = now_ms
             self._sweep(now_ms)
-        for key in self._schedule.due(now_ms):
+        self.index.load(due := list(islice(self._schedule.due(now_ms), _DUE_AT_ONCE)))
+        for key in due:
             agent = self._agents.get(key) or self._load(key)
             if agent is not None and agent.head.exists:
                 self._agents[key] = agent
@@ -212,17 +246,16 @@ class Ledger:
         """Schedule checkpoints for agents that changed before this instance took over. Looks at a
         few at a time, because there may be a million.
         """
-        for _, key in zip(range(_SWEEP), self._unswept, strict=False):
-            value = self._entries.get(key)
-            if value is None:
-                continue
+        keys = [key for key in islice(self._unswept, _SWEEP) if key not in self._agents]
+        own = self.index.peek(POLICY_KEY, keys)
+        for key, value, policy in zip(keys, self.index.peek(b"", keys), own, strict=True):
             try:
                 entry = decode_entry(value)
             except HeadwaterError:
                 continue  # reported at the agent's next event
             if entry.head.version > entry.checkpoint_version:
                 last_ms = entry.checkpoint_at or entry.head.updated_at
-                self._schedule.changed(key, min(last_ms, now_ms))
+                self._schedule.changed(key, min(last_ms, now_ms), policy)
 
     def _look_inside(self, agent: Tracked, patch: bytes) -> None:
         if RUNTIME_MARK in patch:
@@ -251,12 +284,12 @@ class Ledger:
         pending = self._pending
         position = replace(self._position)
         self._pending = _Pending(position.next_offset)
-        lives, self.lives.pending = self.lives.pending, {}
         for agent in pending.agents:
             agent.marked_at = agent.marked_at or now_ms
             if agent.version > agent.marked_version:
                 # The clock of the process that made the checkpoint may be ahead.
                 self._schedule.changed(agent.key, min(agent.marked_at, now_ms or agent.marked_at))
+        rows, self._was_complete = self._changed_rows(pending.agents), self.is_complete
         return Batch(
             start=pending.start,
             position=position,
@@ -266,9 +299,46 @@ class Ledger:
             refused=pending.refused,
             size_bytes=pending.size_bytes,
             skips=self._skipped,
-            policies=pending.policies,
-            lives=lives,
+            records=self.index.harvest(agent.key for agent in pending.agents),
+            rows=rows,
+            is_complete=self._was_complete,
         )
+
+    def _changed_rows(self, dirty: list[Tracked]) -> Rows:
+        index, rows = self.index, Rows()
+        keys = {key.removeprefix(LIFE_KEY).removeprefix(POLICY_KEY) for key in index.before}
+        for key in keys.union(agent.key for agent in dirty):
+            if key.startswith(b"!") or is_inbox(key):
+                continue
+            before, after = self._facts(key)
+            if before != after or key in keys:
+                life = index.get(LIFE_KEY, key)
+                former = life_in(index.before.get(LIFE_KEY + key, life))
+                rows |= changes_between(
+                    rows_of(key, before, former), rows_of(key, after, life_in(life))
+                )
+        return dict(sorted(rows.items()))
+
+    def _facts(self, key: bytes) -> tuple[AgentFacts, AgentFacts]:
+        """What an agent's rows were of at the last harvest, and what they are of now."""
+        try:
+            agent = self._agents.get(key) or self._load(key)
+        except UnsupportedFormat:
+            return UNREADABLE, UNREADABLE
+        own = self.index.get(POLICY_KEY, key)
+        unborn = AgentFacts(has_policy=bool(self.index.before.get(POLICY_KEY + key, own)))
+        if agent is None:
+            return unborn, AgentFacts(has_policy=bool(own))
+        before, agent.listed = agent.listed, facts_of(agent.head, agent.marked_version, own)
+        return before or unborn, agent.listed
+
+    def committed(self, batch: Batch, kept: int) -> None:
+        """The last harvest is committed. Forgets all but ``kept`` agents, if pages have them."""
+        self.committed_offset = batch.position.next_offset
+        self.lives.committed(batch.rows)
+        agents = self._agents
+        for key in self.index.forget(kept, lambda key: key in agents and agents[key].dirty):
+            agents.pop(key, None)
 
     def _take_slowly(
         self, message: Message, offset: int, key: bytes | None, value: bytes | None
@@ -328,6 +398,7 @@ class Ledger:
             )
         agent = self._load(key)
         if agent is None:
+            self._watch(key)
             head = genesis(change.agent_id)
             return Tracked(key, head, Chain((), 0, head.hash, head))
         return agent
@@ -341,8 +412,7 @@ class Ledger:
         return None if agent is None else agent.head
 
     def _load(self, key: bytes) -> Tracked | None:
-        value = self._entries.get(key)
-        if value is None:
+        if not (value := self.index.get(b"", key)):
             return None
         try:
             entry = decode_entry(value)
@@ -351,8 +421,15 @@ class Ledger:
             raise UnsupportedFormat(f"index entry of agent {key.decode()!r}: {error}") from error
         kept = entry.checkpoint_version, entry.checkpoint_at, entry.prev
         agent = self._agents[key] = Tracked(key, entry.head, _chain_of(entry), *kept)
-        del self._entries[key]
+        own = self.index.before.get(POLICY_KEY + key, self.index.get(POLICY_KEY, key))
+        agent.listed = facts_of(entry.head, entry.checkpoint_version, own)
+        self.index.take_entry(key)
+        self._watch(key)
         return agent
+
+    def _watch(self, key: bytes) -> None:
+        if self.index.get(POLICY_KEY, key):
+            self._watching |= self._schedule.policy(key).looks_at_changes
 
     def _admit(self, agent: Tracked, change: StateChange, value: bytes, offset: int) -> None:
         before = agent.head
@@ -388,10 +465,10 @@ class Ledger:
             self._set_policy(agent, b"")
 
     def _set_policy(self, agent: Tracked, own: bytes) -> None:
-        if own == self._schedule.own.get(agent.key, b""):
+        if own == self.index.get(POLICY_KEY, agent.key) or is_inbox(agent.key):
             return
         self._watching |= self._schedule.override(agent.key, own).looks_at_changes
-        self._pending.policies[agent.key] = own
+        self.index.put(POLICY_KEY, agent.key, own)
         if agent.head.exists:
             self._set_dirty(agent)  # the next harvest schedules it again
 

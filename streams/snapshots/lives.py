@@ -3,91 +3,110 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable
 
 from headwater.errors import UndecodableRecord
 from headwater.log.deletions import ERASES
 from headwater.log.fold import Head, genesis
 from headwater.log.inboxes import agent_of_inbox, inbox_id, is_inbox
+from headwater.log.lists import DUE, due_prefix, key_in
 from headwater.log.lives import (
+    LIFE_KEY,
     NO_LIFE,
     RUNTIME_MARK,
+    SLEEPER_KEY,
+    WAKE_AHEAD_MS,
     Duty,
     LifeEntry,
-    after_deletion,
+    SleepNote,
     after_note,
     after_patch,
-    after_release,
-    after_restore,
+    after_record,
     decode_life,
     decode_life_note,
     encode_life,
+    ops_in,
 )
 from headwater.log.records import StateChange
-from headwater.state.patch import Op, decode_patch
+
+from .recent import RecentIndex
+
+_WAKES_AT_ONCE = 200
+
+
+def life_in(value: bytes) -> LifeEntry:
+    """The entry in a value. A damaged one is derived again, from the state and ``routes``."""
+    try:
+        return decode_life(value) if value else NO_LIFE
+    except UndecodableRecord:
+        return NO_LIFE.owing(Duty.REVIEW)
 
 
 class LifeTable:
-    """``entries`` are encoded, by agent id; ``head_of`` finds a head in the same partition. Pure.
+    """``head_of`` finds a head in the same partition.
 
-    The thread that reads events changes it. The reconciler's thread may read it, empty ``changed``,
-    and call :meth:`propose`.
+    The thread that reads events changes it. The reconciler's thread may :meth:`peek`, empty
+    ``changed`` and ``woken``, and call :meth:`propose`.
     """
 
     def __init__(
-        self, partitions: int, entries: dict[bytes, bytes], head_of: Callable[[bytes], Head | None]
+        self, partitions: int, index: RecentIndex, head_of: Callable[[bytes], Head | None]
     ) -> None:
-        self.entries = entries
         self.changed: deque[bytes] = deque()
-        self.pending: dict[bytes, bytes] = {}
-        """The entries for the next commit."""
+        self.woken: deque[tuple[bytes, int]] = deque()
+        """The agents that a message or their due time has woken, each with its epoch."""
+        self.on_woken: Callable[[], None] = lambda: None
         self._partitions = partitions
+        self._index = index
         self._head_of = head_of
         self._proposed: deque[tuple[bytes, LifeEntry, LifeEntry, int]] = deque()
         self._inboxes: dict[str, tuple[bytes, bool]] = {}
         """The inboxes that are owed a DELETE: their agent, and whether it has to erase."""
+        self._next_due: bytes | None = DUE
+        """No committed row of a sleeping agent is below it; None if there is none."""
+        self._woken_below = DUE
 
     def get(self, key: bytes) -> LifeEntry:
-        """An agent's entry. A damaged one is derived again, from the state and ``routes``."""
-        try:
-            return decode_life(value) if (value := self.entries.get(key)) else NO_LIFE
-        except UndecodableRecord:
-            return NO_LIFE.owing(Duty.REVIEW)
+        """An agent's entry."""
+        return life_in(self._index.get(LIFE_KEY, key))
+
+    def peek(self, keys: Collection[bytes]) -> list[LifeEntry]:
+        """The entries of some agents."""
+        return [life_in(value) for value in self._index.peek(LIFE_KEY, keys)]
 
     def _change(self, key: bytes, change: Callable[[LifeEntry], LifeEntry]) -> None:
         if (life := change(before := self.get(key))) != before:
-            self.entries[key] = self.pending[key] = encode_life(life)
+            self._index.put(LIFE_KEY, key, encode_life(life))
             self.changed.append(key)
 
     def take_patch(self, key: bytes, patch: bytes) -> None:
-        """Fold an admitted patch that has `RUNTIME_MARK`."""
-        self._change(key, lambda life: after_patch(life, _ops(patch)))
+        """Fold an admitted patch of an owner that has `RUNTIME_MARK`."""
+        self._change(key, lambda life: after_patch(life, ops_in(patch)))
 
     def take(self, before: Head, head: Head, change: StateChange, patch: bytes) -> None:
         """Fold an admitted record. ``patch`` is its own, or the summary of a large one."""
-        key, kind = change.agent_id.encode(), change.kind
+        key = change.agent_id.encode()
         if is_inbox(key):
             self._take_of_inbox(before, change, patch)
-        elif kind == "DELETE":
-            self._delete(key, head, erases=change.patch == ERASES)
-        elif kind == "RELEASE":
-            self._change(key, after_release)
-        elif RUNTIME_MARK not in patch:
-            return
-        elif kind == "RESTORE":
-            self._change(key, lambda life: after_restore(life, _ops(patch)))
-        else:
-            self.take_patch(key, patch)
+        elif not (before.owned and head.owned) or RUNTIME_MARK in patch:
+            self._change(key, lambda life: after_record(life, head, change, patch))
+            if change.kind == "DELETE":
+                self._owe_inbox(key, head, erases=change.patch == ERASES)
 
     def take_note(self, head: Head, change: StateChange, header: bytes) -> None:
         """Fold a note. Raises :class:`UndecodableRecord`."""
         note, key = decode_life_note(header), change.agent_id.encode()
+        if is_inbox(key):
+            return
         self._change(key, lambda life: after_note(life, note, head, change.incarnation))
+        if note.sleep is not None and (sleep := self.get(key).sleep) is not None:
+            name = inbox_id(head.agent_id, self._partitions)
+            self._index.put(SLEEPER_KEY, name.encode(), key)
+            inbox = self._head_of(name.encode()) or genesis(name)
+            if inbox.version != sleep.inbox_version or self._is_due(sleep):
+                self._wake(key)
 
-    def _delete(self, key: bytes, head: Head, *, erases: bool) -> None:
-        place = head.version, head.epoch, head.updated_at
-        self._change(key, lambda life: after_deletion(life, *place, erases=erases))
+    def _owe_inbox(self, key: bytes, head: Head, *, erases: bool) -> None:
         name = inbox_id(head.agent_id, self._partitions)
         inbox = self._head_of(name.encode()) or genesis(name)
         if inbox.exists or (erases and inbox.deleted):
@@ -95,14 +114,43 @@ class LifeTable:
             self._change(key, lambda life: life.owing(Duty.INBOX))
 
     def _take_of_inbox(self, before: Head, change: StateChange, patch: bytes) -> None:
+        if sleeper := self._index.get(SLEEPER_KEY, change.agent_id.encode()):
+            self._wake(sleeper)
         if change.kind == "DELETE":
             key, erases = self._inboxes.pop(change.agent_id, (b"", False))
             if key and (change.patch == ERASES or not erases):
                 self._change(key, lambda life: life.without(Duty.INBOX))
-        elif not before.exists and (agent_id := agent_of_inbox(_ops(patch))) is not None:
+        elif not before.exists and (agent_id := agent_of_inbox(ops_in(patch))) is not None:
             head = self._head_of(agent_id.encode())
             if head is not None and head.deleted:  # its sender had stalled
                 self._change(agent_id.encode(), lambda life: life.owing(Duty.INBOX))
+
+    def _wake(self, key: bytes) -> None:
+        if (sleep := self.get(key).sleep) is not None:
+            self._change(key, LifeEntry.awake)
+            self.woken.append((key, sleep.epoch))
+            self.on_woken()
+
+    def _is_due(self, sleep: SleepNote) -> bool:
+        return sleep.due_at is not None and due_prefix(sleep.due_at) < self._woken_below
+
+    def wake_due(self, now_ms: int) -> None:
+        """Wake some of the agents that are due soon."""
+        below = self._woken_below = max(self._woken_below, due_prefix(now_ms + WAKE_AHEAD_MS))
+        if self._index.older is None or self._next_due is None or self._next_due >= below:
+            return
+        rows = self._index.older.rows(DUE, self._next_due, _WAKES_AT_ONCE + 1)
+        due = [key_in(row) for row in rows[:_WAKES_AT_ONCE] if row < below]
+        self._index.load(due)
+        for key in due:
+            if (sleep := self.get(key).sleep) is not None and self._is_due(sleep):
+                self._wake(key)
+        self._next_due = rows[len(due)] if len(due) < len(rows) else None
+
+    def committed(self, rows: Iterable[bytes]) -> None:
+        """A commit has changed these rows of the lists."""
+        due = [row for row in rows if row.startswith(DUE)]
+        self._next_due = min(filter(None, (self._next_due, *due)), default=None)
 
     def propose(self, key: bytes, before: LifeEntry, after: LifeEntry, offset: int) -> None:
         """Have an entry replaced, unless a record below ``offset`` changes it first."""
@@ -113,9 +161,3 @@ class LifeTable:
         while self._proposed and self._proposed[0][3] <= next_offset:
             key, before, after, _ = self._proposed.popleft()
             self._change(key, lambda life: after if life == before else life)  # noqa: B023
-
-
-def _ops(patch: bytes) -> list[Op]:
-    with suppress(UndecodableRecord):
-        return decode_patch(patch)
-    return []

@@ -13,7 +13,10 @@ from headwater.backup.moment import EventTail
 from headwater.backup.prove import Records
 from headwater.clock import wall_ms
 from headwater.config import MOST_STATE_BYTES
+from headwater.log.deletions import DELETION_KEYS
 from headwater.log.large import PART_BYTES
+from headwater.log.lists import Rows
+from headwater.log.lives import SLEEPER_KEY
 from headwater.recovery.chains import SnapshotCache
 
 from .commit import Commit, CommitSettings
@@ -23,6 +26,7 @@ from .store import Committed, committed_in
 from .strategy import Outweigh
 
 _CACHE_BYTES = 128 << 20
+_DERIVED = (SLEEPER_KEY, *DELETION_KEYS.values())
 
 
 def compact_tail(
@@ -32,16 +36,7 @@ def compact_tail(
     commit for ``tail``. Returns why it stopped early; empty if it did not.
     """
     store = _ArchiveStore(archive, partition, index, tail)
-    committed = store.take_over()
-    ledger = Ledger(
-        partition,
-        archive.manifest().partitions,
-        committed.position,
-        committed.entries,
-        PART_BYTES,
-        own_policies=committed.policies,
-        lives=committed.lives,
-    )
+    ledger = Ledger(partition, archive.manifest().partitions, store.take_over(), PART_BYTES)
     settings = CommitSettings(
         strategy=Outweigh(),
         cache=SnapshotCache(_CACHE_BYTES),
@@ -85,7 +80,11 @@ class _ArchiveStore:
         written(next(self._offsets))
 
     def put_index(self, key: bytes, value: bytes | None) -> None:
-        self._pending.append((INDEX, key, value))
+        if not key.startswith(_DERIVED):
+            self._pending.append((INDEX, key, value))
+
+    def put_rows(self, changes: Rows, *, is_complete: bool) -> None:
+        """A backup has no lists."""
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
         self._pending.append((CHECKPOINTS, key, value))

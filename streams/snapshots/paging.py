@@ -1,19 +1,26 @@
-"""Writes the pages of an index partition, within the compactor's transactions."""
+"""Writes the pages and lists of an index partition, within the compactor's transactions."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import count
 from typing import Protocol
 
-from headwater.errors import Unavailable, UndecodableRecord
-from headwater.log import pages
-from headwater.log.pages import NO_ROOT, REMOVED, ROOT_KEY, PageRoot, PageRun, page_key
+from headwater.errors import Unavailable
+from headwater.log import lists, pages
+from headwater.log.lists import CHANGES_KEY, GONE, ListRun, Rows
+from headwater.log.pages import REMOVED, ROOT_KEY, PageRoot, PageRun, page_key
+from headwater.log.skips import SKIP_KEY
+from headwater.recovery.pages import IndexLists, PagesOutdated
 
 TAIL = 768
 """From so many offsets after the root on, a commit writes a new one."""
 MOST_ROWS = (4096, 32_768, 262_144)
-"""Of each run but the last. A fuller one is merged into the next."""
+MOST_LISTED = (1024, 8192, 65_536, 524_288)
+"""Rows of each run but the last. A fuller one is merged into the next."""
+LIST_PAGE_BYTES = 8192
+_CHANGES_BYTES = 128 << 10
+"""A root is also due after so many bytes of changes to the lists, which each look-up reads."""
 _PAGES_A_BATCH = 4
 """A fetch returns a whole batch of the producer."""
 _ATTEMPTS = 3
@@ -33,90 +40,164 @@ class PageOutput(Protocol):
 
 
 class PageWriter:
-    """Continues the pages of a partition whose newest records, by key, are at ``offsets``; builds
-    them anew if they are not whole. Void after a transaction that was not committed.
+    """Continues the pages and ``lists`` of a root at the offset ``at``, after which ``commits``
+    have changed the lists. ``fresh`` has the offsets of the records since then. Void after a
+    transaction that was not committed.
     """
 
     def __init__(
-        self, offsets: Mapping[bytes, int], values: Mapping[bytes, bytes], skips: Iterable[bytes]
+        self, lists: IndexLists, at: int, commits: int, fresh: Mapping[bytes, int]
     ) -> None:
-        self._skips = tuple(skips)
-        self._runs = [PageRun()] * (len(MOST_ROWS) + 1)
-        self._root = NO_ROOT
-        with suppress(KeyError, UndecodableRecord):
-            runs = pages.decode_root(values[ROOT_KEY]).runs
-            if len(runs) == len(self._runs) and _is_whole(runs, offsets):
-                self._runs, self._root = list(runs), offsets[ROOT_KEY]
-        self._fresh = {
-            key: at if values[key] else REMOVED
-            for key, at in offsets.items()
-            if at > self._root and pages.is_paged(key)
-        }
-        self._newest = max(offsets.values(), default=0)
-        self._is_broken = self._root == NO_ROOT and ROOT_KEY in offsets
+        self.lists = lists
+        """As of the last update."""
+        self.at, self.commits = at, commits
+        self._skips = set(lists.root.skips)
+        self._fresh = {key: offset for key, offset in fresh.items() if pages.is_paged(key)}
+        self._newest = max((each for each in fresh.values() if each != REMOVED), default=at)
+        self._changes: Rows = {}
+        self._changes_bytes = sum(map(len, lists.changes))
         self._first_run: bytes | None = None
         self.unsettled = 0
         """How many records were sent, and not noted yet."""
 
-    def note(self, key: bytes, is_tombstone: bool, offset: int) -> None:
+    def note(self, key: bytes, value: bytes | None, offset: int) -> None:
         """A record was written."""
         self._newest, self.unsettled = max(self._newest, offset), self.unsettled - 1
         if pages.is_paged(key):
-            self._fresh[key] = REMOVED if is_tombstone else offset
+            self._fresh[key] = offset if value else REMOVED
+        elif value and key.startswith(SKIP_KEY):
+            self._skips.add(value)
 
-    def update(self, output: PageOutput) -> int:
-        """Write a root if one is due, after the records of a commit; the offset of the newest."""
-        if self._newest + self.unsettled - self._root > TAIL or self._is_broken:
+    def add_skips(self, values: Iterable[bytes]) -> None:
+        """Keep these decisions to skip an event in the next root."""
+        self._skips.update(values)
+
+    def change_rows(self, changes: Rows) -> None:
+        """Add changes of the lists to the next update."""
+        lists.apply_changes(self._changes, changes)
+
+    def update(self, output: PageOutput, *, is_due: bool = False) -> bool:
+        """After the records of a commit: write its changes of the lists, or a root if one is due;
+        whether it was. Raises :class:`PagesOutdated`.
+        """
+        changes, self._changes = self._changes, {}
+        if changes:
+            lists.apply_changes(since_root := dict(self.lists.changes), changes)
+            self.lists = IndexLists(self.lists.pages, self.lists.root, since_root)
+            self._changes_bytes += sum(map(len, changes))
+        is_long = self._newest + self.unsettled - self.at > TAIL
+        if is_due or is_long or self._changes_bytes > _CHANGES_BYTES:
             output.settle()
-            self._write(output)
-        return self._root
+            self._write_root(output)
+            return True
+        if changes:
+            key = CHANGES_KEY + b"%d" % self.commits
+            output.put_page(key, lists.encode_rows(changes), lambda _: None)
+            self.commits += 1
+        return False
 
-    def _write(self, output: PageOutput) -> None:
-        rows, level = pages.rows_of(self._fresh), 0
-        while True:
-            rows = pages.merged(rows, self._rows(output, level))
-            if level == len(MOST_ROWS) or pages.count_rows(rows) <= MOST_ROWS[level]:
-                break
-            self._runs[level], level = PageRun(), level + 1
-        self._runs[level] = _write_run(output, level, rows)
-        self._first_run = b"" if level else rows
+    def _write_root(self, output: PageOutput) -> None:
+        skips, counts = tuple(sorted(self._skips)), self.lists.counts()
+        root = PageRoot(self._merge_pages(output), skips, self._merge_lists(output), counts)
         written: list[int] = []
-        root = PageRoot(tuple(self._runs), self._skips)
         output.put_page(ROOT_KEY, pages.encode_root(root), written.append)
         output.settle()
-        self._root, self._fresh, self._is_broken = written[0], {}, False
+        self.lists = IndexLists(self.lists.pages, root)
+        self.at, self.commits, self._fresh, self._changes_bytes = written[0], 0, {}, 0
 
-    def _rows(self, output: PageOutput, level: int) -> bytes:
-        if level == 0 and self._first_run is not None:
-            return self._first_run
-        run = self._runs[level]
-        rows = b"".join(output.read_pages(run.offsets)) if run.rows else b""
-        if pages.count_rows(rows) != run.rows:
-            raise Unavailable(f"run {level} of the index's pages cannot be read whole")
-        return rows
+    def _merge_pages(self, output: PageOutput) -> tuple[PageRun, ...]:
+        runs = [*self.lists.root.runs, *[PageRun()] * (len(MOST_ROWS) + 1)][: len(MOST_ROWS) + 1]
+        rows, level = pages.rows_of(self._fresh), 0
+        while True:
+            known = self._first_run if level == 0 else None
+            rows = pages.merged(rows, _read_run(output, runs[level]) if known is None else known)
+            if level == len(MOST_ROWS) or pages.count_rows(rows) <= MOST_ROWS[level]:
+                break
+            runs[level], level = PageRun(), level + 1
+        runs[level] = self._write_run(output, level, rows)
+        self._first_run = b"" if level else rows
+        return tuple(runs)
+
+    def _write_run(self, output: PageOutput, level: int, rows: bytes) -> PageRun:
+        """Again, if a record of another writer has come between the pages."""
+        size = pages.count_rows(rows)
+        bits = (size // pages.ROWS_A_PAGE).bit_length()
+        for _ in range(_ATTEMPTS if size else 0):
+            keyed = ((page_key(level, n), page) for n, page in enumerate(pages.cut(rows, bits)))
+            offsets = _write_pages(output, keyed)
+            if offsets[-1] - offsets[0] == len(offsets) - 1:
+                for number, page in enumerate(pages.cut(rows, bits)):
+                    self.lists.pages.remember((level, number), offsets[number], page)
+                return PageRun(offsets[0], bits, size)
+        if size:
+            raise Unavailable("another process keeps writing between the index's pages")
+        return PageRun()
+
+    def _merge_lists(self, output: PageOutput) -> tuple[ListRun, ...]:
+        runs, size = list(self.lists.root.lists), len(self.lists.changes)
+        if not size:
+            return tuple(runs)
+        runs += [ListRun()] * (len(MOST_LISTED) + 1 - len(runs))
+        for level, run in enumerate(runs):
+            size += run.rows
+            if level == len(runs) - 1 or size <= MOST_LISTED[level]:
+                break
+        rows = self.lists.merged(level + 1)
+        if not any(run.rows for run in runs[level + 1 :]):
+            rows = ((row, lists.ADDED) for row, change in rows if change != GONE)
+        return (*[ListRun()] * level, _write_tree(output, level, rows), *runs[level + 1 :])
 
 
-def _is_whole(runs: Iterable[PageRun], offsets: Mapping[bytes, int]) -> bool:
-    return all(
-        offsets.get(page_key(level, number)) == offset
-        for level, run in enumerate(runs)
-        for number, offset in enumerate(run.offsets)
-    )
+def _read_run(output: PageOutput, run: PageRun) -> bytes:
+    rows = b"".join(output.read_pages(run.offsets)) if run.rows else b""
+    if pages.count_rows(rows) != run.rows:
+        raise PagesOutdated
+    return rows
 
 
-def _write_run(output: PageOutput, level: int, rows: bytes) -> PageRun:
-    """Again, if a record of another writer has come between the pages."""
-    count = pages.count_rows(rows)
-    bits = (count // pages.ROWS_A_PAGE).bit_length()
-    for _ in range(_ATTEMPTS if count else 0):
-        offsets: list[int] = []
-        for number, page in enumerate(pages.cut(rows, bits)):
-            output.put_page(page_key(level, number), page, offsets.append)
-            if number % _PAGES_A_BATCH == _PAGES_A_BATCH - 1:
-                output.settle()
-        output.settle()
-        if offsets[-1] - offsets[0] == len(offsets) - 1:
-            return PageRun(offsets[0], bits, count)
-    if count:
-        raise Unavailable("another process keeps writing between the index's pages")
-    return PageRun()
+def _write_pages(output: PageOutput, keyed: Iterable[tuple[bytes, bytes]]) -> list[int]:
+    offsets: list[int] = []
+    for number, (key, page) in enumerate(keyed, 1):
+        output.put_page(key, page, offsets.append)
+        if number % _PAGES_A_BATCH == 0:
+            output.settle()
+    output.settle()
+    return offsets
+
+
+def _write_tree(output: PageOutput, level: int, rows: Iterable[tuple[bytes, int]]) -> ListRun:
+    keys = (lists.list_key(level, number) for number in count())
+    children, size = _write_layer(output, keys, rows)
+    height = 0
+    while len(children) > 1:
+        children, height = _write_layer(output, keys, children)[0], height + 1
+    return ListRun(children[0][1], height, size) if size else ListRun()
+
+
+def _write_layer(
+    output: PageOutput, keys: Iterator[bytes], rows: Iterable[tuple[bytes, int]]
+) -> tuple[list[tuple[bytes, int]], int]:
+    """Returns the first row and the offset of each page, and the number of rows."""
+    firsts: list[bytes] = []
+    sizes: list[int] = []
+
+    def keyed() -> Iterator[tuple[bytes, bytes]]:
+        for page in _cut(rows):
+            firsts.append(next(iter(page)))
+            sizes.append(len(page))
+            yield next(keys), lists.encode_rows(page)
+
+    offsets = _write_pages(output, keyed())
+    return list(zip(firsts, offsets, strict=True)), sum(sizes)
+
+
+def _cut(rows: Iterable[tuple[bytes, int]]) -> Iterator[Rows]:
+    page: Rows = {}
+    size_bytes = 0
+    for row, value in rows:
+        page[row], size_bytes = value, size_bytes + len(row)
+        if size_bytes >= LIST_PAGE_BYTES and len(page) > 1:
+            yield page
+            page, size_bytes = {}, 0
+    if page:
+        yield page

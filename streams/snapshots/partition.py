@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future, wait
 from concurrent.futures import TimeoutError as FutureTimeout
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 
@@ -20,6 +22,7 @@ from headwater.text import Throttle
 from .commit import Commit, CommitSettings, Counts
 from .ledger import Ledger
 from .store import Committed, SnapshotStore
+from .tracked import Batch
 
 log = logging.getLogger("headwater.compactor")
 
@@ -32,6 +35,7 @@ _BACKLOG = 1000
 _PENDING_BYTES = 96 << 20
 # A transaction for less would cost more than its records.
 _LEAST_BYTES = 1 << 20
+_KEPT_AGENTS = 50_000
 
 
 class Phase(Enum):
@@ -70,12 +74,13 @@ class Bounds:
 
     ``commit_bytes``: commit when so much is pending. ``pause_bytes``: then stop reading until the
     next commit has ended; this keeps commits short during a backlog. ``segment_bytes``: the limit
-    for the patches in one increment.
+    for the patches in one increment. ``kept_agents``: how many idle agents stay in memory.
     """
 
     commit_bytes: int
     pause_bytes: int
     segment_bytes: int = PART_BYTES
+    kept_agents: int = _KEPT_AGENTS
 
     @classmethod
     def shared_by(cls, partitions: int) -> Bounds:
@@ -83,7 +88,9 @@ class Bounds:
         are very many. The more changes an agent has in a commit, the less each of them costs.
         """
         share = max(_PENDING_BYTES // partitions, _LEAST_BYTES)
-        return cls(commit_bytes=share, pause_bytes=2 * share)
+        return cls(
+            commit_bytes=share, pause_bytes=2 * share, kept_agents=_KEPT_AGENTS // partitions
+        )
 
 
 class Partition:
@@ -104,7 +111,7 @@ class Partition:
         self.counts = Counts()
         self.failures = 0
         self.committed_offset: int | None = None
-        self._committing = 0
+        self._committing: Batch | None = None
         self._partitions = partitions
         self._open_store = open_store
         self._writing = writing
@@ -158,8 +165,17 @@ class Partition:
         if self.phase is not Phase.RUNNING or ledger is None:
             return True
         before = ledger.gap
-        ledger.take(messages)
+        with self._reading():
+            ledger.take(messages)
         return ledger.gap == before
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """For calls of the ledger that may look agents up."""
+        try:
+            yield
+        except HeadwaterError as error:
+            self._wait(time.monotonic(), error)
 
     def end_at(self, offset: int) -> bool:
         """Note that the partition ends at ``offset`` for now. False as for :meth:`take`."""
@@ -200,10 +216,11 @@ class Partition:
         elif self.phase is Phase.RUNNING:
             self._remind()
             self._is_behind = not self.parked and (self.next_offset or 0) + _BACKLOG < (end or 0)
-            if self._ledger is not None and self._ledger.parked is None:
-                self._ledger.remind(wall_ms(), self._writing.isolated)
-            if self._commit is None or self._end_commit(now):
-                self._start_commit(now)
+            with self._reading():
+                if self._ledger is not None and self._ledger.parked is None:
+                    self._ledger.remind(wall_ms(), self._writing.isolated)
+                if self._commit is None or self._end_commit(now):
+                    self._start_commit(now)
         return False
 
     def close(self) -> Future[None]:
@@ -242,25 +259,13 @@ class Partition:
         except Exception as error:  # noqa: BLE001 - other partitions continue
             self._wait(now, error)
             return False
-        self._ledger = Ledger(
-            self.number,
-            self._partitions,
-            committed.position,
-            committed.entries,
-            self._bounds.segment_bytes,
-            self._writing.policies,
-            committed.skips,
-            committed.policies,
-            committed.lives,
-        )
+        segment_bytes, policies = self._bounds.segment_bytes, self._writing.policies
+        self._ledger = Ledger(self.number, self._partitions, committed, segment_bytes, policies)
         self.phase = Phase.RUNNING
         self.committed_offset = committed.position.next_offset
         # Readers have had no new snapshots since the last owner ended.
         self._due = now + min(self._timing.commit_s, _FIRST_COMMIT_S)
-        log.info(
-            "events[%d]: taken over at offset %d with %d agents",
-            self.number, committed.position.next_offset, len(committed.entries),
-        )  # fmt: skip
+        log.info("events[%d]: taken over at offset %d", self.number, self.committed_offset)
         return True
 
     @property
@@ -279,8 +284,8 @@ class Partition:
         if now < self._commit_due and ledger.pending_bytes < self._bounds.commit_bytes:
             return
         self._due = now + (self._timing.parked_s if empty else self._timing.commit_s)
-        commit = Commit(self.number, store, self._writing, ledger.harvest(wall_ms()))
-        self._committing = ledger.next_offset
+        self._committing = ledger.harvest(wall_ms())
+        commit = Commit(self.number, store, self._writing, self._committing)
         self._commit = self._pool.submit(commit.run)
 
     def _end_commit(self, now: float) -> bool:
@@ -294,7 +299,10 @@ class Partition:
             self._wait(now, error)
             return False
         self.failures = 0
-        self.committed_offset = self._committing
+        batch, self._committing = self._committing, None
+        if batch is not None and self._ledger is not None:
+            self._ledger.committed(batch, self._bounds.kept_agents)
+            self.committed_offset = batch.position.next_offset
         return True
 
     def _wait(self, now: float, error: Exception) -> None:
@@ -308,8 +316,8 @@ class Partition:
         self._ledger = None
         self._due = now + delay
         if self._store is not None:
-            self._pool.submit(self._store.close)
-            self._store = None
+            self._pool.submit(_close_after, self._commit, self._store)
+            self._store = self._commit = self._committing = None
         log.warning(
             "events[%d]: %s; taking it over again in %.1f s if it is still assigned",
             self.number, error, delay, exc_info=not isinstance(error, HeadwaterError),
@@ -350,3 +358,8 @@ class Partition:
         finally:
             if store is not None:
                 store.close()
+
+
+def _close_after(commit: Future[Counts] | None, store: SnapshotStore) -> None:
+    wait(filter(None, [commit]))
+    store.close()

@@ -7,7 +7,7 @@ chain, and so the owner's next change would be refused.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.config.tables import with_own_policy
@@ -60,43 +60,34 @@ OFF = CheckpointPolicies(default=CheckpointPolicy(enabled=False))
 class Schedule:
     """Each agent's policy, and when its checkpoint is due. Times are in milliseconds since 1970.
 
-    ``own`` has the settings of agents that override the configured ``policies``.
+    ``own`` returns the settings by which an agent overrides the configured ``policies``, if any.
     """
 
-    def __init__(self, policies: CheckpointPolicies, own: dict[bytes, bytes] | None = None) -> None:
-        self.own = own or {}
+    def __init__(self, policies: CheckpointPolicies, own: Callable[[bytes], bytes]) -> None:
+        self._own = own
         self._policies = policies
         self._heap: list[tuple[int, bytes]] = []
         self._waiting: dict[bytes, int] = {}
 
-    def policy(self, key: bytes) -> CheckpointPolicy:
-        """The policy of an agent."""
-        configured, own = self._policies.of(key.decode()), self.own.get(key)
-        return configured if own is None else with_own_policy(configured, own)
-
-    def possible(self) -> list[CheckpointPolicy]:
-        """Every policy that an agent may have."""
-        overrides = {b"", *self.own.values()}
-        return [with_own_policy(each, own) for _, each in self._policies.all for own in overrides]
+    def policy(self, key: bytes, own: bytes | None = None) -> CheckpointPolicy:
+        """The policy of an agent, whose ``own`` settings the caller may have."""
+        configured, own = self._policies.of(key.decode()), self._own(key) if own is None else own
+        return with_own_policy(configured, own) if own else configured
 
     def override(self, key: bytes, own: bytes) -> CheckpointPolicy:
-        """Replace an agent's own settings, and remove it from the schedule. Returns its policy.
+        """Remove an agent from the schedule, for new own settings. Returns its policy with them.
 
         Raises :class:`UndecodableRecord`, and changes nothing, if they are invalid.
         """
         policy = with_own_policy(self._policies.of(key.decode()), own)
-        if own:
-            self.own[key] = own
-        else:
-            self.own.pop(key, None)
         self._waiting.pop(key, None)
         return policy
 
-    def changed(self, key: bytes, last_ms: int) -> None:
+    def changed(self, key: bytes, last_ms: int, own: bytes | None = None) -> None:
         """Note that an agent has changed since its last checkpoint at ``last_ms``."""
         if key in self._waiting:
             return
-        interval_ms = self.policy(key).interval_ms
+        interval_ms = self.policy(key, own).interval_ms
         if interval_ms is not None:
             self._waiting[key] = last_ms + interval_ms
             heapq.heappush(self._heap, (last_ms + interval_ms, key))

@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import groupby, islice
+from operator import itemgetter
 
 from confluent_kafka import Message
 
@@ -20,18 +22,20 @@ from headwater.client.settling import settle_life
 from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
-from headwater.fleet.directory import RoutesCursor, RoutesTopic
+from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of, route_without_node
+from headwater.fleet.directory import AgentDirectory, RoutesCursor, RoutesTopic
 from headwater.fleet.feed import decoded, partitions_of
-from headwater.fleet.records import Route
+from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka import clients
 from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import partition_of
+from headwater.log.lists import OWING, LifeStage, stage_prefix
 from headwater.log.lives import Duty, LifeEntry
 from headwater.text import Throttle
 
 from .ledger import Ledger
+from .retiring import SpareRoutes
 
 log = logging.getLogger("headwater.reconciler")
 
@@ -46,6 +50,9 @@ _WORKERS, _IN_FLIGHT = 4, 256
 _IDLE_CLIENT_S = 60.0
 _REPORT_S = 30.0
 _FAILING_S = 60.0
+_AT_ONCE = 2000
+_IMPORT_ATTEMPTS = 3
+"""After so many, an agent no longer keeps its partition's lists from being complete."""
 
 
 @dataclass(slots=True)
@@ -75,13 +82,19 @@ class Reconciler:
         self._topic = RoutesTopic(config)
         self._cursors: list[RoutesCursor] = []
         self._recorded = RecordedRoutes()
+        self._directory = AgentDirectory(config, self._readers, partitions)
+        self._spare = SpareRoutes(config, self._readers, self._directory)
+        self._unlisted: dict[int, int] = {}
+        """By partition: the position from which on its lists name all agents that need a route."""
+        self._unchecked: dict[int, set[str]] | None = None
+        """By partition: the agents that ``routes`` had at first, and whose lives may lack acts."""
         self._suspects: dict[str, _Suspect] = {}
         self._working: dict[str, Future[None]] = {}
         self._pool = ThreadPoolExecutor(_WORKERS, "reconciler")
         self._client: Client | None = None
         self._read_s = self._used_s = 0.0
         self._errors = Throttle(_REPORT_S)
-        self._stop = threading.Event()
+        self._stop, self._nudged = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="reconciler", daemon=True)
         self.settled = 0
         """How often a worker has completed something, or found nothing to complete."""
@@ -95,6 +108,7 @@ class Reconciler:
     def close(self) -> None:
         """Stop. The next owner of a partition finds what is left."""
         self._stop.set()
+        self._nudged.set()
         self._thread.join(_REPORT_S)
 
     @property
@@ -112,7 +126,7 @@ class Reconciler:
 
     def _run(self) -> None:
         try:
-            while not self._stop.wait(_TICK_S):
+            while self._await_tick():
                 try:
                     self._round(time.monotonic())
                 except Exception as error:  # noqa: BLE001 - the next round starts from the same facts
@@ -124,7 +138,33 @@ class Reconciler:
         finally:
             self._pool.shutdown(wait=False, cancel_futures=True)
             self._disconnect()
+            self._directory.close()
             self._readers.close()
+
+    def _await_tick(self) -> bool:
+        """Routes woken agents meanwhile. False once it is to stop."""
+        until_s = time.monotonic() + _TICK_S
+        while self._nudged.wait(max(until_s - time.monotonic(), 0)) and not self._stop.is_set():
+            self._nudged.clear()
+            try:
+                self._route_woken()
+            except HeadwaterError as error:  # they are suspects, too
+                self._report("woken agents get their routes later", error)
+            if time.monotonic() >= until_s:
+                break
+        return not self._stop.is_set()
+
+    def _route_woken(self) -> None:
+        routes = {}
+        for lives in (ledger.lives for ledger in self._ledgers.values()):
+            epochs = dict(lives.woken.popleft() for _ in range(len(lives.woken)))
+            for (key, epoch), life in zip(epochs.items(), lives.peek(epochs), strict=True):
+                if life.needs_route and life.status == RouteStatus.RUNNING:
+                    name = key.decode()
+                    routes[name] = route_without_node(
+                        name, life.kind, RouteStatus.RUNNING, epoch, ""
+                    )
+        self._directory.derive(routes)
 
     def _report(self, what: str, error: BaseException) -> str:
         if (skipped := self._errors.allow()) is not None:
@@ -141,21 +181,23 @@ class Reconciler:
         if has_due or now_s - self._read_s >= _ROUTES_S:
             self._read_routes(now_s)
             self._check_due(now_s)
+            self._complete_lists()
+            self._spare.remove(self._ledgers, now_s)
         if not self._working and now_s - self._used_s > _IDLE_CLIENT_S:
             self._disconnect()
 
     def _follow_ledgers(self, now_s: float) -> None:
         before, self._ledgers = self._ledgers, dict(self._get_ledgers())
-        if self._ledgers.keys() - before.keys():
-            self._cursors = []
         for number, ledger in self._ledgers.items():
             lives = ledger.lives
-            keys = [] if before.get(number) is ledger else list(lives.entries)
-            keys += [lives.changed.popleft() for _ in range(len(lives.changed))]
-            for key in keys:
+            if before.get(number) is not ledger:
+                self._cursors, lives.on_woken = [], self._nudged.set
+                self._nudged.set()
+            for key in [lives.changed.popleft() for _ in range(len(lives.changed))]:
                 self._suspect(key.decode(errors="replace"), number, now_s)
 
     def _suspect(self, agent_id: str, partition: int, now_s: float) -> None:
+        self._spare.discard(agent_id)
         suspect = self._suspects.setdefault(agent_id, _Suspect(partition, now_s, now_s))
         if now_s < suspect.since_s + _LONGEST_GRACE_S:
             suspect.due_s, suspect.until = now_s + GRACE_S, None
@@ -166,47 +208,80 @@ class Reconciler:
         if not self._cursors or any(each.is_void() for each in self._cursors):
             numbers = range(partitions_of("routes"))
             self._cursors = [RoutesCursor(self._topic, self._readers, each) for each in numbers]
-            self._recorded = RecordedRoutes()
-            for number, ledger in self._ledgers.items():
-                for key in list(ledger.lives.entries):
-                    self._suspect(key.decode(errors="replace"), number, now_s)
+            self._recorded, self._unchecked = RecordedRoutes(), None
+            self._unlisted = {n: ledger.next_offset for n, ledger in self._ledgers.items()}
+            self._spare.clear()
         for cursor in self._cursors:
             for message in cursor.read():
                 self._take(message, now_s)
         self._read_s = now_s
+        if self._unchecked is None and not any(each.is_doubted for each in self._cursors):
+            self._unchecked = {number: set() for number in self._ledgers}
+            for agent_id in self._recorded.agents():
+                self._suspect(agent_id, number := self._partition_of(agent_id), now_s - GRACE_S)
+                self._unchecked.setdefault(number, set()).add(agent_id)
+        for number, position in list(self._unlisted.items()):
+            if (ledger := self._ledgers.get(number)) and ledger.committed_offset >= position:
+                for prefix in (stage_prefix(LifeStage.ROUTED), OWING):
+                    for key in ledger.listed(prefix):
+                        self._suspect(key.decode(errors="replace"), number, now_s)
+                del self._unlisted[number]
+
+    def _partition_of(self, agent_id: str) -> int:
+        return partition_of(agent_id.encode(), self._partitions)
 
     def _take(self, message: Message, now_s: float) -> None:
         key = (message.key() or b"").decode(errors="replace")
-        agent_id = agent_of(key)
-        partition = partition_of(agent_id.encode(), self._partitions)
+        partition = self._partition_of(agent_id := agent_of(key))
         if partition not in self._ledgers or not agent_id or agent_id.startswith("!"):
             return
         route = decoded(Route, message)
         if route is not None or message.value() is None:
             is_derived = DERIVED in dict(raw_headers(message) or ())
             self._recorded.take(key, route, is_derived=is_derived, at=message.timestamp()[1])
-            self._suspect(agent_id, partition, now_s)
+            if self._unchecked is not None:  # of those before, most have no record any more
+                self._suspect(agent_id, partition, now_s)
+
+    def _complete_lists(self) -> None:
+        for number, agents in (self._unchecked or {}).items():
+            if not agents and (ledger := self._ledgers.get(number)) is not None:
+                ledger.is_complete = True
+
+    def _checked(self, agent_id: str, partition: int) -> None:
+        (self._unchecked or {}).get(partition, set()).discard(agent_id)
 
     def _check_due(self, now_s: float) -> None:
         if any(each.is_doubted for each in self._cursors):
             return
-        ends: dict[int, int] = {}
-        for agent_id, suspect in list(self._suspects.items()):
-            if len(self._working) >= _IN_FLIGHT:
-                break
-            if suspect.due_s > now_s or agent_id in self._working:
-                continue
-            ledger = self._ledgers.get(number := suspect.partition)
-            if ledger is None:
+        due = [
+            (suspect.partition, agent_id)
+            for agent_id, suspect in self._suspects.items()
+            if suspect.due_s <= now_s and agent_id not in self._working
+        ]
+        for number, found in groupby(sorted(due, key=itemgetter(0)), itemgetter(0)):
+            while agent_ids := [agent_id for _, agent_id in islice(found, _AT_ONCE)]:
+                if self._stop.is_set() or len(self._working) >= _IN_FLIGHT:
+                    return
+                self._check(number, agent_ids, now_s)
+                self._route_woken()
+
+    def _check(self, number: int, agent_ids: list[str], now_s: float) -> None:
+        if (ledger := self._ledgers.get(number)) is None:
+            for agent_id in agent_ids:
                 del self._suspects[agent_id]
-                continue
-            position, life = ledger.next_offset, ledger.lives.get(agent_id.encode())
+            return
+        position, end = ledger.next_offset, None
+        lives = ledger.lives.peek([agent_id.encode() for agent_id in agent_ids])
+        for agent_id, life in zip(agent_ids, lives, strict=True):
+            suspect = self._suspects[agent_id]
             if not life.owed and self._recorded.settle(agent_id, life):
                 del self._suspects[agent_id]
+                self._checked(agent_id, number)
+                self._spare.add(agent_id, self._recorded.spare(agent_id, life), ledger, now_s)
                 continue
             if suspect.until is None:
-                suspect.until = ends[number] = ends.get(number) or self._end_of(number)
-            if position >= suspect.until:
+                suspect.until = end = end or self._end_of(number)
+            if position >= suspect.until and len(self._working) < _IN_FLIGHT:
                 self._submit(agent_id, ledger, life, now_s)
 
     def _end_of(self, partition: int) -> int:
@@ -249,6 +324,8 @@ class Reconciler:
             if (suspect := self._suspects.get(agent_id)) is not None:
                 suspect.error = text
                 suspect.attempts += 1
+                if suspect.attempts >= _IMPORT_ATTEMPTS:
+                    self._checked(agent_id, suspect.partition)
                 suspect.until = None
                 suspect.due_s = now_s + back_off(suspect.attempts, GRACE_S, _LONGEST_BACK_OFF_S)
 

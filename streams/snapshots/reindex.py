@@ -32,6 +32,7 @@ from headwater.recovery import Recovery
 from headwater.recovery.index import read_entry
 from headwater.recovery.layers import Events, read_events, read_snapshots
 
+from .recent import RecentIndex
 from .store import Committed, KafkaStore, take_over_and_write
 
 _Proved = tuple[Head, tuple[Pointer, ...], int]
@@ -87,7 +88,10 @@ def replace_entry(config: Config, unreadable: UnreadableEntry) -> None:
     key, replacement = entry.head.agent_id.encode(), encode_entry(entry)
 
     def write(store: KafkaStore, committed: Committed) -> None:
-        if committed.entries.get(key) not in (unreadable.value, replacement):
+        if RecentIndex(committed.records, committed.older).get(b"", key) not in (
+            unreadable.value,
+            replacement,
+        ):
             raise Conflict(f"the index entry of agent {entry.head.agent_id!r} was replaced already")
         store.put_index(key, replacement)
 

@@ -6,8 +6,11 @@ The compactor's logic depends on :class:`SnapshotStore` only, and is tested with
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+import logging
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
@@ -15,21 +18,37 @@ from confluent_kafka import Message, Producer
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import Fenced
+from headwater.errors import Fenced, Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.reader import ReaderPool, runs
+from headwater.kafka.topics import connect_topics
 from headwater.kafka.writer import Headers, TransactionalWriter
-from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.deadletters import MESSAGE_BYTES
-from headwater.log.lives import LIFE_KEY
-from headwater.log.pages import ROOT_HEADER
+from headwater.log.deletions import copy_key, is_deletion_key
+from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
+from headwater.log.pages import (
+    NO_ROOT,
+    REMOVED,
+    ROOT_HEADER,
+    ROOT_KEY,
+    PageRoot,
+    RootPointer,
+    decode_root,
+    encode_pointer,
+    is_paged,
+)
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
+from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.wire import codec
 
 from .paging import PageWriter
+from .rebuilding import rebuilt
+from .recent import OlderIndex
 from .tracked import Position
+
+log = logging.getLogger("headwater.compactor")
 
 TRANSACTION_TIMEOUT_MS = 60_000
 _ATTEMPTS = 6
@@ -37,6 +56,10 @@ _ATTEMPTS = 6
 _GAP = 16
 # From more records than this on, reading far ahead pays.
 _SHORT_RUN = 256
+_CACHED_PAGES = 16_000
+"""Of about 4 kB each, for all partitions together."""
+_LARGE = 50_000
+"""Index partitions with more offsets are read whole one at a time, to limit memory."""
 
 # For some megabytes in a row. Little read-ahead, because records after them are not needed.
 _RUNS = clients.SCANS | {
@@ -48,37 +71,27 @@ _RUNS = clients.SCANS | {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
-    """The content of an index partition: position, entries by agent id, the decisions to skip
-    records by offset, and agents' own settings for checkpoints and life entries.
+    """The content of an index partition: position, the decisions to skip events by offset, and
+    the ``records`` about agents that are not ``older``, by key; empty for a tombstone.
+    ``is_complete`` is as in `RootPointer`.
     """
 
     position: Position
-    entries: dict[bytes, bytes]
+    records: dict[bytes, bytes]
     skips: dict[int, Skip] = field(default_factory=dict)
-    policies: dict[bytes, bytes] = field(default_factory=dict)
-    lives: dict[bytes, bytes] = field(default_factory=dict)
+    older: OlderIndex | None = None
+    is_complete: bool = False
 
 
-def committed_in(index: dict[bytes, bytes]) -> Committed:
-    """Sort the newest values of an index partition; leaves agents' entries in ``index``."""
-    own = {key: index.pop(key) for key in [key for key in index if key.startswith(b"!")]}
-    position = own.get(POSITION_KEY)
-    skips = [decode_skip(value) for key, value in own.items() if key.startswith(SKIP_KEY)]
+def committed_in(index: Mapping[bytes, bytes]) -> Committed:
+    """Sort the newest values of an index partition."""
+    position = index.get(POSITION_KEY)
+    skips = [decode_skip(value) for key, value in index.items() if key.startswith(SKIP_KEY)]
     return Committed(
         position=decode_position(position) if position else Position(),
-        entries=index,
+        records={key: value for key, value in index.items() if is_paged(key)},
         skips={skip.offset: skip for skip in skips},
-        policies=_under(POLICY_KEY, own),
-        lives=_under(LIFE_KEY, own),
     )
-
-
-def _under(prefix: bytes, values: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    return {
-        k.removeprefix(prefix): value
-        for k, value in values.items()
-        if value and k.startswith(prefix)
-    }
 
 
 class SnapshotStore(Protocol):
@@ -102,6 +115,9 @@ class SnapshotStore(Protocol):
 
     def put_index(self, key: bytes, value: bytes | None) -> None:
         """Write to the index."""
+
+    def put_rows(self, changes: Rows, *, is_complete: bool) -> None:
+        """Change the lists, with the next position."""
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
         """Write to checkpoints."""
@@ -154,9 +170,13 @@ def decode_position(value: bytes) -> Position:
 
 
 class Readers:
-    """Consumers that all partitions of a process share."""
+    """Consumers that all ``partitions`` of a process share, and what outlasts their stores."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, partitions: int) -> None:
+        self.partitions = partitions
+        self.damaged: set[int] = set()
+        """The partitions of which a page or a record was missing."""
+        self.rebuilding = threading.Lock()
         self.points = ReaderPool(config, clients.POINT_READS)
         self.runs = ReaderPool(config, _RUNS)
         self.scans = ReaderPool(config, clients.SCANS)
@@ -166,6 +186,52 @@ class Readers:
         self.points.close()
         self.runs.close()
         self.scans.close()
+
+
+class _PagedIndex:
+    """An `OlderIndex` in Kafka. Adds its ``partition`` to ``damaged`` if a record is gone."""
+
+    def __init__(self, lists: IndexLists, partition: int, damaged: set[int]) -> None:
+        self.lists = lists
+        self.is_current = False
+        self._partition, self._damaged = partition, damaged
+
+    def check(self) -> None:
+        if self._partition in self._damaged:
+            raise Unavailable("the index lacks a record that its pages lead to")
+
+    def values(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
+        lists = self.lists
+        with self.checked():
+            return lists.pages.values(lists.root, keys)
+
+    def rows(self, prefix: bytes, start: bytes = b"", limit: int | None = None) -> list[bytes]:
+        with self.checked():
+            return self.lists.rows(prefix, start, limit)
+
+    @contextmanager
+    def checked(self) -> Iterator[None]:
+        try:
+            yield
+        except PagesOutdated:
+            self._damaged.add(self._partition)
+            raise Unavailable("the index lacks a record that its pages lead to") from None
+
+
+@dataclass(slots=True)
+class _Newest:
+    """The newest values in a range of an index partition, and their offsets."""
+
+    values: dict[bytes, bytes] = field(default_factory=dict)
+    offsets: dict[bytes, int] = field(default_factory=dict)
+    pointer: RootPointer | None = None
+
+    def take(self, messages: list[Message]) -> None:
+        for message in messages:
+            if (key := message.key() or b"") == POSITION_KEY:
+                self.pointer = pointer_in(message)
+            value = self.values[key] = message.value() or b""
+            self.offsets[key] = (message.offset() or 0) if value else REMOVED
 
 
 class KafkaStore:
@@ -188,7 +254,11 @@ class KafkaStore:
         self._timeout_s = config.send_timeout.total_seconds()
         self._transactional_id = COMPACTOR.transactional_id(config, partition)
         doing = f"writing partition {partition}"
-        self._pages = PageWriter({}, {}, ())
+        cached = _CACHED_PAGES // readers.partitions
+        lists = IndexLists(PageReader(readers.points, self._index, partition, cached))
+        self._pages = PageWriter(lists, NO_ROOT, 0, {})
+        self._older = _PagedIndex(lists, partition, readers.damaged)
+        self._is_complete = self._has_root = False
         self._writer = TransactionalWriter(self._make_producer, self._timeout_s, doing)
 
     def _make_producer(self) -> Producer:
@@ -204,10 +274,19 @@ class KafkaStore:
         )
 
     def take_over(self) -> Committed:
-        """Fence a former writer, and read everything that it committed."""
+        """Fence a former writer, and read what it committed since the root of the pages. Builds
+        pages and lists anew if they cannot be continued.
+        """
         self._writer.take_over(self._index)
-        marker = self._write_marker()
-        return self._read_index(marker + 1)
+        until = self._write_marker() + 1
+        with self._readers.scans.lend() as reader:
+            first, _ = reader.range(self._index, self._partition)
+            start = find_tail(reader, self._index, self._partition, first, until)
+        if start is not None and self._partition not in self._readers.damaged:
+            with suppress(KeyError, UndecodableRecord):
+                return self._continue(self._read_index(start, until))
+        with self._readers.rebuilding if until - first > _LARGE else nullcontext():
+            return self._rebuild(self._read_index(first, until))
 
     def _write_marker(self) -> int:
         """Write a record, and return its offset. Reading up to it makes sure that the index is
@@ -221,17 +300,67 @@ class KafkaStore:
         self.commit()
         return offsets[0]
 
-    def _read_index(self, until: int) -> Committed:
-        entries: dict[bytes, bytes] = {}
-        offsets: dict[bytes, int] = {}
+    def _read_index(self, start: int, until: int) -> _Newest:
+        newest = _Newest()
         with self._readers.scans.lend() as reader:
-            for batch in reader.scan(self._index, self._partition, None, until):
-                keys = [m.key() or b"" for m in batch]
-                entries.update(zip(keys, [m.value() or b"" for m in batch], strict=True))
-                offsets.update(zip(keys, [m.offset() or 0 for m in batch], strict=True))
-        skips = [decode_skip(v).digest for key, v in entries.items() if key.startswith(SKIP_KEY)]
-        self._pages = PageWriter(offsets, entries, skips)
-        return committed_in(entries)
+            for batch in reader.scan(self._index, self._partition, start, until):
+                newest.take(batch)
+        return newest
+
+    def _continue(self, tail: _Newest) -> Committed:
+        """Raises `KeyError` if a record is missing."""
+        values, changes = tail.values, Rows()
+        if tail.pointer is None and any(map(is_paged, values)):
+            raise KeyError(POSITION_KEY)
+        at, commits, self._is_complete = tail.pointer or (NO_ROOT, 0, False)
+        if tail.offsets.get(ROOT_KEY, NO_ROOT) != at:
+            raise KeyError(ROOT_KEY)
+        root = PageRoot() if at == NO_ROOT else decode_root(values[ROOT_KEY])
+        for number in range(commits):
+            apply_changes(changes, decode_rows(values[CHANGES_KEY + b"%d" % number]))
+        lists = self._older.lists = IndexLists(self._older.lists.pages, root, changes)
+        self._pages = PageWriter(lists, at, commits, tail.offsets)
+        self._pages.add_skips(value for key, value in values.items() if key.startswith(SKIP_KEY))
+        return self._committed(values | {decode_skip(each).key: each for each in root.skips})
+
+    def _committed(self, values: Mapping[bytes, bytes]) -> Committed:
+        return replace(committed_in(values), older=self._older, is_complete=self._is_complete)
+
+    def _rebuild(self, index: _Newest) -> Committed:
+        log.info("index[%d]: building its pages from %d keys", self._partition, len(index.values))
+        own = {key: v for key, v in index.values.items() if key.startswith(SKIP_KEY)}
+        own[POSITION_KEY] = index.values.get(POSITION_KEY) or encode_position(
+            self._partition, Position(), self._config.node_id
+        )
+        rows, records = rebuilt(index.values, self._readers.partitions)
+        self._pages = PageWriter(IndexLists(self._older.lists.pages), NO_ROOT, 0, index.offsets)
+        self._pages.add_skips(value for key, value in own.items() if key != POSITION_KEY)
+        records |= self._deletions()
+        self.begin()
+        for key, value in records.items():
+            if index.values.get(key) != value:
+                self.put_index(key, value)
+        self.put_rows(rows, is_complete=bool(index.pointer and index.pointer.is_complete))
+        self._put_position(own[POSITION_KEY], with_root=True)
+        self.settle()
+        self.commit()
+        self._readers.damaged.discard(self._partition)
+        return self._committed(own)
+
+    def _deletions(self) -> dict[bytes, bytes]:
+        """The copies of the deletions in ``checkpoints``, by key."""
+        offsets: list[int] = []
+        self.begin()  # a marker, as in the index
+        self._put(self._checkpoints, OWNER_KEY, None, offsets.append)
+        self.settle()
+        self.commit()
+        with self._readers.scans.lend() as reader:
+            return {
+                copy_key(key): value
+                for batch in reader.scan(self._checkpoints, self._partition, None, offsets[0] + 1)
+                for message in batch
+                if is_deletion_key(key := message.key() or b"") and (value := message.value())
+            }
 
     def begin(self) -> None:
         """Begin a transaction."""
@@ -249,12 +378,26 @@ class KafkaStore:
 
     def put_index(self, key: bytes, value: bytes | None) -> None:
         """Write to the index; before the position, also the pages that are due."""
-        headers: Headers = None
         if key == POSITION_KEY:
-            headers = [(ROOT_HEADER, b"%d" % self._pages.update(self))]
+            self._put_position(value)
+        else:
+            self._put_noted(key, value)
+
+    def _put_position(self, value: bytes | None, *, with_root: bool = False) -> None:
+        with self._older.checked():
+            self._has_root = self._pages.update(self, is_due=with_root)
+        pointer = RootPointer(self._pages.at, self._pages.commits, self._is_complete)
+        self._put_noted(POSITION_KEY, value, [(ROOT_HEADER, encode_pointer(pointer))])
+
+    def _put_noted(self, key: bytes, value: bytes | None, headers: Headers = None) -> None:
         self._pages.unsettled += 1
-        written = partial(self._pages.note, key, value is None)
+        written = partial(self._pages.note, key, value)
         self._writer.put(self._index, self._partition, key, value, written, headers=headers)
+
+    def put_rows(self, changes: Rows, *, is_complete: bool) -> None:
+        """Change the lists, with the next position."""
+        self._pages.change_rows(changes)
+        self._is_complete = is_complete
 
     def put_page(self, key: bytes, value: bytes, written: Callable[[int], None]) -> None:
         """See :class:`PageOutput`."""
@@ -281,6 +424,8 @@ class KafkaStore:
     def commit(self) -> None:
         """Commit the transaction."""
         self._writer.commit()
+        self._older.lists, self._older.is_current = self._pages.lists, self._has_root
+        self._has_root = False
 
     def fetch_snapshots(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist.
@@ -328,7 +473,7 @@ def take_over_and_write(
     again: the compactor pauses twice as long each time. ``write`` must expect that a transaction
     before was committed nevertheless.
     """
-    readers = Readers(config)
+    readers = Readers(config, connect_topics(config))
     try:
         for left in reversed(range(_ATTEMPTS)):
             store = KafkaStore(config, partition, readers)

@@ -10,6 +10,7 @@ from headwater.log.checkpoints import Checkpoint
 from headwater.log.deadletters import DeadLetter
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Head
+from headwater.log.lists import AgentFacts, Rows
 from headwater.log.snapshots import Pointer
 
 
@@ -46,8 +47,8 @@ class Tracked(MovingHead):
     """An agent's head, its snapshots, and the pending patches."""
 
     __slots__ = (
-        "chain", "dirty", "in_parts", "key", "marked_at", "marked_version", "marks", "patches",
-        "pending_bytes", "prev", "reset", "sealed", "start_hash",
+        "chain", "dirty", "in_parts", "key", "listed", "marked_at", "marked_version", "marks",
+        "patches", "pending_bytes", "prev", "reset", "sealed", "start_hash",
     )  # fmt: skip
 
     def __init__(
@@ -63,6 +64,8 @@ class Tracked(MovingHead):
         self.key = key
         self.chain = chain
         self.dirty = False
+        self.listed: AgentFacts | None = None
+        """What its rows in the lists are of; None before its first entry."""
         self.marked_version = marked_version
         self.marked_at = marked_at
         self.marks: list[Checkpoint] = []
@@ -196,9 +199,9 @@ class Batch:
     """The input of one commit: the changes by the records from ``start`` up to the position.
 
     ``events`` were processed, and ``refused`` of them not admitted; ``size_bytes`` is that of the
-    others. ``skips`` are the digests of records that operators decided to skip. ``policies`` are
-    the agents' own settings for checkpoints that changed; empty ones were removed. ``lives``
-    are the life entries that changed.
+    others. ``skips`` are the digests of records that operators decided to skip. ``records`` are
+    the other records of the index that changed, such as life entries; empty ones were removed.
+    ``rows`` are the changes of the lists, which ``is_complete`` as `RootPointer` says.
     """
 
     start: int
@@ -209,5 +212,6 @@ class Batch:
     refused: int
     size_bytes: int
     skips: frozenset[bytes] = frozenset()
-    policies: dict[bytes, bytes] = field(default_factory=dict)
-    lives: dict[bytes, bytes] = field(default_factory=dict)
+    records: dict[bytes, bytes] = field(default_factory=dict)
+    rows: Rows = field(default_factory=dict)
+    is_complete: bool = False

@@ -28,7 +28,7 @@ class Index:
 
     def __init__(self, config, stack):
         self.config, self._stack = config, stack
-        self._readers = stack.enter_context(closing(Readers(config)))
+        self._readers = stack.enter_context(closing(Readers(config, 1)))
         self.model, self.position, self.skips = {}, 0, set()
         self.take_over()
 

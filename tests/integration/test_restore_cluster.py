@@ -207,7 +207,7 @@ def test_a_restore_excludes_services(config, hw, grown, headwater_kafka, tmp_pat
     with heartbeats_of(new, ProcessRole.COMPACTOR), pytest.raises(Conflict, match="compactor"):
         restored(new, url)
     assert f"restore-cluster --from {url}" in restore_advice(new, hw.partitions)
-    with closing(Readers(new)) as readers, closing(KafkaStore(new, 0, readers)) as suspended:
+    with closing(Readers(new, 2)) as readers, closing(KafkaStore(new, 0, readers)) as suspended:
         assert not suspended.take_over().entries
         restored(new, url)
         suspended.begin()

@@ -12,6 +12,7 @@ from headwater.errors import HeadwaterError
 from headwater.log.chain import genesis_hash, hash_after_claim, record_digest
 from headwater.log.fold import OUTSIDE, Agent, fold, new_agent
 from headwater.log.large import ReadEvents, encode_large, joined
+from headwater.log.lists import apply_changes
 from headwater.log.records import Encoder, parse
 from headwater.log.sealing import Fetch
 from headwater.log.snapshots import (
@@ -124,6 +125,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.snapshots: dict[int, tuple[str, bytes]] = {}
         self.index: dict[bytes, bytes] = {}
+        self.rows: dict[bytes, int] = {}
         self.checkpoints: dict[bytes, bytes] = {}
         self.dead_letters: list[bytes] = []
         self.commits: list[bytes] = []
@@ -162,7 +164,11 @@ class MemoryStore:
 
     def put_index(self, key: bytes, value: bytes) -> None:
         """Write to the index."""
-        self._undone.append(lambda: self.index.__setitem__(key, value))
+        self._undone.append(lambda: self.index.__setitem__(key, value or b""))
+
+    def put_rows(self, changes, *, is_complete) -> None:
+        """Change the lists."""
+        self._undone.append(lambda: apply_changes(self.rows, changes))
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
         """Write to checkpoints."""

@@ -37,10 +37,7 @@ class Rig:
         self.ledger = self._taken_over()
 
     def _taken_over(self) -> Ledger:
-        committed = self.store.take_over()
-        return Ledger(
-            0, 1, committed.position, committed.entries, self.limit, skips=committed.skips
-        )
+        return Ledger(0, 1, self.store.take_over(), self.limit)
 
     def take(self, *records: tuple[bytes | None, bytes | None]) -> None:
         """Append records to the log and take them in."""

@@ -280,6 +280,10 @@ class FollowedInbox:
             self._inboxes.read_soon(self)
         return is_ready
 
+    def version(self) -> int | None:
+        """See :class:`InboxFeed`."""
+        return self.copy.version if self.is_ready() and self._broken is None else None
+
     def wake_request(self) -> WakeRequest:
         """See :class:`InboxFeed`."""
         self.arrived()

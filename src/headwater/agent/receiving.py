@@ -36,6 +36,9 @@ class InboxFeed(Protocol):
     def is_ready(self) -> bool:
         """Whether it is loaded, or cannot be. If not, a notification follows."""
 
+    def version(self) -> int | None:
+        """The inbox's version, whose messages later calls include; None until it is loaded."""
+
     def wake_request(self) -> WakeRequest:
         """The newest that has arrived. Does not block."""
 

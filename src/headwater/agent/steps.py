@@ -16,6 +16,7 @@ from headwater.agent.writing import WritingSession
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed
+from headwater.log.lives import SleepNote
 from headwater.state.inbox import WakeRequest, as_topics
 from headwater.state.life import (
     BLOCKS,
@@ -175,6 +176,18 @@ class StepCycle:
             return None
         ids = tuple(self._session._unread_ids(self._wait.topics or ()))
         return ids and (self._wait.topics, ids)
+
+    def sleep_note(self, shortest_s: float) -> SleepNote | None:
+        """The note that lets the agent sleep after its release; None if a step may be due within
+        ``shortest_s``. No I/O.
+        """
+        session = self._session
+        # First: what arrives while the wait is checked then wakes the agent.
+        inbox_version = None if session.ended else session._inbox.feed.version()
+        if inbox_version is None or self._wait is None or self.due_in_s() <= shortest_s:
+            return None
+        place = {"version": session.version, "epoch": session.epoch}
+        return SleepNote(**place, inbox_version=inbox_version, due_at=self._wait.due_at)
 
     def has_inbox(self) -> bool:
         """Whether a step can use its inbox without I/O. If not, a notification follows, as for a

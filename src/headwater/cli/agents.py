@@ -117,8 +117,10 @@ def agents(
 def _rows(
     labels: dict[str, Any], statuses: frozenset[LifeStatus], *, predicting: bool
 ) -> tuple[list[_Row], FleetPrediction | None]:
+    from headwater.client.selecting import Selection, in_batches
     from headwater.client.status import StatusReader
     from headwater.fleet.directory import AgentDirectory
+    from headwater.fleet.status import stages_of
     from headwater.recovery.calibrate import Predictor
     from headwater.state.life import as_selector
 
@@ -126,8 +128,10 @@ def _rows(
         # Predict for a client that follows the index, as every node does.
         with reading(follow_index=predicting) as recovery:
             directory = AgentDirectory(recovery.config, recovery.scans, recovery.partitions)
-            labelled = directory.find(as_selector(labels))
-            listed = StatusReader(recovery, directory).listed(labelled if labels else None)
+            reader = StatusReader(recovery, directory)
+            selection = Selection(labels=as_selector(labels), stages=stages_of(statuses))
+            batches = in_batches(reader.finder.sorted(selection))
+            listed = (each for batch in batches for each in reader.listed(batch))
             found = [each for each in listed if not statuses or each.status in statuses]
             entries = [each.entry for each in found]
             fleet = Predictor(recovery).fleet(entries) if predicting and entries else None
@@ -136,12 +140,12 @@ def _rows(
                 _Row(
                     partition=recovery.partition_of(e.head.agent_id),
                     entry=e,
-                    labels=labelled.get(e.head.agent_id, {}),
+                    labels=life.labels,
                     status=status,
                     owner_gone=owner_gone,
                     prediction=p,
                 )
-                for (e, status, owner_gone), p in zip(found, predictions, strict=True)
+                for (e, status, owner_gone, life, _), p in zip(found, predictions, strict=True)
             ], fleet
     except NoTopics as error:
         say(str(error))

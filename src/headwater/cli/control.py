@@ -15,6 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from datetime import timedelta
 from itertools import chain
 from pathlib import Path
 from types import FrameType
@@ -28,6 +29,7 @@ from headwater.cli.connection import (
     environment,
     fleet_config,
     load_config,
+    reading,
     user,
 )
 from headwater.cli.errors import Exit, NoTopics
@@ -47,8 +49,6 @@ from headwater.fleet.processes import read_nodes, read_processes
 from headwater.text import install_hint
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
     from headwater.client import Client
     from headwater.config import Config
     from headwater.fleet.commands import CommandClient, CommandResult
@@ -190,7 +190,7 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
 
 
 def _is_known_kind(client: Client, kind: str) -> bool:
-    return any(route.kind == kind for route in client.routes()) or any(
+    return any(client.agents(kind=kind, limit=1)) or any(
         node.process and kind in node.process.kinds for node in read_nodes(client.config).values()
     )
 
@@ -221,15 +221,22 @@ def _send_to_owners(
     config = fleet_config()
     routes = _routes(config, agent_ids)
     _check_known(agent_ids, routes)
-    if unplaced := [agent_id for agent_id, route in routes.items() if not route.node_id]:
-        if kind != "stop":
-            raise HeadwaterError(f"no node has {_names(unplaced)}; see `headwater locate`")
+    asleep = [route for route in routes.values() if route.is_asleep]
+    unplaced = [agent_id for agent_id, route in routes.items() if not route.node_id]
+    if kind == "stop" and (unplaced or asleep):
         return _without_nodes(
             f"stop {_names(list(routes))}",
             routes,
             lambda hw, name: hw.stop(name, reason=options["reason"], timeout=options["timeout"]),
             options,
         )
+    if asleep and not (unplaced or options["dry_run"]):
+        from headwater.fleet.following import place_sleepers
+
+        routes |= place_sleepers(config, asleep, options["timeout"].total_seconds())
+        unplaced = [route.agent_id for route in routes.values() if route.is_asleep]
+    if unplaced:
+        raise HeadwaterError(f"no node has {_names(unplaced)}; see `headwater locate`")
     placement = defaultdict(list)
     for agent_id, route in routes.items():
         placement[route.node_id].append((agent_id, route.kind))
@@ -264,10 +271,14 @@ def _without_nodes(
 
 def _routes(config: Config, agent_ids: Iterable[str]) -> dict[str, Route]:
     """The routes of those agents that a node ever ran."""
+    from headwater.client.selecting import resting
     from headwater.fleet.routes import read_routes
 
     table = read_routes(config)
     routes = {agent_id: table.get(agent_id) for agent_id in agent_ids}
+    if missing := [agent_id for agent_id, route in routes.items() if route is None]:
+        with reading(config) as recovery:
+            routes |= {agent_id: resting(recovery, agent_id) for agent_id in missing}
     return {agent_id: route for agent_id, route in routes.items() if route is not None}
 
 
@@ -511,6 +522,8 @@ _MARGIN_S = 2.0
     metavar="MB",
     help="Limit for the total stored size of all replicas.",
 )
+@duration_option("--sleep-after", "10m", "How long a waiting agent keeps its place on the node.")
+@click.option("--sleep/--no-sleep", default=True, help="Let waiting agents sleep.")
 @duration_option("--grace", "5s", "How long steps may continue after a signal to stop.")
 @click.option(
     "--supervise/--no-supervise",
@@ -551,7 +564,9 @@ def run(
     logging.getLogger("headwater").setLevel(min(logging.INFO, log.getEffectiveLevel()))
     kinds = load_kinds(classes)
     config = load_config(node_id=node_id)
+    sleep_after_s = options.pop("sleep_after").total_seconds()
     settings = NodeSettings(
+        sleep_after_s=sleep_after_s if options.pop("sleep") else None,
         data_dir=options.pop("data_dir") or _default_data_dir(config.node_id),
         replica_bytes=options.pop("replica_memory") << 20,
         grace_s=grace.total_seconds(),
@@ -577,8 +592,12 @@ def _supervise(
     # The default name contains the process id: a restarted node must keep the first one.
     words = ["node", "run", *classes, "--node-id", node_id, "--grace", f"{grace_s}s"]
     for name, value in options.items():
-        if value is not None:
-            words += [f"--{name.replace('_', '-')}", str(value)]
+        flag = name.replace("_", "-")
+        if isinstance(value, bool):
+            words.append(f"--{flag}" if value else f"--no-{flag}")
+        elif value is not None:
+            text = f"{value.total_seconds():f}s" if isinstance(value, timedelta) else str(value)
+            words += [f"--{flag}", text]
     return run_supervised(
         f"node {node_id}",
         child_command(*words),

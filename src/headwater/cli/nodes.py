@@ -178,7 +178,8 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
 
     STATUS is RUNNING, PAUSED, STOPPED or QUARANTINED, or DOWN if the node has stopped sending
     heartbeats: the agent then resumes on another node once that one takes it over. PENDING says
-    which node an agent without one waits for.
+    which node an agent without one waits for. An agent that has finished or sleeps shows its last
+    node.
     """
     config = fleet_config()
     with connected(config) as client:
@@ -212,6 +213,8 @@ def _print_location(route: Route, node: ProcessView, as_json: bool) -> None:
         status = f"PENDING: it waits for a node that runs kind {route.kind!r}"
         if route.needed_version:
             status += f" and knows version {route.needed_version} of its state"
+    elif route.is_asleep:
+        status = "RUNNING: it waits without a node"
     elif not node.is_live and status == "RUNNING":
         status = f"DOWN: node {node.node_id} has sent no heartbeat for a minute or more"
         if node.silent_ms is not None:

@@ -254,10 +254,19 @@ class AsyncClient:
         await in_thread(self._client.set_labels, agent_id, labels)
 
     def agents(
-        self, *, labels: LabelsLike | None = None, status: StatusLike | None = None
+        self,
+        *,
+        labels: LabelsLike | None = None,
+        status: StatusLike | None = None,
+        kind: KindLike | None = None,
+        after: IdLike | None = None,
+        limit: int | None = None,
     ) -> AsyncIterator[str]:
         """The ids of all agents, or of the matching ones; see :meth:`Client.agents`."""
-        return stepped(lambda: self._client.agents(labels=labels, status=status))
+        agents = self._client.agents
+        return stepped(
+            lambda: agents(labels=labels, status=status, kind=kind, after=after, limit=limit)
+        )
 
     async def send(
         self,

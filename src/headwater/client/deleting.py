@@ -25,6 +25,7 @@ from headwater.agent.steps import DeletedBySession
 from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.client.lives import AgentLives
 from headwater.client.repair import Repairer
+from headwater.client.selecting import AgentFinder
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, Unprovable
@@ -326,7 +327,9 @@ class _FamilyDeletion(ExitStack):
         """Complete an earlier deletion, or turn it into an erasure."""
         context, agent_id = self._context, found.agent_id
         if not found.head.deleted:
-            if belonging is None and context.directory.labels(agent_id):
+            if belonging is None and AgentFinder(context.recovery, context.directory).labels(
+                agent_id
+            ):
                 context.directory.set_labels(agent_id, {})
             self._lives.forget(agent_id, with_labels=False)
             raise AgentNotFound(f"agent {agent_id!r} is not in the log")

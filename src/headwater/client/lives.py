@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
+from itertools import chain
 from typing import Any
 
 from headwater.agent.claim import ask_for_release, same_session
@@ -20,6 +22,7 @@ from headwater.agent.session import Session
 from headwater.agent.steps import complete_step
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.children import Children, ParentVersion
+from headwater.client.selecting import resting
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentExists,
@@ -31,8 +34,9 @@ from headwater.errors import (
     Unprovable,
     describe,
 )
-from headwater.fleet.deriving import FAILED_REASON, route_without_node
+from headwater.fleet.deriving import FAILED_REASON, labels_record, route_without_node
 from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.routes import LABELS
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.log.lives import Duty
@@ -85,11 +89,13 @@ class AgentLives:
         """
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
-        # Before the state, so that a route that says DONE is not newer than it.
-        route = context.directory.route(agent_id)
-        created, head, document = self._create(
-            agent_id, start, task, version, route, parent_version
-        )
+        found, route = context.recovery.look(agent_id), None
+        if found.head.sequence and outcome_of(found.agent.document) is None:
+            # Before the state, so that a route that says DONE is not newer than it.
+            route, found = self._route(agent_id), context.recovery.look(agent_id)
+        created, head, document = self._create(found, start, task, version, route, parent_version)
+        if not (created or found.head.sequence):
+            route = self._route(agent_id)  # that of a rival start
         crash_point("start.after_create")
         first = start_of(document)
         present = None if created else present_route(route, document)
@@ -111,6 +117,10 @@ class AgentLives:
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
 
+    def _route(self, agent_id: str) -> Route | None:
+        context = self._context()
+        return context.directory.route(agent_id) or resting(context.recovery, agent_id)
+
     def _is_child(self, parent: str, document: Document) -> bool:
         """Of the parent's present life: that of a deleted one can be restored by itself."""
         spawned = runtime_of(document).get(SPAWNED)
@@ -118,8 +128,10 @@ class AgentLives:
 
     def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> None:
         directory = self._context().directory
-        if start.labels or stale is not None:
+        if stale is not None:
             directory.derive_labels(agent_id, start.labels)
+        elif start.labels:
+            directory.derive({LABELS + agent_id: labels_record(agent_id, start.labels)})
         crash_point("start.before_route")
         epoch = max(stale.epoch if stale else 0, start.epoch)
         route = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
@@ -127,7 +139,7 @@ class AgentLives:
 
     def _create(
         self,
-        agent_id: str,
+        first_look: Recovered,
         start: StartRecord,
         task: Any,
         version: int | None,
@@ -138,8 +150,9 @@ class AgentLives:
         this call did, the head that it read, and the state.
         """
         context = self._context()
-        while True:
-            found = context.recovery.look(agent_id)
+        for found in chain(
+            [first_look], iter(partial(context.recovery.look, first_look.agent_id), None)
+        ):
             head, document = found.head, found.agent.document
             # A claim that has met the DELETE revives an id, and its process may have died.
             is_blank = head.exists and head.version and not document["session_id"]
@@ -161,6 +174,7 @@ class AgentLives:
                 except AgentOwned:
                     continue
                 return True, head, session._document
+        raise AssertionError
 
     def _write_start(
         self,
@@ -296,7 +310,7 @@ class AgentLives:
 
     def stop(self, agent_id: str, timeout_s: float, reason: str = "") -> None:
         """See ``Client.stop``."""
-        route = self._context().directory.route(agent_id)
+        route = self._route(agent_id)
         if (
             route is None
             and start_of(self._context().recovery.look(agent_id).agent.document) is None
@@ -315,7 +329,7 @@ class AgentLives:
         try:
             session = self._steal(agent_id, timeout_s, seen)
         except Unprovable:
-            if (route := directory.route(agent_id)) is not None and route.needs_node:
+            if (route := self._route(agent_id)) is not None and route.needs_node:
                 epoch = max(route.epoch, head_of(context.recovery, agent_id).epoch)
                 directory.set_status(agent_id, route.kind, RouteStatus.STOPPED, epoch, reason)
                 ask_for_release(context.config, agent_id, route.node_id, route.epoch)
@@ -332,7 +346,8 @@ class AgentLives:
         route, start = directory.route(agent_id), start_of(session._document)
         if not self.is_routed(session.recovered, route):
             route = None  # it is late, or the topic was lost
-        if (named := route or start) is None or (route is not None and not route.needs_node):
+        named = route or start or noted_life(self._context().recovery, agent_id)
+        if not named.kind or (route is not None and not route.needs_node):
             return
         if outcome_of(session._document) is None:
             directory.set_status(agent_id, named.kind, RouteStatus.STOPPED, session.epoch, reason)

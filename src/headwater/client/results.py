@@ -15,6 +15,7 @@ from typing import Any
 
 from headwater.agent.context import Context
 from headwater.client.lives import present_route
+from headwater.client.selecting import resting
 from headwater.errors import AgentFailed, AgentNotFound, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import PATCHING, Agent, advance
@@ -132,6 +133,8 @@ class ResultWatch(FollowedAgent):
                 raise AgentFailed(self._agent_id, outcome.error)
             return Done(self._context.recovery.types.load(outcome.value))
         route = present_route(self._route, document)
+        if route is None and start_of(document) is None:
+            route = resting(self._context.recovery, self._agent_id)
         if route is None or not (route.given_up or route.status is RouteStatus.DONE):
             return None
         if route.epoch and not self._context.lives.has_epoch(found, route.epoch):
@@ -154,6 +157,8 @@ def describe_wait(wait: StoredWait) -> str:
 
 
 def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:
+    if route is None and wait is not None:
+        return describe_wait(wait)
     if route is None or route.status is RouteStatus.DONE:
         return "it is not started"
     if route.needed_version:

@@ -70,22 +70,33 @@ def settle_life(
     how = next((each for each in reversed(DELETIONS) if each in life.owed), None)
     if how is not None and client._deleter.complete(found, how, life):
         return
-    records = recorded.corrections(life, head)
-    if (route := records.get(agent_id)) and route.needs_node and head.epoch > life.epoch:
-        # The route has the head's epoch, and so would outrank a stop that the entry lacks.
-        latest = noted_life(recovery, agent_id)
-        if latest.epoch > life.epoch and latest.status != life.status:
-            return
-    directory.write(agent_id, records)
+    if not _write_routes(client, life, head, recorded):
+        return
     if not (leave_to_owner and head.owned):
         _do_duties(client, found, life, last)
         propose(life.without(*Duty), found.next_offset)
 
 
 def _derive(client: Client, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> None:
-    notes = recorded.unseen(life, head)
-    records = {} if notes else recorded.corrections(life, head)
-    client._directory.write(head.agent_id, records, *notes)
+    if notes := recorded.unseen(life, head):
+        client._directory.write(head.agent_id, {}, *notes)
+    else:
+        _write_routes(client, life, head, recorded)
+
+
+def _write_routes(client: Client, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> bool:
+    """False if the log has moved on from the entry."""
+    agent_id = head.agent_id
+    if life.sleep is not None and not life.sleep.holds(head):
+        return False
+    records = recorded.corrections(life, head)
+    if (route := records.get(agent_id)) and route.needs_node and head.epoch > life.epoch:
+        # The route has the head's epoch, and so would outrank a stop that the entry lacks.
+        latest = noted_life(client._recovery, agent_id)
+        if latest.epoch > life.epoch and latest.status != life.status:
+            return False
+    client._directory.write(agent_id, records)
+    return True
 
 
 def _do_duties(client: Client, found: Recovered, life: LifeEntry, last: Deletion | None) -> None:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache
 from typing import NamedTuple
 
 from headwater.agent.lease import heartbeat_partition
+from headwater.client.selecting import AgentFinder, in_batches, resting
 from headwater.clock import suspended_clock, wall_ms
 from headwater.errors import RetryableError, Unprovable
+from headwater.fleet.deriving import resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.feed import partitions_of
 from headwater.fleet.nodes import NodeProcess, NodeTable
@@ -31,6 +33,8 @@ class ListedAgent(NamedTuple):
     entry: IndexEntry
     status: LifeStatus
     owner_gone: bool
+    life: LifeEntry
+    route: Route | None
 
 
 @dataclass(slots=True)
@@ -49,6 +53,7 @@ class StatusReader:
     def __init__(self, recovery: Recovery, directory: AgentDirectory) -> None:
         self._recovery = recovery
         self._directory = directory
+        self.finder = AgentFinder(recovery, directory)
         self._copies = [_HeartbeatCopy() for _ in range(partitions_of("heartbeats"))]
 
     def status(self, agent_id: str) -> LifeStatus:
@@ -62,20 +67,28 @@ class StatusReader:
                 return each.status
             raise
         head = found.head
+        life = life_of(found.agent.document)
+        if not life.outcome and (route is None or (route.needs_node and not head.owned)):
+            route = resting(self._recovery, agent_id) or route
         live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
-        return life_status(head, life_of(found.agent.document), route, live.get(head.incarnation))
+        return life_status(head, life, route, live.get(head.incarnation))
 
-    def having(
-        self, statuses: Collection[LifeStatus], agent_ids: Iterable[str] | None = None
-    ) -> Iterator[str]:
-        """The ids of those agents (None: of all) that have one of these statuses."""
-        return (e.entry.head.agent_id for e in self.listed(agent_ids) if e.status in statuses)
+    def having(self, statuses: Collection[LifeStatus], agent_ids: Iterable[str]) -> Iterator[str]:
+        """Those of some sorted ids whose agents have one of these statuses."""
+        for batch in in_batches(agent_ids):
+            yield from sorted(
+                e.entry.head.agent_id for e in self.listed(batch) if e.status in statuses
+            )
 
     def listed(self, agent_ids: Iterable[str] | None = None) -> Iterator[ListedAgent]:
         """Those of ``agent_ids`` (None: all) that exist, partition by partition."""
         for partition, keys in self._recovery.by_partition(agent_ids):
             found = list(agent_lives(self._recovery, partition, keys))
-            routes = self._routes([entry.head for entry, _ in found])
+            routes = self._routes([entry.head for entry, life in found if not life.outcome])
+            for entry, life in found:
+                if life.sleep is not None or routes.get(entry.head.agent_id) is None:
+                    name = entry.head.agent_id
+                    routes[name] = resting_route(entry.head, life) or routes.get(name)
             doubted = [
                 entry.head.agent_id
                 for entry, life in found
@@ -88,10 +101,11 @@ class StatusReader:
                 owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
                 owner = owners.get(head.incarnation)
                 status = life_status(head, proved.get(name, life), routes.get(name), owner)
-                rows.append(ListedAgent(entry, status, head.owned and owner is None))
+                is_gone = head.owned and owner is None
+                rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name)))
             yield from rows
 
-    def _routes(self, heads: list[Head]) -> Mapping[str, Route | None]:
+    def _routes(self, heads: list[Head]) -> dict[str, Route | None]:
         if not heads or not self._directory._has_topic():
             return {}
         began_s, route = suspended_clock(), self._directory.route

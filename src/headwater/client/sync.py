@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 import os
 import threading
@@ -9,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
 from functools import partial
+from itertools import chain, islice
 from typing import Any, Literal, Unpack, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade
@@ -46,6 +48,7 @@ from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.repair import Reconstructed, Repaired, Repairer
 from headwater.client.restoring import restore_owned
 from headwater.client.results import ResultWatch
+from headwater.client.selecting import Selection
 from headwater.client.status import StatusReader
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
 from headwater.config import Config
@@ -65,18 +68,20 @@ from headwater.errors import (
     HeadwaterError,
     PointNotFound,
     SessionClosed,
+    describe,
 )
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
 from headwater.fleet.routes import follow_routes
-from headwater.fleet.status import LifeStatus, StatusLike, as_statuses
+from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, stages_of
 from headwater.kafka.clients import flush_log
 from headwater.kafka.topics import connect_topics
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import Head
+from headwater.log.lists import LifeStage
 from headwater.log.records import IdLike, as_id, check_agent_id
 from headwater.recovery import Failed, Recovered, Recovery
-from headwater.recovery.bulk import agent_ids, recover_many
+from headwater.recovery.bulk import recover_many
 from headwater.recovery.calibrate import Predictor
 from headwater.recovery.checkpoints import before_last_restore, head_of, list_checkpoints, policy_of
 from headwater.recovery.derive import Derivation, Derive
@@ -496,7 +501,9 @@ class Client:
         names = wake_ids(agent_ids, kind)
         if kind is None:
             return self._lives.wake_all(names)
-        found = self._directory.of_kind({kind_name(kind), *former_names(kind)})
+        unfinished = LifeStage.ROUTED, LifeStage.ASLEEP
+        selection = Selection(kinds={kind_name(kind), *former_names(kind)}, stages=unfinished)
+        found = list(self._statuses.finder.sorted(selection))
         return self._lives.wake_all(found, missing_ok=True)
 
     def stop(
@@ -532,7 +539,7 @@ class Client:
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""
         self._check()
-        return self._directory.labels(check_agent_id(agent_id))
+        return self._statuses.finder.labels(check_agent_id(agent_id))
 
     def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
         """Replace the labels of any agent: hosted, owned by a program, or not written yet."""
@@ -540,20 +547,38 @@ class Client:
         self._directory.set_labels(check_agent_id(agent_id), as_labels(labels))
 
     def agents(
-        self, *, labels: LabelsLike | None = None, status: StatusLike | None = None
+        self,
+        *,
+        labels: LabelsLike | None = None,
+        status: StatusLike | None = None,
+        kind: KindLike | None = None,
+        after: IdLike | None = None,
+        limit: int | None = None,
     ) -> Iterator[str]:
         """The ids of all agents, partition by partition; or, sorted, of those that have all these
-        ``labels``, where ``...`` matches any value. Recovers no state.
+        ``labels``, where ``...`` matches any value. Recovers no state, and reads little more than
+        it returns.
 
-        With ``status``, only agents with this :meth:`status`, or with one of several. That recovers
-        only the agents whose outcome the index cannot tell.
+        With ``status``, only agents with this :meth:`status`, or with one of several; with
+        ``kind``, only hosted agents of that kind. With ``after`` or ``limit``, a sorted page: at
+        most so many ids, which follow the last one of the page before.
         """
         self._check()
         statuses = None if status is None else as_statuses(status)
-        if labels is not None and (wanted := as_selector(labels)):
-            ids = self._directory.find(wanted)
-            return iter(ids if statuses is None else sorted(self._statuses.having(statuses, ids)))
-        return agent_ids(self._recovery) if statuses is None else self._statuses.having(statuses)
+        if limit is not None and (type(limit) is not int or limit < 0):
+            raise ConfigError(f"limit must be a whole number from 0 on, not {describe(limit)}")
+        selection = Selection(
+            labels={} if labels is None else as_selector(labels),
+            kinds=() if kind is None else {kind_name(kind), *former_names(kind)},
+            stages=stages_of(statuses or ()),
+        )
+        start = "" if after is None else as_id(after, "after")
+        parts = self._statuses.finder.by_partition(selection, start)
+        if statuses is not None:
+            parts = [self._statuses.having(statuses, part) for part in parts if statuses]
+        if selection.labels or limit is not None:
+            return iter(list(islice(heapq.merge(*parts), limit)))
+        return chain(*parts) if after is None else heapq.merge(*parts)
 
     def predict(self, agent_id: IdLike) -> Prediction:
         """What recovering the agent now would read, and the time that this predicts.
@@ -869,11 +894,12 @@ class Client:
     def locate(self, agent_id: IdLike) -> Route:
         """Where an agent runs: node, its address and the epoch in which it has the agent.
 
-        Nodes write these routes when they have claimed an agent; the highest epoch counts. Raises
-        :class:`AgentNotFound` for an agent that no node ever ran.
+        Nodes write these routes when they have claimed an agent; the highest epoch counts. An agent
+        that has finished or sleeps has its last node. Raises :class:`AgentNotFound` for an agent
+        that no node ever ran.
         """
         self._check()
-        if (route := self._directory.route(check_agent_id(agent_id))) is None:
+        if (route := self._statuses.finder.route(check_agent_id(agent_id))) is None:
             raise AgentNotFound(f"agent {agent_id!r}: no node has run it")
         return route
 
@@ -884,7 +910,8 @@ class Client:
         nothing has changed for ``timeout`` (None: without end).
         """
         self._check()
-        return follow_routes(self.config, follow=follow, timeout=optional_timeout(timeout))
+        resting, patience = self._statuses.finder.resting_routes, optional_timeout(timeout)
+        return follow_routes(self.config, follow=follow, timeout=patience, resting=resting)
 
     def delete(
         self, agent_id: IdLike, *, erase: bool = False, timeout: DurationLike = CLAIM_TIMEOUT

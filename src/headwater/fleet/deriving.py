@@ -2,6 +2,7 @@
 
 An agent has up to three records there: its route, its labels, and the mark of a message that is set
 aside. One with the header `DERIVED` repeats the log; any other is an act, as all of format 3 are.
+Labels, and the route of a finished agent, may be missing. A sleeping agent has no route.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
-from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.records import ASLEEP_REASON, Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE
 from headwater.fleet.routes import labels_in as labels_in
 from headwater.kafka.writer import Headers
@@ -78,11 +79,29 @@ def derived_routes(agent_id: str, life: LifeEntry, epoch: int) -> dict[str, Rout
     ``epoch`` is that of the agent's head.
     """
     route = None
-    if life.kind:
+    if life.kind and life.sleep is None:
         route = route_without_node(agent_id, life.kind, _status(life), epoch, _reason(life))
     mark = set_aside_record(agent_id, life.kind) if _is_marked(life) else None
     labels = labels_record(agent_id, life.labels)
     return {agent_id: route, LABELS + agent_id: labels, SET_ASIDE + agent_id: mark}
+
+
+def resting_route(head: Head, life: LifeEntry) -> Route | None:
+    """In place of the route of an agent that has finished or sleeps; None for any other."""
+    is_asleep = life.sleep is not None and life.sleep.holds(head)
+    if not (head.exists and (life.is_finished or is_asleep)):
+        return None
+    return Route(
+        agent_id=head.agent_id,
+        kind=life.kind,
+        node_id=head.node_id,
+        incarnation=head.incarnation,
+        epoch=head.epoch,
+        status=_status(life),
+        reason=ASLEEP_REASON if is_asleep else _reason(life),
+        updated_at=head.updated_at,
+        lease_ms=head.lease_ms,
+    )
 
 
 def _status(life: LifeEntry) -> RouteStatus:
@@ -104,8 +123,8 @@ def _belongs(route: Route, life: LifeEntry) -> bool:
 
 
 def _agrees(route: Route | None, life: LifeEntry) -> bool:
-    if route is None or not life.kind:
-        return route is None and not life.kind
+    if route is None or not life.kind or life.sleep is not None:
+        return route is None and not life.needs_route
     if life.outcome and (route.reason == FAILED_REASON) != (life.outcome == FAILED):
         return False
     is_kind = route.kind == life.kind or bool(life.outcome)
@@ -142,6 +161,15 @@ class RecordedRoutes:
         elif not is_derived:
             self._acts[key] = _Act(record, record.updated_at if record else at)
 
+    def agents(self) -> list[str]:
+        """Those with a record, or with an act that may be unseen."""
+        return list(dict.fromkeys(map(agent_of, (*self._current, *self._acts))))
+
+    def spare(self, agent_id: str, life: LifeEntry) -> list[str]:
+        """Of a settled agent: the keys of the records that no process needs."""
+        keys = [agent_id] * life.is_finished + [LABELS + agent_id]
+        return [key for key in keys if key in self._current]
+
     def of(self, agent_id: str) -> RecordedRoutes:
         """A copy with the records of one agent."""
         copy, keys = RecordedRoutes(), {agent_id, LABELS + agent_id, SET_ASIDE + agent_id}
@@ -164,7 +192,7 @@ class RecordedRoutes:
         get, labels, mark = self._current.get, LABELS + agent_id, SET_ASIDE + agent_id
         agreeing = {
             agent_id: _agrees(get(agent_id), life) and agent_id not in self._shadowed,
-            labels: labels_in(get(labels)) == life.labels,
+            labels: labels not in self._current or labels_in(get(labels)) == life.labels,
             mark: (mark in self._current) == _is_marked(life),
         }
         return [key for key, agrees in agreeing.items() if not agrees]
@@ -207,7 +235,7 @@ class RecordedRoutes:
         route = self._current.get(agent_id)
         wanted = derived_routes(agent_id, life, max(head.epoch, route.epoch if route else 0))
         writes = {key: wanted[key] for key in self._differing(agent_id, life)}
-        if agent_id not in writes or route is None or not (life.kind and _belongs(route, life)):
+        if writes.get(agent_id) is None or route is None or not _belongs(route, life):
             return writes
         if _agrees(route, life):
             writes[agent_id] = route

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -156,32 +156,19 @@ class AgentDirectory:
             return copy.routes.get(agent_id)
 
     def labels(self, agent_id: str) -> dict[str, str]:
-        """An agent's labels."""
+        """An agent's labels, if the topic still has them."""
         copy = self._read(partition_for(_TOPIC, LABELS + agent_id))
         with copy.lock:
             return dict(copy.routes.labels.get(agent_id, ()))
 
-    def find(self, wanted: Mapping[str, str | None]) -> dict[str, dict[str, str]]:
-        """The labels of the agents that have all of these, sorted by id; None matches any value."""
-        names = set(wanted)
-        values = {name: value for name, value in wanted.items() if value is not None}.items()
-        found = []
+    def recorded(self) -> tuple[dict[str, Route], dict[str, dict[str, str]]]:
+        """All routes and all labels that the topic has, by agent."""
+        routes, labels = dict[str, Route](), dict[str, dict[str, str]]()
         for copy in map(self._read, range(len(self._copies))):
             with copy.lock:
-                found += [
-                    (agent_id, dict(labels))
-                    for agent_id, labels in copy.routes.labels.items()
-                    if values <= labels.items() and names <= labels.keys()
-                ]
-        return dict(sorted(found))
-
-    def of_kind(self, kinds: Collection[str]) -> list[str]:
-        """The agents of these kinds that have not finished, sorted."""
-        found: list[Route] = []
-        for copy in map(self._read, range(len(self._copies))):
-            with copy.lock:
-                found += (route for route in copy.routes.all() if route.kind in kinds)
-        return sorted(route.agent_id for route in found if route.status is not RouteStatus.DONE)
+                routes |= {route.agent_id: route for route in copy.routes.all()}
+                labels |= copy.routes.labels
+        return routes, labels
 
     def set_aside(self) -> list[str]:
         """The agents that are listed for a message that is set aside, sorted."""
@@ -261,6 +248,10 @@ class AgentDirectory:
             except HeadwaterError:
                 self._topic.doubt()
                 raise
+
+    def derive(self, records: Mapping[str, Route | None]) -> None:
+        """:meth:`write` without notes, for any agents."""
+        self.write("", records)
 
     def close(self) -> None:
         """Close the producer."""

@@ -6,15 +6,18 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.commands import CommandClient, CommandResult, command_results
+from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Command, CommandAgent, CommandReply, Route
 from headwater.fleet.routes import Routes, RouteTable
+from headwater.kafka import clients
+from headwater.kafka.reader import ReaderPool
 
 _POLL_S = 0.05
 
@@ -39,6 +42,23 @@ def follow(
             if pursuit.is_over(table) or time.monotonic() > deadline:
                 return pursuit.outcome()
             control.send(*pursuit.redirect(table))
+
+
+def place_sleepers(config: Config, asleep: Sequence[Route], timeout_s: float) -> dict[str, Route]:
+    """Have nodes claim sleeping agents, which take no step for that. Returns the new routes of
+    those that were claimed in time.
+    """
+    deadline, placed = time.monotonic() + timeout_s, dict[str, Route]()
+    with ExitStack() as stack:
+        readers = stack.enter_context(closing(ReaderPool(config, clients.SCANS_TO_THE_END)))
+        directory = stack.enter_context(closing(AgentDirectory(config, readers)))
+        for route in asleep:
+            directory.set_status(route.agent_id, route.kind, route.status, route.epoch)
+        while len(placed) < len(asleep) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+            found = (directory.route(route.agent_id, _POLL_S) for route in asleep)
+            placed = {route.agent_id: route for route in found if route and route.node_id}
+    return placed
 
 
 class CommandPursuit:

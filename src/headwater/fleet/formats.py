@@ -22,6 +22,8 @@ from headwater.wire import FORMAT
 _HEADER = "format"
 FORMAT_HEADERS = [(_HEADER, str(FORMAT).encode())]
 
+LIVES_FORMAT = 4
+"""From this format on, processes find finished and sleeping agents, and labels, in the log."""
 _GATED = 3
 """The last format that added something which earlier ones misread."""
 _VALID_S = 5.0
@@ -45,6 +47,7 @@ class FormatGate:
         self._open_until_s = -math.inf
         self._positions: dict[int, int] = {}
         self._outdated: dict[bytes, Heartbeat] = {}
+        self._newest: dict[bytes | None, tuple[int, Message]] = {}
 
     @property
     def is_open(self) -> bool:
@@ -66,6 +69,16 @@ class FormatGate:
                 )
             self._open_until_s = self._clock() + _VALID_S
 
+    def running(self) -> list[tuple[ProcessRole, int]]:
+        """The role and the format of each running process, clients included. Raises
+        :class:`Unavailable`.
+        """
+        with self._lock:
+            self._look()
+            beats = [(decoded(Heartbeat, each), known) for known, each in self._newest.values()]
+        now_ms = wall_ms()
+        return [(beat.role, known) for beat, known in beats if beat and _runs(beat, now_ms)]
+
     def _look(self) -> list[str]:
         now_ms = wall_ms()
         with self._readers.lend() as reader:
@@ -74,12 +87,9 @@ class FormatGate:
                 for message in messages:
                     self._take(message)
                     self._positions[partition] = (message.offset() or 0) + 1
-        self._outdated = {
-            incarnation: beat
-            for incarnation, beat in self._outdated.items()
-            if beat.mode is not NodeMode.STOPPED
-            and now_ms <= beat.sent_at + beat.lease_ms + _SKEW_MS
-        }
+        self._outdated = {key: beat for key, beat in self._outdated.items() if _runs(beat, now_ms)}
+        since_ms = now_ms - self._history_ms
+        self._newest = {k: v for k, v in self._newest.items() if v[1].timestamp()[1] >= since_ms}
         return sorted(set(map(_process_name, self._outdated.values())))
 
     def _unread(self, reader: Reader, since_ms: int) -> dict[int, tuple[int, int]]:
@@ -94,11 +104,18 @@ class FormatGate:
 
     def _take(self, message: Message) -> None:
         announced = dict(message.headers() or ()).get(_HEADER)
-        if announced and announced.isdigit() and int(announced) >= _GATED:
+        known = int(announced) if announced and announced.isdigit() else _GATED - 1
+        self._newest[message.key()] = known, message
+        if known >= _GATED:
             return
         beat = decoded(Heartbeat, message)
         if beat is not None and beat.kind == "BEAT" and beat.role is not ProcessRole.CLIENT:
             self._outdated[beat.incarnation] = beat
+
+
+def _runs(beat: Heartbeat, now_ms: int) -> bool:
+    is_recent = now_ms <= beat.sent_at + beat.lease_ms + _SKEW_MS
+    return is_recent and beat.kind == "BEAT" and beat.mode is not NodeMode.STOPPED
 
 
 def _process_name(beat: Heartbeat) -> str:

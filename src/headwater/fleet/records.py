@@ -452,6 +452,9 @@ class CommandReply(_Record, frozen=True, kw_only=True):
     replied_at: int = 0
 
 
+ASLEEP_REASON = "it sleeps until a message arrives or it is due"
+
+
 class Route(_Record, frozen=True, kw_only=True):
     """The node that runs an agent, and whether the agent should run."""
 
@@ -475,6 +478,11 @@ class Route(_Record, frozen=True, kw_only=True):
     def pending(self) -> bool:
         """Whether the agent was started, and no node has claimed it yet."""
         return not self.node_id and self.status is RouteStatus.RUNNING
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the agent waits without a node. ``node_id`` is the last one that had it."""
+        return self.status is RouteStatus.RUNNING and self.reason == ASLEEP_REASON
 
     @property
     def needed_version(self) -> int:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import heapq
+import math
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
+from itertools import groupby
+from operator import attrgetter
 
 import msgspec
 from confluent_kafka import Message
 
 from headwater.config import Config
 from headwater.fleet.feed import Feed, decoded
-from headwater.fleet.records import Route
+from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import connect_fleet
 
@@ -24,7 +28,11 @@ SET_ASIDE = f"{LABELS}!aside/"
 take it for the labels of no agent.
 """
 
+FINISHED_KEPT = 4096
+"""How many routes of finished agents a process keeps that follows the topic for long."""
+
 _POLL_S = 0.25
+_LABELS_KEY, _SET_ASIDE_KEY = LABELS.encode(), SET_ASIDE.encode()
 _KEPT_S = 3600.0
 
 
@@ -39,14 +47,16 @@ class RouteTable:
     """The current route of each agent. Pure.
 
     The route with the highest epoch counts, so a node that lost an agent cannot take its route
-    back. Within an epoch, the last record counts.
+    back. Within an epoch, the last record counts. It keeps the last ``finished`` that say DONE.
 
     When the topic is replaced, its records stay until the new one has theirs, or for an hour: an
     agent is not gone because its route is yet to be derived.
     """
 
-    def __init__(self, *, with_labels: bool = False) -> None:
+    def __init__(self, *, with_labels: bool = False, finished: float = math.inf) -> None:
         self._with_labels = with_labels
+        self._most_finished = finished
+        self._finished: OrderedDict[str, None] = OrderedDict()
         self.labels: dict[str, dict[str, str]] = {}
         """The labels by agent, if they were asked for."""
         self.set_aside: dict[str, str] = {}
@@ -90,6 +100,7 @@ class RouteTable:
             self._by_node[known.node_id].discard(agent_id)
             self._pending.pop(agent_id, None)
             self._active.discard(agent_id)
+            self._finished.pop(agent_id, None)
         if route is None:
             self._routes.pop(agent_id, None)
         else:
@@ -99,7 +110,17 @@ class RouteTable:
                 self._active.add(agent_id)
             elif route.needs_node:
                 self._pending[agent_id] = route
+            elif route.status is RouteStatus.DONE:
+                self._finished[agent_id] = None
+                if len(self._finished) > self._most_finished:
+                    self.take(next(iter(self._finished)), None)
         return route
+
+    def ignores(self, message: Message) -> bool:
+        """Whether a message need not be decoded."""
+        key = message.key() or b""
+        is_labels = key.startswith(_LABELS_KEY) and not key.startswith(_SET_ASIDE_KEY)
+        return is_labels and not self._with_labels
 
     def take_message(self, message: Message) -> Route | None:
         """Apply a message of the topic; returns its route, even if a newer one is known."""
@@ -143,8 +164,10 @@ class RouteTable:
 class Routes(RouteTable):
     """The table, kept up to date from the routes topic. For one thread."""
 
-    def __init__(self, config: Config, via: SharedConsumer | None = None) -> None:
-        super().__init__()
+    def __init__(
+        self, config: Config, via: SharedConsumer | None = None, *, finished: float = FINISHED_KEPT
+    ) -> None:
+        super().__init__(finished=finished)
         self._feed = Feed(config, "routes", via=via)
         self.outdated: list[str] = []
         """Agents of which an older route was read after a newer one."""
@@ -167,7 +190,8 @@ class Routes(RouteTable):
 
     def wait(self) -> None:
         """Read all that the topic held when this was created; raises :class:`Unavailable`."""
-        self._take(self._feed.read_all())
+        for message in self._feed.read_all():
+            self._take([message])
 
     def read(self, timeout_s: float) -> list[Route]:
         """The routes that changed; waits up to ``timeout_s`` for the first."""
@@ -179,6 +203,8 @@ class Routes(RouteTable):
     def _take(self, messages: Iterable[Message]) -> list[Route]:
         changed, self.first = [], []
         for message in messages:
+            if self.ignores(message):
+                continue
             known = self.get((message.key() or b"").decode(errors="replace"))
             if (route := self.take_message(message)) is None:
                 continue
@@ -196,18 +222,25 @@ class Routes(RouteTable):
 
 def read_routes(config: Config) -> RouteTable:
     """All that the topic holds now; raises :class:`Unavailable`."""
-    with closing(Routes(config)) as table:
+    with closing(Routes(config, finished=math.inf)) as table:
         table.wait()
     return table
 
 
-def follow_routes(config: Config, *, follow: bool, timeout: timedelta | None) -> Iterator[Route]:
-    """See ``Client.routes``."""
+def follow_routes(
+    config: Config,
+    *,
+    follow: bool,
+    timeout: timedelta | None,
+    resting: Callable[[], Iterable[Route]] = tuple,
+) -> Iterator[Route]:
+    """See ``Client.routes``. ``resting`` returns those that the topic may lack, sorted."""
     connect_fleet(config)
-    table = Routes(config)
+    table, by_id = Routes(config, finished=math.inf), attrgetter("agent_id")
     try:
         table.wait()
-        yield from table.all()
+        for _, same in groupby(heapq.merge(table.all(), resting(), key=by_id), by_id):
+            yield next(same)
         last = time.monotonic()
         while follow and (timeout is None or time.monotonic() - last < timeout.total_seconds()):
             for route in table.read(_POLL_S):

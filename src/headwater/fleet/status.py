@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from headwater.errors import ConfigError, describe
 from headwater.fleet.deriving import FAILED_REASON
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole, Route, RouteStatus
+from headwater.log.lists import LifeStage
 from headwater.log.lives import FAILED, NO_LIFE, Duty, LifeEntry, with_runtime
 from headwater.state.runtime import runtime_of
 
@@ -37,6 +38,15 @@ class LifeStatus(StrEnum):
     IDLE = "idle"
 
 
+_STAGES = {
+    LifeStatus.WAITING: [LifeStage.ROUTED, LifeStage.ASLEEP],
+    LifeStatus.DONE: [LifeStage.DONE],
+    LifeStatus.FAILED: [LifeStage.FAILED],
+    LifeStatus.OWNED: [LifeStage.OWNED, LifeStage.ROUTED],
+    LifeStatus.OWNER_GONE: [LifeStage.OWNED],
+    LifeStatus.IDLE: [LifeStage.IDLE],
+}
+
 StatusLike = str | Iterable[str]
 """A `LifeStatus` or its text, or several of them."""
 
@@ -61,6 +71,8 @@ def life_status(
         return LifeStatus.FAILED if route.reason == FAILED_REASON else LifeStatus.DONE
     if route is not None and route.status is not RouteStatus.RUNNING:
         return LifeStatus[route.status.name]
+    if route is not None and route.is_asleep and not head.owned:
+        return LifeStatus.WAITING
     return _by_owner(head.agent_id, owner) if head.owned else LifeStatus.PENDING
 
 
@@ -84,6 +96,11 @@ def _present(route: Route | None, life: LifeEntry) -> Route | None:
     if route is None or not life.has_start or not route.epoch:  # a restored route has epoch 0
         return route
     return route if life.has_epoch(route.epoch) else None
+
+
+def stages_of(statuses: Iterable[LifeStatus]) -> set[LifeStage]:
+    """The stages at which agents can have these statuses."""
+    return {stage for status in statuses for stage in _STAGES.get(status, [LifeStage.ROUTED])}
 
 
 def needs_state(life: LifeEntry, route: Route | None) -> bool:

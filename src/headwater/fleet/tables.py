@@ -27,7 +27,7 @@ from headwater.fleet.records import (
     RecoveryResult,
     Route,
 )
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.routes import FINISHED_KEPT, RouteTable
 from headwater.kafka.shared_consumer import SharedConsumer
 
 log = logging.getLogger("headwater.fleet")
@@ -70,7 +70,7 @@ class TopicTables:
         keep_records: bool = True,
         with_labels: bool = False,
     ) -> None:
-        self.routes = RouteTable(with_labels=with_labels)
+        self.routes = RouteTable(with_labels=with_labels, finished=FINISHED_KEPT)
         self.nodes = NodeTable()
         self.metric_windows = MetricTable()
         self.failures: dict[str, FailureEvent] = {}
@@ -165,7 +165,8 @@ class TopicTables:
             self.metric_windows.take_messages(messages)
         else:
             for message in messages:
-                self._take(topic, message)
+                if topic != "routes" or not self.routes.ignores(message):
+                    self._take(topic, message)
 
     def _take(self, topic: str, message: Message) -> None:
         record = decoded(_RECORDS[topic], message)

@@ -140,7 +140,13 @@ OUTCOMES = TopicSpec(name="outcomes", partitions=4, settings=_TABLE, checked=("c
 COMMANDS = TopicSpec(name="commands", partitions=4, settings=_DAILY, checked=("cleanup.policy",))
 REPLIES = TopicSpec(name="replies", partitions=4, settings=_DAILY, checked=("cleanup.policy",))
 METRICS = TopicSpec(name="metrics", partitions=4, settings=_DAILY, checked=("cleanup.policy",))
-ROUTES = TopicSpec(name="routes", partitions=4, settings=_TABLE, checked=("cleanup.policy",))
+ROUTES = TopicSpec(
+    name="routes",
+    partitions=4,
+    # Each process reads it whole, and brokers do not compact the newest segment.
+    settings=_TABLE | {"segment.bytes": str(4 << 20)},
+    checked=("cleanup.policy",),
+)
 ESCALATIONS = TopicSpec(
     name="escalations", partitions=1, settings=_TABLE, checked=("cleanup.policy",)
 )

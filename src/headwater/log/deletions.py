@@ -2,7 +2,7 @@
 
 The patch of a DELETE record says whether it erases. The compactor keeps an agent's last deletion
 and its last erasure in ``checkpoints``, in the form of deleted checkpoints: backups copy those, and
-no release lists them. Retention never deletes them.
+no release lists them. Retention never deletes them. The index has copies, for look-ups.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ WITH_OWNER = "deleted with its owner"
 
 DELETED, ERASED = "!deleted", "!erased"
 """The ids of the two records in ``checkpoints``."""
+
+DELETION_KEYS = {DELETED: b"!deleted/", ERASED: b"!erased/"}
+"""Before an agent's id: the keys of their copies in the index."""
 
 _IDS = {KEEPS: DELETED, ERASES: ERASED}
 _KEY_ENDS = tuple(f"\0{name}".encode() for name in _IDS.values())
@@ -78,6 +81,12 @@ def deletion_mark(head: Head, change: StateChange) -> Checkpoint | None:
 def is_deletion_key(key: bytes) -> bool:
     """Whether a key of ``checkpoints`` is that of a deletion."""
     return key.endswith(_KEY_ENDS)
+
+
+def copy_key(key: bytes) -> bytes:
+    """The key in the index for that of a deletion in ``checkpoints``."""
+    agent, _, name = key.rpartition(b"\0")
+    return DELETION_KEYS[name.decode()] + agent
 
 
 def decode_deletion(value: bytes) -> Deletion:

@@ -103,7 +103,8 @@ class MovingHead:
         """Admit any record, or say why not. ``change`` is the decoded ``value``."""
         admission = admit(self.head, change)
         if admission is Admission.ADMITTED:
-            prefix = _prefix_of(value, change) if change.kind == "CHANGE" else None
+            is_owners = change.kind == "CHANGE" and change.nonce is not None
+            prefix = _prefix_of(value, change) if is_owners else None
             self._settle(advance(self.head, change), prefix)
         return admission
 

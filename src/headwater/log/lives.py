@@ -7,6 +7,7 @@ compactor keeps each `LifeEntry` in the index; the topic ``routes`` is derived f
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any
 
@@ -14,19 +15,26 @@ import msgspec
 from msgspec.structs import replace
 
 from headwater.errors import UndecodableRecord
+from headwater.log.deletions import ERASES
 from headwater.log.fold import Head
+from headwater.log.records import StateChange
 from headwater.state.inbox import CURSOR
 from headwater.state.life import REPORTED, START
-from headwater.state.patch import REMOVE, SET, Op
+from headwater.state.patch import REMOVE, SET, Op, decode_patch
 from headwater.state.runtime import NEXT, RUNTIME
 from headwater.state.spawns import OUTBOX
 
 LIFE_KEY = b"!life/"
 """Before an agent's id: the key of its entry in the index."""
+SLEEPER_KEY = b"!sleeper/"
+"""Before the id of an inbox: the key of its agent's id in the index, once that has slept."""
 LIFE_HEADER = "headwater.life"
 """The header of an empty BARRIER that holds a note."""
 RUNTIME_MARK = msgspec.msgpack.encode(RUNTIME)
 """A patch without these bytes has no act."""
+
+WAKE_AHEAD_MS = 1500
+"""A sleeping agent is woken so long before it is due, for a node to claim it."""
 
 DONE, FAILED = "done", "failed"
 _RUNNING, _STOPPED, _QUARANTINED, _FINISHED = "RUNNING", "STOPPED", "QUARANTINED", "DONE"
@@ -86,9 +94,25 @@ class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
     target: int
 
 
+class SleepNote(msgspec.Struct, frozen=True, kw_only=True):
+    """Lets a waiting agent sleep, if it has no owner, and it and its inbox are still at these
+    versions. Any later record of either wakes it, and so does ``due_at``, in ms since 1970.
+    """
+
+    version: int
+    epoch: int
+    inbox_version: int
+    due_at: int | None = None
+
+    def holds(self, head: Head) -> bool:
+        """Whether the agent has had no record since its release."""
+        return not head.owned and (head.version, head.epoch) == (self.version, self.epoch)
+
+
 class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An act outside of the chain. ``at`` is in ms since 1970. A note that ``is_imported`` from
-    ``routes`` yields to those with a later time.
+    ``routes`` yields to those with a later time. Beside ``sleep``, ``status`` counts only if the
+    entry has none: the route that is removed may have been its only record.
     """
 
     at: int
@@ -96,6 +120,7 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     labels: dict[str, str] | None = None
     deletion: DeletionNote | None = None
     undo: UndoNote | None = None
+    sleep: SleepNote | None = None
     is_imported: bool = False
 
 
@@ -125,7 +150,23 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     owed: tuple[str, ...] = ()
     deletion_epoch: int = 0
     undo: UndoNote | None = None
+    sleep: SleepNote | None = None
     revision: int = 0
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether nodes have run it to its end, and no restore has taken that back."""
+        is_done = self.status == _FINISHED and not self.has_start
+        return bool(self.kind and (self.outcome or is_done))
+
+    @property
+    def needs_route(self) -> bool:
+        """Whether ``routes`` has to have it."""
+        return bool(self.kind) and not self.is_finished and self.sleep is None
+
+    def awake(self) -> LifeEntry:
+        """Without its sleep."""
+        return self if self.sleep is None else replace(self, sleep=None)
 
     def owing(self, duty: str) -> LifeEntry:
         """With one more duty."""
@@ -174,16 +215,18 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         if not note.is_imported or note.at > life.labels_at:
             life = replace(life, labels=note.labels)
         life = replace(life, labels_at=max(life.labels_at, note.at))
-    if note.status is not None:
+    if note.status is not None and not (note.sleep and life.kind):
         if _counts(life, note.status, head, incarnation) and (
             not note.is_imported or note.at > life.status_at
         ):
             life = _with_status(life, note.status)
         life = replace(life, status_at=max(life.status_at, note.at))
-        if note.is_imported and not life.has_start:
+        if (note.is_imported or note.sleep) and not life.has_start:
             life = life.owing(Duty.REVIEW)
     if note.undo is not None and note.undo.version >= (life.undo or note.undo).version:
         life = replace(life.owing(Duty.UNDO), undo=note.undo)
+    if note.sleep is not None and note.sleep.holds(head) and life.status == _RUNNING:
+        life = life if life.outcome else replace(life, sleep=note.sleep)
     deletion = note.deletion
     if deletion is not None and (deletion.version, deletion.epoch) == (head.version, head.epoch):
         is_valid = head.exists and deletion.how in DELETIONS
@@ -200,7 +243,30 @@ def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -
 
 def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
     life = replace(life, kind=note.kind, status=note.status, reason=note.reason, epoch=note.epoch)
+    life = life.awake()
     return life.owing(Duty.REPORT) if life.is_child and note.status == _QUARANTINED else life
+
+
+def after_record(life: LifeEntry, head: Head, change: StateChange, patch: bytes) -> LifeEntry:
+    """The entry after an admitted record, which has led to ``head``. ``patch`` is its own, or that
+    of a large one.
+    """
+    if change.kind == "DELETE":
+        erases = change.patch == ERASES
+        return after_deletion(life, head.version, head.epoch, head.updated_at, erases=erases)
+    life = life.awake()
+    if change.kind == "RELEASE":
+        return after_release(life)
+    if RUNTIME_MARK not in patch:
+        return life
+    return (after_restore if change.kind == "RESTORE" else after_patch)(life, ops_in(patch))
+
+
+def ops_in(patch: bytes) -> list[Op]:
+    """The operations of a patch; none if it is undecodable."""
+    with suppress(UndecodableRecord):
+        return decode_patch(patch)
+    return []
 
 
 def after_deletion(

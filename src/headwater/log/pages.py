@@ -10,11 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
+from typing import NamedTuple
 
 import msgspec
 
 from headwater.errors import UndecodableRecord
-from headwater.log.lives import LIFE_KEY
+from headwater.log.checkpoints import POLICY_KEY
+from headwater.log.deletions import DELETION_KEYS
+from headwater.log.lists import ListRun
+from headwater.log.lives import LIFE_KEY, SLEEPER_KEY
 
 ROOT_KEY, ROOT_HEADER = b"!pages", "pages"
 NO_ROOT = -1
@@ -24,6 +28,28 @@ REMOVED = 2**48 - 1
 
 ROWS_A_PAGE = 256
 _HASH_BYTES, _ROW_BYTES = 16, 22
+_PREFIXES = (LIFE_KEY, POLICY_KEY, SLEEPER_KEY, *DELETION_KEYS.values())
+
+
+class RootPointer(NamedTuple):
+    """The header of a position record: the root's offset, and how many ``commits`` have changed
+    the lists since. ``is_complete``: the life entries have all that only ``routes`` had.
+    """
+
+    offset: int
+    commits: int
+    is_complete: bool
+
+
+def encode_pointer(pointer: RootPointer) -> bytes:
+    """The value of the header."""
+    return b"%d %d %d" % pointer
+
+
+def decode_pointer(value: bytes) -> RootPointer:
+    """Raises `ValueError`."""
+    offset, commits, is_complete = map(int, value.split())
+    return RootPointer(offset, commits, bool(is_complete))
 
 
 class PageRun(msgspec.Struct, frozen=True, array_like=True):
@@ -40,10 +66,14 @@ class PageRun(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PageRoot(msgspec.Struct, frozen=True):
-    """``skips`` are the digests of the events that operators decided to skip."""
+    """``skips`` are operators' encoded decisions to skip events. ``lists`` are the runs of
+    :mod:`headwater.log.lists`, newest first; ``counts`` the numbers of their agents by stage.
+    """
 
     runs: tuple[PageRun, ...] = ()
     skips: tuple[bytes, ...] = ()
+    lists: tuple[ListRun, ...] = ()
+    counts: dict[bytes, int] = {}
 
 
 def encode_root(root: PageRoot) -> bytes:
@@ -60,12 +90,19 @@ def decode_root(value: bytes) -> PageRoot:
 
 
 def is_paged(key: bytes) -> bool:
-    """Whether pages list this key: that of an agent's entry, or of its life."""
-    return not key.startswith(b"!") or key.startswith(LIFE_KEY)
+    """Whether pages have this key: that of an agent's entry, or of another record about it."""
+    return not key.startswith(b"!") or key.startswith(_PREFIXES)
 
 
 def key_hash(key: bytes) -> bytes:
-    """Long enough never to collide: a collision would hide an agent."""
+    """Long enough never to collide: a collision would hide an agent. The keys of one agent differ
+    in the last bits, and so share a page.
+    """
+    if key.startswith(b"!"):
+        for number, prefix in enumerate(_PREFIXES, 1):
+            if key.startswith(prefix):
+                hashed = sha256(key.removeprefix(prefix)).digest()
+                return hashed[: _HASH_BYTES - 1] + bytes([hashed[_HASH_BYTES - 1] ^ number])
     return sha256(key).digest()[:_HASH_BYTES]
 
 

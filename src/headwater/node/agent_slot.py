@@ -150,6 +150,7 @@ class AgentSlot:
         "_lock",
         "_position",
         "abandoned",
+        "active_s",
         "agent_id",
         "backing_off",
         "claiming",
@@ -206,6 +207,8 @@ class AgentSlot:
         """Whether its step has cost the node its event loop, and its state does not say so yet."""
         self.held = 0
         self.stepping = False
+        self.active_s = clock()
+        """When it came to this node, or its last step ended."""
         self.step_started_s = 0.0
         self.step_started_at = 0
         self.next_step_s = 0.0
@@ -333,7 +336,7 @@ class AgentSlot:
             if run is not self.run or not self.stepping:
                 return None
             now_s = self._clock()
-            took_s = now_s - self.step_started_s
+            took_s, self.active_s = now_s - self.step_started_s, now_s
             self.stepping, self.step_started_at = False, 0
             self.steps += 1
             self.restarts = self.failed_steps = self.terminal_steps = 0

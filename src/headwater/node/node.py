@@ -25,7 +25,7 @@ from headwater.node import SHUTDOWN_S
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import LoopThreads, TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue
-from headwater.node.commands import CommandExecutor
+from headwater.node.commands import MOST_AGENTS, CommandExecutor
 from headwater.node.fencing import LeaseGuard, remove_erased
 from headwater.node.fleet import FleetFollower
 from headwater.node.handover import Handover
@@ -38,6 +38,7 @@ from headwater.node.reclaim import OrphanClaimer, Reclaimer
 from headwater.node.replicas import WarmReplicas
 from headwater.node.report import HeartbeatReporter
 from headwater.node.resources import ResourceMeter
+from headwater.node.sleeping import Sleepers
 from headwater.node.starting import PendingStarts, StolenAgents
 from headwater.node.watchdog import NodeWatchdog
 from headwater.process.endpoint import Monitor
@@ -64,7 +65,8 @@ class NodeSettings:
     ``threads`` limits the plain steps that run at a time, and ``max_agents`` the agents; 0 means no
     limit. The node keeps up to ``replicas`` warm replicas of other nodes' agents, of
     ``replica_bytes`` in total; 0 disables them. When the node drains, steps in progress get
-    ``grace_s`` to end.
+    ``grace_s`` to end. An agent that has waited for ``sleep_after_s`` sleeps, as do others when the
+    node is full; with None, none does.
     """
 
     listen: str = "127.0.0.1:0"
@@ -75,6 +77,7 @@ class NodeSettings:
     replicas: int = 1000
     replica_bytes: int = 64 << 20
     grace_s: float = 5.0
+    sleep_after_s: float | None = 600.0
 
 
 class Node:
@@ -142,6 +145,8 @@ class Node:
         executor = self._executor()
         self.commands = CommandQueue(config.node_id, self.outbox, executor)
         self._starts = PendingStarts(self.host, self.fleet, executor.room)
+        places = settings.max_agents or MOST_AGENTS
+        self._sleepers = Sleepers(self.host, executor.room, places, settings.sleep_after_s)
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
         ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
@@ -185,6 +190,7 @@ class Node:
         loops.start("replicas", self.replicas.run)
         loops.start("orphans", self.orphans.run)
         loops.start("starts", self._starts.run)
+        loops.start("sleepers", self._sleepers.run)
         loops.start("stolen", self._stolen.run)
         if self._store is not None:
             loops.start("erased", partial(remove_erased, self._store, self.client._recovery))

@@ -21,6 +21,7 @@ from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
 from headwater.kafka.delivery import DeliveryReport
+from headwater.log.lives import SleepNote
 from headwater.node.agent_slot import AgentSlot
 from headwater.state.ledger import RecordedEffect
 
@@ -109,6 +110,18 @@ class Outbox:
             self._note(slot, route)
         self._publish(route, is_act=is_act)
         return reason
+
+    def sleep(self, slot: AgentSlot, sleep: SleepNote) -> None:
+        """After a release: note that the agent sleeps, and remove its route."""
+        agent_id, route = slot.agent_id, self._route_of(slot, RouteStatus.RUNNING, "")
+        note = replace(status_note(route), sleep=sleep)
+        self._dispatch("events", agent_id, partial(self._notes.send, self._sender, agent_id, note))
+        send = partial(self._sender.send, "routes", agent_id, None, headers=DERIVED_HEADERS)
+        self._dispatch("routes", agent_id, send)
+
+    def is_writing(self, agent_id: str) -> bool:
+        """Whether a note or route of the agent is not acknowledged yet."""
+        return any((topic, agent_id) in self._newest for topic in _ORDERED)
 
     def reply(self, reply: CommandReply) -> None:
         """Reply to a command."""

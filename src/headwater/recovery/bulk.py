@@ -28,18 +28,15 @@ from headwater.log.fold import (
     Head,
     admit,
     advance,
-    decode_stored,
     genesis,
     new_agent,
 )
 from headwater.log.inboxes import is_inbox
 from headwater.log.lives import (
     LIFE_HEADER,
-    RUNTIME_MARK,
     LifeEntry,
-    after_deletion,
     after_note,
-    after_patch,
+    after_record,
     decode_life_note,
 )
 from headwater.log.records import parse
@@ -81,37 +78,43 @@ def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> I
 
 
 def agent_lives(
-    recovery: Recovery, partition: int, wanted: set[bytes] | None
+    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, missing_ok: bool = False
 ) -> Iterator[tuple[IndexEntry, LifeEntry]]:
-    """Like :func:`agent_heads` for one partition, with lives by :func:`next_life`."""
+    """Like :func:`agent_heads` for one partition, with lives by :func:`next_life`. With
+    ``missing_ok`` also for ids without an agent, which may have labels.
+    """
     index, tails, _ = _indexed(recovery, partition, wanted, lives=True)
     for key, entry in _listed(index, tails, wanted):
-        head, life = entry.head, index.life(key)
-        for message in tails.get(key, ()):
-            head, life = next_life(recovery, head, life, message)
-        if head.exists:
+        head, life = _folded(recovery, entry.head, index.life(key), tails.get(key, ()))
+        if head.exists or missing_ok:
             yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
 
 
 def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
     """One agent's life with its notes, at the end of the log."""
+    return noted_agent(recovery, agent_id)[1]
+
+
+def noted_agent(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry]:
+    """:func:`noted_life`, with the head. Raises :class:`UndecodableRecord` for its index entry."""
     key = agent_id.encode()
     index, tails, _ = _indexed(recovery, recovery.partition_of(agent_id), {key}, lives=True)
-    head, life = (index.entry(key) or _no_entry(key)).head, index.life(key)
-    for message in tails.get(key, ()):
+    head = (index.entry(key) or _no_entry(key)).head
+    return _folded(recovery, head, index.life(key), tails.get(key, ()))
+
+
+def _folded(
+    recovery: Recovery, head: Head, life: LifeEntry, tail: Iterable[Message]
+) -> tuple[Head, LifeEntry]:
+    for message in tail:
         head, life = next_life(recovery, head, life, message)
-        # SystemError: the name of a header is not UTF-8.
-        with suppress(UndecodableRecord, UnsupportedFormat, SystemError):
-            if note := dict(raw_headers(message) or ()).get(LIFE_HEADER):
-                writer = parse(key, message.value()).incarnation
-                life = after_note(life, decode_life_note(note), head, writer)
-    return life
+    return head, life
 
 
 def _listed(
     index: IndexPartition, tails: Mapping[bytes, object], wanted: set[bytes] | None
 ) -> Iterator[tuple[bytes, IndexEntry]]:
-    for key in sorted(index.entries.keys() | tails.keys() if wanted is None else wanted):
+    for key in sorted({*index.entries, *index.lives, *tails} if wanted is None else wanted):
         if wanted is None and is_inbox(key):
             continue
         try:
@@ -374,22 +377,22 @@ def next_head(head: Head, message: Message, skips: Collection[bytes]) -> Head:
 def next_life(
     recovery: Recovery, head: Head, life: LifeEntry, message: Message
 ) -> tuple[Head, LifeEntry]:
-    """:func:`next_head`, and the life after the event. Leaves out notes, which routes reflect."""
+    """:func:`next_head`, and the life after the event."""
     try:
         change = parse(message.key(), message.value(), recovery.skips)
     except (UndecodableRecord, UnsupportedFormat):
         return head, life
+    if change.kind == "BARRIER":
+        with suppress(UndecodableRecord, SystemError):  # the name of a header is not UTF-8
+            if note := dict(raw_headers(message) or ()).get(LIFE_HEADER):
+                life = after_note(life, decode_life_note(note), head, change.incarnation)
     if admit(head, change) is not Admission.ADMITTED:
         return head, life
-    after = advance(head, change)
-    if change.kind == "DELETE":
-        return after, after_deletion(life, after.version, after.epoch, change.created_at)
+    patch, after = b"", advance(head, change)
     if change.kind in PATCHING:
         with suppress(Unprovable):  # one damaged agent must not end a listing
             patch = recovery.joined(head, change, message.offset() or 0).patch
-            if RUNTIME_MARK in patch and type(ops := decode_stored(patch)) is list:
-                life = after_patch(life, ops)
-    return after, life
+    return after, after_record(life, after, change, patch)
 
 
 def _indexed(

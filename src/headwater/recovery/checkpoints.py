@@ -108,13 +108,15 @@ def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:
     Raises :class:`AgentNotFound`.
     """
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
-    with recovery.scans.lend() as reader:
-        newest = read_newest(recovery.config, reader, partition, key, POLICY_KEY + key)
-    index = IndexPartition(skips=recovery.skips)
-    index.apply(newest.items())
+    if (index := recovery.other_records(partition, [key, POLICY_KEY + key])) is None:
+        index = IndexPartition(skips=recovery.skips)
+        with recovery.scans.lend() as reader:
+            index.apply(
+                read_newest(recovery.config, reader, partition, key, POLICY_KEY + key).items()
+            )
     entry = index.entry(key)
     held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
-    held.policy = newest.get(POLICY_KEY + key) or b""
+    held.policy = index.others.get(POLICY_KEY + key, b"")
     _read_tail(recovery, agent_id, held, index.next_offset, None)
     _existing(held.head)
     return with_own_policy(recovery.config.checkpoints.of(agent_id), held.policy)

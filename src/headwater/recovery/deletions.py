@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import product
 
 from headwater.errors import (
     AgentNotFound,
@@ -15,6 +16,7 @@ from headwater.errors import (
     UnsupportedFormat,
 )
 from headwater.log.deletions import (
+    DELETION_KEYS,
     ERASES,
     KEEPS,
     Deletion,
@@ -44,7 +46,8 @@ class _Marks:
 class Deletions:
     """Every answer includes the end of the log. Thread-safe.
 
-    Remembers the deletions of the partitions that it has read, about 400 bytes each.
+    Looks an agent's deletions up in the index. Where that has no pages, and for all erasures of a
+    partition, it reads ``checkpoints``, and remembers about 400 bytes for each deletion.
     """
 
     def __init__(self, log: LogReader) -> None:
@@ -55,7 +58,7 @@ class Deletions:
         """An agent's last deletion; with ``erasing`` the last one that erased it."""
 
         def read(entry: IndexEntry | None, start: int) -> list[Deletion]:
-            return [*self._in_tail(agent_id, entry, start), *self._compacted(agent_id)]
+            return [*self._in_tail(agent_id, entry, start), *self._compacted([agent_id], start)]
 
         found = [each for each in self._log.from_index(agent_id, read) if each.erases >= erasing]
         return max(found, key=lambda each: each.version, default=None)
@@ -77,7 +80,7 @@ class Deletions:
             start = max(start, self._log.events_range(partition)[0])
             found = self._in_tail(agent_id, entry, start)
         if not is_current:
-            found += self._compacted(agent_id)
+            found += self._compacted([agent_id], start)
         erased = max((each.version for each in found if each.erases), default=0)
         if version < erased:
             head, _ = self._folded(agent_id, entry, start)
@@ -90,13 +93,17 @@ class Deletions:
     ) -> dict[str, Deletion]:
         """The last erasure of each agent in a partition, or at least of those with ``keys``."""
         _, start = self._log.lookup(partition, POSITION_KEY)
-        start = max(start, self._log.events_range(partition)[0])
+        position, start = start, max(start, self._log.events_range(partition)[0])
         recent = {
             (event.key() or b"").decode(errors="replace")
             for event in self._log.events(partition, keys, start)
             if _ERASES in (event.value() or b"")[-_LAST_BYTES:]
         }
-        found = [each for each in self._read(partition).copy().values() if each.erases]
+        if keys is None:
+            found = list(self._read(partition).copy().values())
+        else:
+            found = self._compacted([key.decode(errors="replace") for key in keys], position)
+        found = [each for each in found if each.erases]
         found += filter(None, (self.last(agent_id, erasing=True) for agent_id in sorted(recent)))
         return {each.agent_id: each for each in found}
 
@@ -120,9 +127,16 @@ class Deletions:
                         found.append(Deletion.of(marked))
         return head, found
 
-    def _compacted(self, agent_id: str) -> Iterator[Deletion]:
-        found = self._read(self._log.partition_of(agent_id))
-        return filter(None, (found.get((agent_id, erases)) for erases in (False, True)))
+    def _compacted(self, agent_ids: Sequence[str], position: int) -> list[Deletion]:
+        """The last deletions and erasures of agents of one partition, at least up to a position."""
+        if not agent_ids:
+            return []
+        partition = self._log.partition_of(agent_ids[0])
+        keys = [prefix + name.encode() for name in agent_ids for prefix in DELETION_KEYS.values()]
+        if (index := self._log.other_records(partition, keys, position)) is not None:
+            return [decode_deletion(value) for value in index.others.values()]
+        marks = self._read(partition)
+        return [marks[key] for key in product(agent_ids, (False, True)) if key in marks]
 
     def _read(self, partition: int) -> dict[tuple[str, bool], Deletion]:
         marks, topic = self._marks[partition], self._log.config.topic("checkpoints")

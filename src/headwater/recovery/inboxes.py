@@ -33,6 +33,11 @@ class InboxCopy(FollowedAgent):
         self.messages: Sequence[StoredMessage] = ()
         self._shown = self.head
 
+    @property
+    def version(self) -> int:
+        """That of ``messages``, or an earlier one."""
+        return self._shown.version
+
     def adopt(self, found: Recovered) -> None:
         """Continue from a recovery of the inbox."""
         super().adopt(found)

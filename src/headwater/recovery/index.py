@@ -20,11 +20,12 @@ from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, Reader, ReaderPool
+from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
-from headwater.log.pages import ROOT_KEY, PageRoot, decode_root
+from headwater.log.pages import NO_ROOT, ROOT_KEY, PageRoot, RootPointer, decode_root, is_paged
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
-from headwater.recovery.pages import PageReader, PagesOutdated, find_tail
+from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.index")
@@ -50,13 +51,16 @@ class IndexPartition:
     """The newest entries of one index partition, undecoded, and the compactor's position.
 
     ``skips`` collects the digests of events that operators decided to skip. ``lives`` has the
-    undecoded life entries by agent.
+    undecoded life entries by agent, and ``others`` the other records that pages have, by key.
+    ``pointer`` is the position's, where that was read and has one.
     """
 
     entries: dict[bytes, bytes] = field(default_factory=dict)
     next_offset: int = 0
     skips: set[bytes] = field(default_factory=set)
     lives: dict[bytes, bytes] = field(default_factory=dict)
+    others: dict[bytes, bytes] = field(default_factory=dict)
+    pointer: RootPointer | None = None
 
     def take(self, messages: Iterable[Message]) -> None:
         """Apply records in order.
@@ -77,8 +81,12 @@ class IndexPartition:
                 self.lives.pop(name := key.removeprefix(LIFE_KEY), None)
                 if value is not None:
                     self.lives[name] = value
-            elif key is None or key.startswith(b"!"):
+            elif key is None or not is_paged(key):
                 continue
+            elif key.startswith(b"!"):
+                self.others.pop(key, None)
+                if value is not None:
+                    self.others[key] = value
             elif value is None:
                 self.entries.pop(key, None)
             else:
@@ -121,43 +129,69 @@ class IndexTail:
         self._root: PageRoot | None = None
         self._removed: set[bytes] = set()
         """The keys with a tombstone after the root."""
+        self._root_at = NO_ROOT
+        self._changes: dict[bytes, bytes] = {}
+        self._lists: IndexLists | None = None
 
     def take(self, messages: Iterable[Message]) -> None:
         """Apply records in order."""
         newest: dict[bytes | None, bytes | None] = {}
+        position = None
         for message in messages:
             if (key := message.key()) != ROOT_KEY:
                 newest[key] = message.value()
+                position = message if key == POSITION_KEY else position
                 continue
             self._apply(newest)
             newest = {}
             with suppress(UndecodableRecord):  # the one before still covers what was forgotten
                 self._begin_at(decode_root(message.value() or b""))
+                self._root_at = message.offset() or 0
         self._apply(newest)
+        if position is not None:
+            self.index.pointer, self._lists = pointer_in(position), None
+
+    def lists(self) -> IndexLists | None:
+        """The lists as of the last position; None if that has none, or a part is missing."""
+        pointer = self.index.pointer
+        if self._lists is None and pointer is not None and pointer.offset == self._root_at:
+            changes: Rows = {}
+            with suppress(KeyError, UndecodableRecord):
+                for number in range(pointer.commits):
+                    apply_changes(changes, decode_rows(self._changes[CHANGES_KEY + b"%d" % number]))
+                self._lists = IndexLists(self._pages, self._root or PageRoot(), changes)
+        return self._lists
 
     def _apply(self, newest: dict[bytes | None, bytes | None]) -> None:
         for key in filter(None, newest):
             (self._removed.discard if newest[key] else self._removed.add)(key)
             self.index.entries.pop(key, None)  # so that they are in the order of their changes
+            if key.startswith(CHANGES_KEY):
+                self._changes[key] = newest[key] or b""
         self.index.apply(newest.items())
 
     def _begin_at(self, root: PageRoot) -> None:
-        self._root, self._removed = root, set()
-        self.index.skips.update(root.skips)
-        for values in (self.index.entries, self.index.lives):
+        self.index.skips.update(decode_skip(each).digest for each in root.skips)
+        self._root, self._removed, self._changes = root, set(), {}
+        for values in (self.index.entries, self.index.lives, self.index.others):
             if len(values) > self._kept:
                 self.is_whole = False
                 for key in list(islice(values, len(values) - int(self._kept))):
                     del values[key]
 
     def begin_lookup(self, keys: Collection[bytes], *, lives: bool) -> PendingLookup:
-        """What it holds of these agents now."""
+        """What it holds now of these agents, or of other keys that pages have."""
         index, missing = self.index, []
-        found = IndexPartition(next_offset=index.next_offset, skips=index.skips)
-        kinds = [(b"", index.entries, found.entries), (LIFE_KEY, index.lives, found.lives)]
-        for prefix, held, wanted in kinds[: 1 + lives]:
-            wanted.update({key: held[key] for key in keys if key in held})
-            missing += [prefix + key for key in keys if key not in held and not self.is_whole]
+        found = IndexPartition({}, index.next_offset, index.skips, pointer=index.pointer)
+        agents = [key for key in keys if not key.startswith(b"!")]
+        others = [key for key in keys if key.startswith(b"!")]
+        for prefix, asked, held, wanted in (
+            (b"", agents, index.entries, found.entries),
+            (LIFE_KEY, agents * lives, index.lives, found.lives),
+            (b"", others, index.others, found.others),
+        ):
+            wanted.update({key: held[key] for key in asked if key in held})
+            missing += [prefix + key for key in asked if key not in held and not self.is_whole]
         missing = [key for key in missing if key not in self._removed]
         return PendingLookup(found, missing, self._root, self._pages)
 
@@ -215,6 +249,15 @@ class PolledIndex:
             except PagesOutdated:
                 self._read_s = -math.inf
         return None
+
+    def lists(self) -> tuple[IndexLists, int] | None:
+        """The lists, and the position that they are of; None unless they are complete."""
+        with self._lock:
+            tail = self._read()
+            if tail is None or (lists := tail.lists()) is None:
+                return None
+            pointer = tail.index.pointer
+            return (lists, tail.index.next_offset) if pointer and pointer.is_complete else None
 
     def _read(self) -> IndexTail | None:
         tail, self._tail, now_s = self._tail, None, suspended_clock()

@@ -25,6 +25,7 @@ from headwater.recovery.index import (
     read_entry,
     read_index,
 )
+from headwater.recovery.pages import IndexLists
 
 T = TypeVar("T")
 
@@ -194,6 +195,21 @@ class LogReader:
         """:meth:`lookup` from the brokers, not from a follower."""
         index = self._polled[partition].lookup([key]) or self._read_index(partition, key)
         return index.entry(key), index.next_offset
+
+    def other_records(
+        self, partition: int, keys: Collection[bytes], position: int = 0
+    ) -> IndexPartition | None:
+        """A partition of the index with these keys, which pages have, as of ``position`` or later.
+        None if its compactor writes no pages.
+        """
+        found = self._paged(partition, keys, lives=False)
+        if found is not None and found.next_offset < position:
+            found = self._polled[partition].lookup(keys)
+        return found if found and found.pointer and found.next_offset >= position else None
+
+    def lists(self, partition: int) -> tuple[IndexLists, int] | None:
+        """See :meth:`PolledIndex.lists`."""
+        return self._polled[partition].lists()
 
     def _paged(
         self, partition: int, keys: Collection[bytes], *, lives: bool

@@ -1,19 +1,31 @@
-"""Reads the pages of the index. A page or record that is gone never means "no such agent"."""
+"""Reads the pages and lists of the index. A page or record that is gone never means "no such
+agent".
+"""
 
 from __future__ import annotations
 
 import threading
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice, takewhile
 
+from confluent_kafka import Message
+
+from headwater.errors import UndecodableRecord
 from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import Reader, ReaderPool
+from headwater.log.lists import GONE, ListRun, Rows, counted, decode_rows, merged_rows
 from headwater.log.pages import (
     NO_ROOT,
     REMOVED,
     ROOT_HEADER,
     PageRoot,
+    RootPointer,
+    decode_pointer,
     key_hash,
     offset_in,
     page_number,
@@ -21,12 +33,20 @@ from headwater.log.pages import (
 from headwater.log.snapshots import POSITION_KEY
 
 _FIRST_LOOK, _FURTHER = 8, 8
-_CACHED_PAGES = 128
+_CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32
 _GAP = 8
+_MOST_AT_ONCE = 16
 
 
 class PagesOutdated(Exception):
     """A record that a root leads to is gone, since a newer one has replaced it."""
+
+
+def pointer_in(position: Message) -> RootPointer | None:
+    """What a position record says about the pages; None if its compactor writes none."""
+    with suppress(KeyError, TypeError, ValueError):
+        return decode_pointer(dict(raw_headers(position) or ())[ROOT_HEADER])
+    return None
 
 
 def find_tail(reader: Reader, topic: str, partition: int, first: int, end: int) -> int | None:
@@ -38,47 +58,88 @@ def find_tail(reader: Reader, topic: str, partition: int, first: int, end: int) 
         start = max(first, end - size)
         batches = reader.scan(topic, partition, start, end)
         if positions := [m for batch in batches for m in batch if m.key() == POSITION_KEY]:
-            with suppress(KeyError, TypeError, ValueError):
-                offset = int(dict(raw_headers(positions[-1]) or ())[ROOT_HEADER])
-                return first if offset == NO_ROOT else offset if offset >= first else None
-            return None
+            if (pointer := pointer_in(positions[-1])) is None:
+                return None
+            offset = pointer.offset
+            return first if offset == NO_ROOT else offset if offset >= first else None
         end, size = start, size * _FURTHER
     return first
 
 
-class PageReader:
-    """Finds records below the root of one partition, and keeps recent pages. Thread-safe."""
+class _PageCache:
+    """The most recent pages, each with its offset, by their places. Thread-safe."""
 
-    def __init__(self, readers: ReaderPool, topic: str, partition: int) -> None:
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._pages: OrderedDict[Hashable, tuple[int, bytes]] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def get(self, places: Mapping[int, Hashable]) -> dict[int, bytes]:
+        with self._lock:
+            held = ((offset, self._pages.get(place)) for offset, place in places.items())
+            return {offset: each[1] for offset, each in held if each and each[0] == offset}
+
+    def put(self, place: Hashable, offset: int, page: bytes) -> None:
+        with self._lock:
+            self._pages[place] = offset, page
+            self._pages.move_to_end(place)
+            if len(self._pages) > self._most:
+                self._pages.popitem(last=False)
+
+
+class PageReader:
+    """Finds records and rows below the root of one partition, and keeps the ``cached`` most recent
+    pages. Its calls raise :class:`PagesOutdated`. Thread-safe.
+    """
+
+    def __init__(
+        self, readers: ReaderPool, topic: str, partition: int, cached: int = _CACHED_PAGES
+    ) -> None:
         self._readers = readers
         self._topic = topic
         self._partition = partition
-        self._pages: OrderedDict[int, bytes] = OrderedDict()
-        self._lock = threading.Lock()
+        self._pages, self._list_pages = _PageCache(cached), _PageCache(_CACHED_LIST_PAGES)
+        self.remember = self._pages.put
+        """Takes a page's level and number, its offset and its value."""
 
     def values(self, root: PageRoot, keys: Collection[bytes]) -> dict[bytes, bytes]:
-        """The newest values of those keys that have one. Raises :class:`PagesOutdated`."""
+        """The newest values of those keys that have one."""
         left, offsets = {key: key_hash(key) for key in keys}, {}
-        for run in (each for each in root.runs if each.rows):
-            places = {key: run.first + page_number(each, run.bits) for key, each in left.items()}
-            found = self._read_pages(set(places.values()))
-            for key, place in places.items():
-                if (offset := offset_in(found[place], left[key])) is not None:
+        for level, run in (each for each in enumerate(root.runs) if each[1].rows):
+            numbers = {key: page_number(each, run.bits) for key, each in left.items()}
+            found = self._cached(self._pages, {run.first + n: (level, n) for n in numbers.values()})
+            for key, number in numbers.items():
+                if (offset := offset_in(found[run.first + number], left[key])) is not None:
                     offsets[key] = offset
                     del left[key]
         values = self._read(set(offsets.values()) - {REMOVED})
         return {key: values[offset] for key, offset in offsets.items() if offset != REMOVED}
 
-    def _read_pages(self, offsets: set[int]) -> dict[int, bytes]:
-        with self._lock:
-            found = {each: self._pages[each] for each in offsets if each in self._pages}
-        found |= self._read(offsets - found.keys())
-        with self._lock:
-            for offset, page in found.items():
-                self._pages[offset] = page
-                self._pages.move_to_end(offset)
-            while len(self._pages) > _CACHED_PAGES:
-                self._pages.popitem(last=False)
+    def rows(self, run: ListRun, start: bytes = b"") -> Iterator[tuple[bytes, int]]:
+        """The rows of a run from ``start`` on. Reads further ahead the more are taken."""
+        return self._below([run.top] if run.rows else [], run.height, start)
+
+    def _below(self, offsets: list[int], height: int, start: bytes) -> Iterator[tuple[bytes, int]]:
+        taken = 0
+        while portion := offsets[taken : taken + min(taken + 1, _MOST_AT_ONCE)]:
+            found = self._cached(self._list_pages, dict(zip(portion, portion, strict=True)))
+            for offset in portion:
+                try:
+                    page = decode_rows(found[offset])
+                except UndecodableRecord as error:
+                    raise PagesOutdated from error
+                if height:
+                    first = max(bisect_right(list(page), start) - 1, 0)
+                    yield from self._below(list(page.values())[first:], height - 1, start)
+                else:
+                    yield from islice(page.items(), bisect_left(list(page), start), None)
+            taken += len(portion)
+
+    def _cached(self, cache: _PageCache, places: Mapping[int, Hashable]) -> dict[int, bytes]:
+        found = cache.get(places)
+        found |= self._read(places.keys() - found.keys())
+        for offset, page in found.items():
+            cache.put(places[offset], offset, page)
         return found
 
     def _read(self, offsets: set[int]) -> dict[int, bytes]:
@@ -89,3 +150,34 @@ class PageReader:
         if len(found) < len(offsets):
             raise PagesOutdated
         return found
+
+
+@dataclass(frozen=True)
+class IndexLists:
+    """The lists of one partition as of a commit: the runs of a root, and the ``changes`` since."""
+
+    pages: PageReader
+    root: PageRoot = field(default_factory=PageRoot)
+    changes: Rows = field(default_factory=dict)
+
+    @cached_property
+    def _sorted(self) -> list[tuple[bytes, int]]:
+        return sorted(self.changes.items())
+
+    def merged(self, levels: int, start: bytes = b"") -> Iterator[tuple[bytes, int]]:
+        """The changes and so many of the newest runs as one run, from ``start`` on."""
+        runs: list[Iterable[tuple[bytes, int]]] = [
+            islice(self._sorted, bisect_left(self._sorted, (start,)), None),
+            *(self.pages.rows(run, start) for run in self.root.lists[:levels]),
+        ]
+        return merged_rows(*reversed(runs))
+
+    def rows(self, prefix: bytes, start: bytes = b"", limit: int | None = None) -> list[bytes]:
+        """The first rows with a prefix that are not below ``start``. Raises `PagesOutdated`."""
+        found = self.merged(len(self.root.lists), max(prefix, start))
+        within = takewhile(lambda each: each[0].startswith(prefix), found)
+        return list(islice((row for row, change in within if change != GONE), limit))
+
+    def counts(self) -> dict[bytes, int]:
+        """The numbers of agents by the value of their stage."""
+        return counted(self.root.counts, self.changes)

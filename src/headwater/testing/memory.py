@@ -396,6 +396,9 @@ class _MemoryFeed:
     def is_ready(self) -> bool:
         return True
 
+    def version(self) -> int | None:
+        return None  # no agent sleeps here
+
     def wake_request(self) -> WakeRequest:
         inbox = self.cluster.inboxes.get(self.agent_id)
         return WakeRequest() if inbox is None else wake_of(inbox.document)

@@ -40,11 +40,7 @@ class PolicyRig(Rig):
         super().__init__()
 
     def _taken_over(self) -> Ledger:
-        committed = self.store.take_over()
-        entries = dict(committed.entries)
-        return Ledger(
-            0, 1, committed.position, entries, self.limit, self.policies, None, committed.policies
-        )
+        return Ledger(0, 1, self.store.take_over(), self.limit, self.policies)
 
     def pass_ms(self, duration_ms: int) -> None:
         """Let time pass, remind, and commit."""
@@ -128,7 +124,9 @@ def test_rubbish_calls_for_nothing_and_stops_nothing(value: Any) -> None:
 
 def test_a_schedule_tells_each_agent_once_when_its_time_has_come() -> None:
     """In the order of their times; one that waits already is not put off by a change."""
-    schedule = Schedule(CheckpointPolicies(default=CheckpointPolicy(interval=SECOND)))
+    schedule = Schedule(
+        CheckpointPolicies(default=CheckpointPolicy(interval=SECOND)), lambda _: b""
+    )
     schedule.changed(b"b", 500)
     schedule.changed(b"a", 0)
     schedule.changed(b"a", 900)
@@ -137,7 +135,7 @@ def test_a_schedule_tells_each_agent_once_when_its_time_has_come() -> None:
     assert list(schedule.due(9000)) == []
     schedule.changed(b"a", 9000)
     assert list(schedule.due(10_000)) == [b"a"]
-    never = Schedule(OFF)
+    never = Schedule(OFF, lambda _: b"")
     never.changed(b"a", 0)
     assert list(never.due(10**15)) == []
 

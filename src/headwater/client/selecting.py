@@ -1,0 +1,250 @@
+"""Finds agents by label, kind and stage: in the lists of the index, and in the events since."""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import islice
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from headwater.fleet.deriving import resting_route
+from headwater.fleet.directory import AgentDirectory
+from headwater.fleet.records import Route
+from headwater.log.fold import Head, genesis
+from headwater.log.inboxes import is_inbox
+from headwater.log.lists import (
+    EXISTING,
+    LifeStage,
+    key_in,
+    label_prefix,
+    stage_of,
+    stage_prefix,
+)
+from headwater.log.lives import NO_LIFE, LifeEntry
+from headwater.recovery import Recovery
+from headwater.recovery.bulk import agent_lives, noted_agent, noted_life
+from headwater.recovery.pages import IndexLists, PagesOutdated
+
+T = TypeVar("T")
+
+_FIRST_BATCH, _LARGEST_BATCH = 64, 2048
+_FINISHED = {LifeStage.DONE, LifeStage.FAILED}
+
+_Term = Callable[[bytes, int], list[bytes]]
+"""Returns so many of some ids, in order, from one on."""
+_Recorded = Callable[[], tuple[dict[str, Route], dict[str, dict[str, str]]]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """Agents with all ``labels``, where None matches any value, of one of the ``kinds``, and at one
+    of the ``stages``; empty ones select all. Labels alone also select ids without an agent.
+    """
+
+    labels: Mapping[str, str | None] = field(default_factory=dict)
+    kinds: Collection[str] = ()
+    stages: Collection[LifeStage] = ()
+
+    def matches(self, head: Head, life: LifeEntry) -> bool:
+        """Whether it has an agent."""
+        if not self.has_labels(life):
+            return False
+        if not (self.kinds or self.stages):
+            return head.exists or bool(self.labels)
+        is_staged = not self.stages or stage_of(life, is_owned=head.owned) in self.stages
+        return head.exists and is_staged and (not self.kinds or life.kind in self.kinds)
+
+    def has_labels(self, life: LifeEntry) -> bool:
+        """Whether an agent has the labels."""
+        found = life.labels
+        return all(k in found and v in (None, found[k]) for k, v in self.labels.items())
+
+
+class AgentFinder:
+    """Reads what it returns. Where a partition has no complete lists, as during an upgrade from
+    format 3, it reads that partition and ``routes`` whole. Thread-safe.
+    """
+
+    def __init__(self, recovery: Recovery, directory: AgentDirectory) -> None:
+        self._recovery = recovery
+        self._directory = directory
+
+    def labels(self, agent_id: str) -> dict[str, str]:
+        """An agent's labels."""
+        return self._directory.labels(agent_id) or dict(noted_life(self._recovery, agent_id).labels)
+
+    def route(self, agent_id: str) -> Route | None:
+        """An agent's route, also if it has finished or sleeps."""
+        return self._directory.route(agent_id) or resting(self._recovery, agent_id)
+
+    def resting_routes(self) -> Iterator[Route]:
+        """The routes of all agents that have finished or sleep, sorted by id."""
+        ids = self.sorted(Selection(stages=(*_FINISHED, LifeStage.ASLEEP)))
+        for batch in in_batches(ids):
+            found = [
+                resting_route(entry.head, life)
+                for partition, keys in self._recovery.by_partition(batch)
+                for entry, life in agent_lives(self._recovery, partition, keys)
+            ]
+            yield from sorted(filter(None, found), key=lambda route: route.agent_id)
+
+    def sorted(self, selection: Selection, after: str = "") -> Iterator[str]:
+        """The selected ids that come ``after`` one, in order."""
+        return heapq.merge(*self.by_partition(selection, after))
+
+    def by_partition(self, selection: Selection, after: str = "") -> list[Iterator[str]]:
+        """As :meth:`sorted`, for each partition."""
+        start = after.encode(errors="surrogatepass") + b"\0"
+        recorded = cache(self._directory.recorded)
+        return [
+            map(bytes.decode, self._in_partition(selection, number, start, recorded))
+            for number in range(self._recovery.partitions)
+        ]
+
+    def counts(self) -> Counter[LifeStage]:
+        """The numbers of agents by stage, as of the compactors' last commits."""
+        counts: Counter[LifeStage] = Counter()
+        recorded = cache(self._directory.recorded)
+        for number in range(self._recovery.partitions):
+            if (found := self._recovery.lists(number)) is not None:
+                counts.update({LifeStage(value): n for value, n in found[0].counts().items()})
+            else:
+                lives = self._all_lives(number, recorded)
+                counts.update(stage_of(life, is_owned=h.owned) for h, life in lives if h.exists)
+        return +counts
+
+    def _in_partition(
+        self, selection: Selection, partition: int, start: bytes, recorded: _Recorded
+    ) -> Iterator[bytes]:
+        for _ in range(2):
+            if (found := self._recovery.lists(partition)) is None:
+                break
+            try:
+                for key in self._from_lists(selection, partition, *found, start):
+                    start = key + b"\0"
+                    yield key
+                return
+            except PagesOutdated:
+                continue
+        keys = (
+            head.agent_id.encode()
+            for head, life in self._all_lives(partition, recorded if selection != _ALL else None)
+            if selection.matches(head, life) or _may_have_finished(selection, head, life)
+        )
+        yield from sorted(key for key in keys if key >= start)
+
+    def _from_lists(
+        self, selection: Selection, partition: int, lists: IndexLists, position: int, start: bytes
+    ) -> Iterator[bytes]:
+        events, _, _ = self._recovery.read_tail(partition, None, position)
+        keys = {key for each in events if (key := each.key()) and not key.startswith(b"!")}
+        recent = self._matching(selection, partition, {key for key in keys if not is_inbox(key)})
+        listed = _common(_terms(lists, selection), start)
+        if None in selection.labels.values() and (
+            len(selection.labels) > 1 or selection.kinds or selection.stages
+        ):
+            checked = (self._matching(selection, partition, set(b)) for b in in_batches(listed))
+            listed = (key for found in checked for key, matches in found.items() if matches)
+        return heapq.merge(
+            (key for key in listed if key not in recent),
+            (key for key, matches in recent.items() if matches and key >= start),
+        )
+
+    def _matching(
+        self, selection: Selection, partition: int, keys: set[bytes]
+    ) -> dict[bytes, bool]:
+        """For each of some agents, in order, whether it is selected at the end of the log."""
+        found = agent_lives(self._recovery, partition, keys, missing_ok=True) if keys else ()
+        return {e.head.agent_id.encode(): selection.matches(e.head, life) for e, life in found}
+
+    def _all_lives(
+        self, partition: int, recorded: _Recorded | None
+    ) -> Iterator[tuple[Head, LifeEntry]]:
+        """With what only ``routes`` may have."""
+        routes, labels = recorded() if recorded else ({}, {})
+        left = {name for name in labels if self._recovery.partition_of(name) == partition}
+        for entry, noted in agent_lives(self._recovery, partition, None, missing_ok=True):
+            left.discard(name := entry.head.agent_id)
+            life = replace(noted, labels=labels.get(name, noted.labels))
+            if (route := routes.get(name)) is not None and not life.kind:
+                life = replace(life, kind=route.kind, status=route.status.value)
+            yield entry.head, life
+        yield from ((genesis(name), replace(NO_LIFE, labels=labels[name])) for name in left)
+
+
+_ALL = Selection()
+
+
+def resting(recovery: Recovery, agent_id: str) -> Route | None:
+    """In place of the route of an agent that has finished or sleeps; None for any other."""
+    return resting_route(*noted_agent(recovery, agent_id))
+
+
+def in_batches(items: Iterable[T]) -> Iterator[list[T]]:
+    """In batches that grow, so that a caller who needs few pays for few."""
+    left, size = iter(items), _FIRST_BATCH
+    while batch := list(islice(left, size)):
+        yield batch
+        size = min(2 * size, _LARGEST_BATCH)
+
+
+def _may_have_finished(selection: Selection, head: Head, life: LifeEntry) -> bool:
+    """An entry that is not complete may lack the outcome."""
+    is_asked = life.kind and not life.outcome and _FINISHED.intersection(selection.stages)
+    return bool(is_asked) and Selection(labels=selection.labels, kinds=selection.kinds).matches(
+        head, life
+    )
+
+
+def _terms(lists: IndexLists, selection: Selection) -> list[_Term]:
+    """An agent is in all of them. A label without a value has one only if nothing else does."""
+    valued = [label_prefix(k, v) for k, v in selection.labels.items() if v is not None]
+    terms: list[_Term] = [partial(_first_ids, lists, [prefix]) for prefix in valued]
+    if selection.kinds or selection.stages:
+        prefixes = [
+            prefix
+            for stage in selection.stages or LifeStage
+            for prefix in [stage_prefix(stage, kind) for kind in selection.kinds]
+            or _kind_prefixes(lists, stage)
+        ]
+        terms.append(partial(_first_ids, lists, prefixes))
+    if terms or not selection.labels:
+        return terms or [partial(_first_ids, lists, [EXISTING])]
+    ids = sorted(map(key_in, lists.rows(label_prefix(next(iter(selection.labels))))))
+    return [lambda start, count: ids[(at := bisect_left(ids, start)) : at + count]]
+
+
+def _kind_prefixes(lists: IndexLists, stage: LifeStage) -> list[bytes]:
+    found, start = [], b""
+    while rows := lists.rows(stage_prefix(stage), start, 1):
+        named = rows[0].rpartition(b"\0")[0]
+        found.append(named + b"\0")
+        start = named + b"\1"
+    return found
+
+
+def _first_ids(lists: IndexLists, prefixes: list[bytes], start: bytes, count: int) -> list[bytes]:
+    rows = (row for prefix in prefixes for row in lists.rows(prefix, prefix + start, count))
+    return sorted(set(map(key_in, rows)))[:count]
+
+
+def _common(terms: list[_Term], start: bytes) -> Iterator[bytes]:
+    """The ids that all terms have. Passes over those that one of them lacks."""
+    count = _FIRST_BATCH
+    while all(batches := [term(start, count) for term in terms]):
+        yield from sorted(set(batches[0]).intersection(*batches[1:]))
+        if not (ends := [batch[-1] for batch in batches if len(batch) == count]):
+            return
+        start = min(ends) + b"\0"
+        for batch in batches:
+            if (at := bisect_left(batch, start)) < len(batch):
+                start = batch[at]
+            elif len(batch) < count:
+                return
+        count = min(2 * count, _LARGEST_BATCH) if len(terms) == 1 else count

@@ -1,0 +1,107 @@
+"""Puts agents to sleep that have waited for long, or whose places a node needs."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from headwater.clock import suspended_clock
+from headwater.errors import HeadwaterError
+from headwater.fleet.formats import LIVES_FORMAT
+from headwater.fleet.records import AgentMode, NodeMode, ProcessRole
+from headwater.log.lives import WAKE_AHEAD_MS
+from headwater.node.agent_slot import AgentSlot
+from headwater.node.background import TaskPool
+from headwater.node.host import AgentHost
+
+log = logging.getLogger("headwater.node")
+
+_CHECK_S = 0.25
+_LOOK_S = 5.0
+"""How often all agents are visited while the node has room."""
+_NO_WAKER_S = 2.0
+_SPARE_SHARE = 0.1
+"""Of its places, a node keeps so many free for new and woken agents."""
+_SHORTEST_S = 2 * WAKE_AHEAD_MS / 1000
+_AT_ONCE = 1000
+_LONGEST_S = 120.0
+
+
+class Sleepers:
+    """``room`` returns how many more agents the node accepts, of ``places``. Agents sleep after
+    ``after_s`` of waiting; never, if that is None. The compactor wakes them.
+    """
+
+    def __init__(
+        self, host: AgentHost, room: Callable[[], int], places: int, after_s: float | None
+    ) -> None:
+        self._host = host
+        self._room = room
+        self._spare = math.ceil(places * _SPARE_SHARE)
+        self._after_s = after_s
+        self._tasks = TaskPool(16)
+
+    def run(self, stop: threading.Event) -> None:
+        """Check the agents until the event is set."""
+        if (after_s := self._after_s) is None:
+            stop.wait()
+            return
+        look_s = 0.0
+        try:
+            while not stop.wait(_CHECK_S):
+                now_s, lacking = suspended_clock(), self._spare - self._room()
+                if self._host.mode is not NodeMode.RUNNING or (lacking <= 0 and now_s < look_s):
+                    continue
+                # Twice as many, so that a node that fills up does this rarely.
+                chosen = self._choose(now_s - after_s, lacking + self._spare if lacking > 0 else 0)
+                look_s = now_s + (0.0 if len(chosen) == _AT_ONCE else min(_LOOK_S, after_s))
+                if chosen and self._has_waker():
+                    self._tasks.run_all([partial(self._sleep, s) for s in chosen], _LONGEST_S)
+                elif chosen:
+                    stop.wait(_NO_WAKER_S)
+        finally:
+            self._tasks.stop()
+
+    def _choose(self, before_s: float, needed: int) -> list[AgentSlot]:
+        """The agents that have waited since ``before_s``, and the longest waiting ``needed``."""
+        slots = [s for s in list(self._host.slots.values()) if s.waiting and not s.held]
+        slots.sort(key=lambda slot: slot.active_s)
+        chosen: list[AgentSlot] = []
+        for slot in slots:
+            if len(chosen) >= _AT_ONCE or (len(chosen) >= needed and slot.active_s > before_s):
+                break
+            if slot.mode is AgentMode.WAITING and (run := slot.run) is not None:
+                chosen += [slot] * (run.cycle.due_in_s() > _SHORTEST_S)
+        return chosen
+
+    def _has_waker(self) -> bool:
+        """Whether a compactor runs, and no service or node that knows nothing of sleep."""
+        try:
+            running = self._host.client._recovery.formats.running()
+        except HeadwaterError as error:
+            log.warning("no agent is put to sleep: %s", error)
+            return False
+        formats = [(role, known) for role, known in running if role is not ProcessRole.CLIENT]
+        is_current = all(known >= LIVES_FORMAT for _, known in formats)
+        return is_current and any(role is ProcessRole.COMPACTOR for role, _ in formats)
+
+    def _sleep(self, slot: AgentSlot) -> None:
+        """If the note is lost or void, the reconciler routes the agent again."""
+        host = self._host
+        with host.hold(slot, 0.0) as is_idle:
+            run = slot.run
+            if not is_idle or run is None or slot.held > 1 or slot.mode is not AgentMode.WAITING:
+                return
+            note = run.cycle.sleep_note(_SHORTEST_S)
+            if note is None or host.outbox.is_writing(slot.agent_id):
+                return
+            try:
+                host.release(slot, 0.0, None, "it sleeps")
+            except HeadwaterError as error:
+                log.warning("agent %s stays awake: %s", slot.agent_id, error)
+                return
+        if not slot.paused:
+            host.outbox.sleep(slot, note)
