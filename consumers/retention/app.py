@@ -17,8 +17,8 @@ from headwater.kafka.topics import connect_fleet
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 
+from .cache import cache_path
 from .expiry import BackupExpiry
-from .finished import expire_finished
 from .job import PassResult, Retention
 from .monitoring import RetentionMetrics
 from .plan import RetentionPolicy
@@ -44,14 +44,15 @@ def run(
     settings and topics. ``grace`` replaces that of the policy.
     """
     step = timedelta(milliseconds=config.erase_step_ms)
-    interval = min(interval, step / 2, max(config.finished_keep or step, timedelta(seconds=1)))
+    keep = min(config.finished_keep or step, config.idle_keep or step)
+    interval = min(interval, step / 2, max(keep, timedelta(seconds=1)))
     if grace is not None:
         policy = replace(policy or RetentionPolicy.configured(config), grace=min(grace, step))
     monitor, passes = Monitor(config, ProcessRole.RETENTION), RetentionMetrics()
     monitor.conditions = passes.conditions
 
     def work(stop: threading.Event) -> None:
-        retention = Retention(config, connect_fleet(config), policy)
+        retention = Retention(config, connect_fleet(config), policy, cache=cache_path(config))
         try:
             log.info("retention %s started: a pass every %s", config.node_id, interval)
             monitor.watch(passes)
@@ -78,8 +79,10 @@ def follow(
             report(done)
             passes.succeeded(done.plan.total.size, retention.backups, wall_ms())
             record_pass(retention.config, done, f"retention:{retention.config.node_id}")
+            if stop.is_set():  # the backup's progress may not have been read
+                return
             expiry.update(retention.backups, wall_ms())
-            expire_finished(retention.config, wall_ms(), stop)
+            retention.expire(wall_ms(), stop)
         except ConfigError:
             raise
         except Fenced as error:

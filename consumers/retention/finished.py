@@ -1,86 +1,197 @@
-"""Expiry: erases hosted agents that finished ``finished_keep`` ago."""
+"""Expiry: erases hosted agents ``finished_keep`` after they have finished, and others ``idle_keep``
+after their last change.
+
+The cache only names candidates. Each is checked against its log, and erased at the version that was
+checked.
+"""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from datetime import timedelta
+from functools import cached_property
 
 from headwater.client import Client
 from headwater.config import Config
 from headwater.config.durations import format_duration
-from headwater.errors import AgentNotFound, HeadwaterError
+from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, RetryableError, Unprovable
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component
-from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import Routes
-from headwater.state.life import children_of, outcome_of, parent_of, start_of
+from headwater.log.inboxes import inbox_id
+from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_life
+from headwater.shared import VERSIONS
+from headwater.state.belongings import (
+    LAYOUT_KEY,
+    PAGE_PREFIX,
+    Relation,
+    attached_to,
+    belongings_of,
+)
+from headwater.state.life import outcome_of, parent_of, start_of
+
+from .cache import RetentionCache
+from .inventory import has_finished
 
 log = logging.getLogger("headwater.retention")
 
 _CLAIM_TIMEOUT = timedelta(seconds=10)
 _LONGEST_S = 600.0
 """Then the rest waits for the next pass, which a backlog must not hold up."""
+_CHECKS = 10
+"""How often an agent that has to stay is checked again within its keep time."""
+_MS = timedelta(milliseconds=1)
 
 
-def expire_finished(config: Config, now_ms: int, stop: threading.Event | None = None) -> int:
-    """Erase the agents that have expired at ``now_ms``; their number, without their children."""
-    if (keep := config.finished_keep) is None:
-        return 0
-    before_ms = now_ms - keep // timedelta(milliseconds=1)
-    with closing(Routes(config)) as table:
-        table.wait()
-        done = {r.agent_id: r for r in table.all() if r.status is RouteStatus.DONE}
-    due = {name: route for name, route in done.items() if route.updated_at <= before_ms}
-    if not due:
-        return 0
-    expired, deadline_s = 0, time.monotonic() + _LONGEST_S
-    actor, message = f"retention:{config.node_id}", f"expired after {format_duration(keep)}"
-    # Its heartbeats are a client's, and must not pass for the service's.
-    own = config.with_(node_id=f"{config.node_id}-expiry")
-    with closing(Client(own, follow_index=True)) as client:
-        for agent_id in due:
-            if time.monotonic() > deadline_s or (stop is not None and stop.is_set()):
+def expire_agents(
+    config: Config,
+    cache: RetentionCache,
+    now_ms: int,
+    stop: threading.Event | None,
+    *,
+    with_idle: bool,
+) -> int:
+    """Erase the agents that have expired at ``now_ms``; their number, without their belongings."""
+    began_s = time.monotonic()
+
+    def has_time(seconds: float) -> bool:
+        return time.monotonic() - began_s < seconds and not (stop is not None and stop.is_set())
+
+    with _Expirer(config, cache, now_ms) as expirer:
+        expirer.callback(cache.commit)
+        for owner in cache.unlisted() if with_idle else ():
+            if not (with_idle := has_time(_LONGEST_S / 2)):
                 break
-            if _expire(client, agent_id, due, before_ms):
-                record = audit_record(
-                    actor, "agent.erased", agent_component(agent_id), message=message
-                )
-                client._publisher.audit(record)
-                expired += 1
-    return expired
+            expirer.list_attached(owner)
+        for name, finished in cache.expiring(now_ms):
+            if not has_time(_LONGEST_S):
+                break
+            if finished and config.finished_keep:
+                expirer.expire(name, config.finished_keep, is_hosted=True)
+            elif cache.is_attached(name):
+                cache.postpone(name, None)
+            elif with_idle and config.idle_keep:
+                expirer.expire(name, config.idle_keep, is_hosted=False)
+        return expirer.expired
 
 
-def _expire(client: Client, agent_id: str, due: Mapping[str, Route], before_ms: int) -> bool:
-    try:
-        version = _expired_version(client, agent_id, due, before_ms)
-        if version is not None:
-            client._deleter.delete(agent_id, True, _CLAIM_TIMEOUT, version)
-            return True
-    except AgentNotFound:
-        pass  # with its parent
-    except HeadwaterError as error:
-        log.warning("agent %r has expired, and is not erased yet: %s", agent_id, error)
-    return False
+class _Expirer(ExitStack):
+    """The expiries of one pass."""
+
+    def __init__(self, config: Config, cache: RetentionCache, now_ms: int) -> None:
+        super().__init__()
+        self._config = config
+        self._cache = cache
+        self._now_ms = now_ms
+        self.expired = 0
+
+    @cached_property
+    def _client(self) -> Client:
+        # Its heartbeats are a client's, and must not pass for the service's.
+        own = self._config.with_(node_id=f"{self._config.node_id}-expiry")
+        return self.enter_context(closing(Client(own, follow_index=True)))
+
+    def _look(self, agent_id: str) -> Recovered:
+        return self._client._recovery.look(agent_id)
+
+    def list_attached(self, owner: str) -> None:
+        """Note what an agent has attached, which no state but its own says."""
+        try:
+            attached = attached_to(owner, self._look(owner).agent.document)
+        except Unprovable as error:
+            log.warning("what agent %r has attached is unknown, and may expire: %s", owner, error)
+        else:
+            self._cache.set_attached(owner, attached.keys() - {owner})
+
+    def expire(self, agent_id: str, keep: timedelta, *, is_hosted: bool) -> None:
+        """Erase an agent if it has expired, or else postpone its next check."""
+        keep_ms = keep // _MS
+        again_at: int | None = self._now_ms + max(keep_ms // _CHECKS, 1)
+        try:
+            root = self._look(agent_id)
+            if not root.head.exists or (not is_hosted and _is_shared(root)):
+                again_at = None
+            elif self._has_expired(root, self._now_ms - keep_ms, is_hosted):
+                self._erase(root, keep)
+                again_at = None
+        except AgentNotFound:
+            again_at = None  # with its parent
+        except HeadwaterError as error:
+            log.warning("agent %r has expired, and is not erased yet: %s", agent_id, error)
+            is_in_use = isinstance(error, AgentOwned) and not is_hosted
+            if isinstance(error, RetryableError) and not is_in_use:
+                return
+        self._cache.postpone(agent_id, again_at)
+
+    def _erase(self, root: Recovered, keep: timedelta) -> None:
+        # The lease of a dead owner has to expire.
+        lease = timedelta(milliseconds=root.head.lease_ms if root.head.owned else 0)
+        timeout = max(_CLAIM_TIMEOUT, 2 * lease)
+        self._client._deleter.delete(root.agent_id, True, timeout, root.version)
+        actor, message = (
+            f"retention:{self._config.node_id}",
+            f"expired after {format_duration(keep)}",
+        )
+        component = agent_component(root.agent_id)
+        self._client._publisher.audit(
+            audit_record(actor, "agent.erased", component, message=message)
+        )
+        self.expired += 1
+        if (parent := parent_of(root.agent.document)) is not None:
+            self._cache.make_due(parent.encode())  # it may have been postponed for this child
+
+    def _has_expired(self, root: Recovered, before_ms: int, is_hosted: bool) -> bool:
+        """Whether an agent has, with its descendants; outside of nodes, also with the agents that
+        it has attached.
+        """
+        family, seen = [(root, is_hosted)], {root.agent_id}
+        while family:
+            found, must_finish = family.pop()
+            if found.head.updated_at > before_ms:
+                return False
+            if not (self._is_finished(found) if must_finish else self._is_idle(found, before_ms)):
+                return False
+            for member, is_child in self._members(found, with_attached=not is_hosted):
+                if member.agent_id not in seen:
+                    seen.add(member.agent_id)
+                    family.append((member, is_child or bool(start_of(member.agent.document))))
+        return is_hosted or not self._has_host(root)
+
+    def _members(
+        self, owner: Recovered, *, with_attached: bool
+    ) -> Iterator[tuple[Recovered, bool]]:
+        """Belongings, each with whether it is a child. Pages are older than their thread's head."""
+        for each in belongings_of(owner.agent_id, owner.agent.document):
+            is_child = each.relation is Relation.CHILD
+            if is_child or (with_attached and not each.agent_id.startswith(PAGE_PREFIX)):
+                found = self._look(each.agent_id)
+                if found.head.exists and each.includes(found.agent.document):
+                    yield found, is_child
+
+    def _is_finished(self, found: Recovered) -> bool:
+        life, document = noted_life(self._client._recovery, found.agent_id), found.agent.document
+        # The status DONE outlives a restore of an unfinished version.
+        is_current = life.epoch == found.head.epoch and not start_of(document)
+        return bool(has_finished(life) and (outcome_of(document) or is_current))
+
+    def _is_idle(self, found: Recovered, before_ms: int) -> bool:
+        life = noted_life(self._client._recovery, found.agent_id)
+        if has_finished(life) is not None or start_of(found.agent.document):
+            return False
+        inbox = self._look(inbox_id(found.agent_id, self._client.partitions)).head
+        return max(life.labels_at, inbox.updated_at if inbox.exists else 0) <= before_ms
+
+    def _has_host(self, thread: Recovered) -> bool:
+        """A hosted graph of format 3 has not attached its thread."""
+        data = thread.agent.document["data"]
+        host = data.get("host") if LAYOUT_KEY in data else None
+        return isinstance(host, str) and self._look(host).head.exists
 
 
-def _expired_version(
-    client: Client, agent_id: str, due: Mapping[str, Route], before_ms: int
-) -> int | None:
-    """The agent's version, if it has expired with all its descendants."""
-    root = client._recovery.look(agent_id)
-    family = [root] if root.head.exists else []
-    while family:
-        found = family.pop()
-        head, document, route = found.head, found.agent.document, due.get(found.agent_id)
-        if route is None or head.updated_at > before_ms:
-            return None
-        # A route outlives a restore of an unfinished version, and can outlive a predecessor.
-        if not (outcome_of(document) or (route.epoch == head.epoch and not start_of(document))):
-            return None
-        children = map(client._recovery.look, children_of(document).keys() - {agent_id})
-        family += [each for each in children if parent_of(each.agent.document) == head.agent_id]
-    return root.version
+def _is_shared(found: Recovered) -> bool:
+    """Shared states may be read for years without a write, and reads leave no record."""
+    return VERSIONS in found.agent.document["metadata"]

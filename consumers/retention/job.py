@@ -17,14 +17,19 @@ Why a pass never deletes what concurrent writers need:
 - Readers use index entries and pointers that are a little old. So nothing is deleted that was
   replaced within the grace period, and brokers compact deleted records only after
   ``min.compaction.lag.ms``, another ten minutes.
+- An agent whose checkpoint needs events stays due, so every pass includes it.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
 
 import msgspec
 from confluent_kafka import Message
@@ -40,16 +45,28 @@ from headwater.errors import (
     RetryableError,
     Unprovable,
 )
+from headwater.kafka import topics
 from headwater.log.checkpoints import is_state_key
 from headwater.log.snapshots import PROOF_ERRORS
 from headwater.recovery import Recovery
 
+from .cache import RetentionCache
+from .due import ExpiryPolicy
+from .finished import expire_agents
 from .hold import Holder
-from .inventory import Followed, marked
+from .inventory import (
+    Followed,
+    InventoryUpdate,
+    checkpoint_update,
+    index_update,
+    marked,
+    snapshot_update,
+)
 from .kafka import Broker, RetentionWriter
 from .model import PartitionRecords
 from .plan import (
     SNAPSHOTS,
+    AgentLosses,
     Deleted,
     Drop,
     Hold,
@@ -67,6 +84,10 @@ MARKER_KEY = b"!retention"
 _AT_ONCE = 500
 _SAMPLE = 200
 _SKEW_MS = 5_000
+_KAFKAS_TOMBSTONES_MS = 86_400_000
+_ROUND = 2_000
+"""Agents with work that are planned together, which bounds the memory for a backlog."""
+_UPDATES = {"index": index_update, "snapshots": snapshot_update, "checkpoints": checkpoint_update}
 
 _NOT_RESTORABLE: tuple[type[HeadwaterError], ...] = (
     *PROOF_ERRORS,
@@ -91,16 +112,68 @@ class PassResult:
     failed: list[tuple[str, str, str]] = field(default_factory=list)
     overtaken: list[int] = field(default_factory=list)
 
+    def add(self, later: PassResult) -> None:
+        """Include a further round of the pass. To bound the size, its plan's drops and holds are
+        left out, and its agents' losses are summed under the empty id.
+        """
+        self.held += later.held
+        self.held_bytes += later.held_bytes
+        self.failed += later.failed
+        self.overtaken = sorted({*self.overtaken, *later.overtaken})
+        plan = self.plan
+        for part, other in zip(plan.partitions, later.plan.partitions, strict=True):
+            if other.low_water < part.low_water:
+                part.low_water, part.because = other.low_water, other.because
+        plan.overdue += later.plan.overdue
+        plan.reasons = dict(Counter(plan.reasons) + Counter(later.plan.reasons))
+        others, total = plan.agents.setdefault("", AgentLosses()), later.plan.total
+        others.records += total.records
+        others.size += total.size
+        others.points += total.points
+        others.checkpoints = (others.checkpoints + total.checkpoints)[:_ROUND]
+
+
+class _Stopping(Exception):
+    """The pass ends early."""
+
+
+def _check(stop: threading.Event | None) -> None:
+    if stop is not None and stop.is_set():
+        raise _Stopping
+
+
+@dataclass(frozen=True, slots=True)
+class _CachedErasures:
+    """The cache as `Erased`, for a pass that began at ``began_ms``."""
+
+    cache: RetentionCache
+    recovery: Recovery
+    began_ms: int
+
+    def get(self, agent_id: str, default: int, /) -> int:
+        agent = self.cache.agent(agent_id.encode(), self.recovery.partition_of(agent_id))
+        erasure, entry = agent.erasures.get(agent_id), agent.index.get(agent_id)
+        if erasure is None:
+            return default
+        is_last = entry is not None and entry.version == erasure.version
+        # Records can be late, and clocks differ: without a successor, all are its own.
+        return max(erasure.at, self.began_ms - _SKEW_MS) if is_last else erasure.at
+
 
 class Retention:
     """Deletes the records that the policy does not keep, in all partitions of a cluster.
 
-    Holds about 400 bytes in memory for each live snapshot and each agent, so that later passes read
-    only new records. Not thread-safe.
+    Keeps what it has read in the file ``cache``, or else in a temporary one, so that later passes
+    read only new records, and plan only agents that have changed or are due. Not thread-safe.
     """
 
     def __init__(
-        self, config: Config, partitions: int, policy: RetentionPolicy | None = None
+        self,
+        config: Config,
+        partitions: int,
+        policy: RetentionPolicy | None = None,
+        *,
+        cache: Path | None = None,
     ) -> None:
         self.policy = policy or RetentionPolicy.configured(config)
         self.config = config
@@ -108,16 +181,17 @@ class Retention:
         self._recovery = Recovery(config, partitions)
         self._broker = Broker(config)
         self._traces = TraceRemover(config, self._broker)
-        self._followed = [Followed(p) for p in self._numbers]
-        self._created_at: int | None = None
+        self._cache = RetentionCache(cache)
+        self._expiry = ExpiryPolicy(finished=config.finished_keep, idle=config.idle_keep)
 
     @property
     def backups(self) -> list[BackupPin]:
         """The progress of the backup in each partition, as the last pass has read it."""
-        return [each.backup for each in self._followed if each.backup is not None]
+        return [each.backup for each in self._cache.header.partitions if each.backup is not None]
 
     def close(self) -> None:
         """Disconnect."""
+        self._cache.close()
         self._broker.close()
         self._recovery.close()
 
@@ -126,12 +200,18 @@ class Retention:
 
         With ``measure``, also read the events to be deleted, to count them by agent.
         """
-        fleet = self._look(now_ms)
-        return self._counted(self._planned(fleet, now_ms), fleet, measure)
+
+        def work() -> RetentionPlan:
+            (fleet,) = self._rounds(now_ms)
+            return self._with_all_reasons(
+                self._counted(self._planned(fleet, now_ms), fleet, measure)
+            )
+
+        return self._cache.using(work)
 
     def held_bytes(self, now_ms: int) -> int:
         """About how many bytes are kept at ``now_ms`` only because the backup lacks them."""
-        fleet = self._look(now_ms)
+        (fleet,) = self._cache.using(lambda: list(self._rounds(now_ms, with_backup=False)))
         held = self._planned(fleet, now_ms)
         free = self._planned([replace(each, backup=None) for each in fleet], now_ms)
         size = free.total.size - held.total.size
@@ -148,52 +228,86 @@ class Retention:
         """Make a pass. It also completes one that was interrupted.
 
         Ends early when ``stop`` is set. Raises :class:`Fenced` if another instance has begun a
-        pass, which then does the rest.
+        pass, which then does the rest. Only with ``measure`` does the result list every agent of a
+        large backlog.
         """
-        began_ms = wall_ms()
+        return self._cache.using(partial(self._run, now_ms, measure, stop or threading.Event()))
+
+    def expire(self, now_ms: int, stop: threading.Event | None = None) -> int:
+        """Erase the agents that have expired at ``now_ms``; their number, without belongings."""
+
+        def work() -> int:
+            self._validate()
+            self._follow(stop)
+            for _ in self._cache.review(self.policy, self._expiry, now_ms):
+                _check(stop)
+            is_current = self._expiry.idle is not None and self._is_compacted()
+            self._broker.end_pass()
+            return expire_agents(self.config, self._cache, now_ms, stop, with_idle=is_current)
+
+        if self._expiry != ExpiryPolicy():
+            with suppress(_Stopping):
+                return self._cache.using(work)
+        return 0
+
+    def _is_compacted(self) -> bool:
+        """Whether what was read includes all but the newest events, and so their attachments."""
+        before_ms = wall_ms() - int(self.config.max_compactor_lag.total_seconds() * 1000)
+        starts = self._broker.starts("events", self._numbers)
+        for number, end in self._broker.since("events", self._numbers, before_ms).items():
+            start = max(self._cache.header.partitions[number].position, starts[number])
+            if next(self._broker.read("events", number, start, end), None) is not None:
+                log.warning("idle agents do not expire while events[%d] is not compacted", number)
+                return False
+        return True
+
+    def _run(self, now_ms: int, measure: bool, stop: threading.Event) -> PassResult:
+        began_ms, done = wall_ms(), None
         # Before reading, because a dead predecessor's open transaction hides later records.
         writer = RetentionWriter(self.config)
         try:
-            fleet = self._look(now_ms)
-            done = PassResult(plan=self._planned(fleet, now_ms))
-            self._write(done, fleet, now_ms, writer, stop or threading.Event())
+            for fleet in self._rounds(now_ms, bounded=not measure, stop=stop):
+                result = PassResult(plan=self._planned(fleet, now_ms))
+                self._write(result, fleet, now_ms, writer, stop)
+                self._counted(result.plan, fleet, measure)
+                if done is None:
+                    done = result
+                else:
+                    done.add(result)
+        except _Stopping:
+            pass
         finally:
             writer.close()
-        done.plan = self._counted(done.plan, fleet, measure)
-        if stop is None or not stop.is_set():
+        done = done or PassResult(plan=RetentionPlan(partitions=[]))
+        self._with_all_reasons(done.plan)
+        if not stop.is_set():
             self._delete_events(done)
-            self._remove_traces(fleet, began_ms, now_ms)
-            self._report_overdue(done.plan, fleet, now_ms)
+            self._complete_erasures(done, began_ms, now_ms)
         self._broker.end_pass()
         return done
 
-    def _remove_traces(self, fleet: list[PartitionRecords], began_ms: int, now_ms: int) -> None:
-        erased = {}
-        for part in fleet:
-            for name, erasure in part.erasures.items():
-                entry = part.index.get(name)
-                is_last = entry is not None and entry.version == erasure.version
-                # Records can be late, and clocks differ: without a successor, all are its own.
-                erased[name] = max(erasure.at, began_ms - _SKEW_MS) if is_last else erasure.at
-        self._traces.run(erased, (part.partition for part in fleet if part.erasures), now_ms)
+    def _with_all_reasons(self, plan: RetentionPlan) -> RetentionPlan:
+        plan.reasons = dict(Counter(plan.reasons) + Counter(self._cache.header.reasons))
+        return plan
 
-    def _report_overdue(
-        self, plan: RetentionPlan, fleet: list[PartitionRecords], now_ms: int
-    ) -> None:
+    def _complete_erasures(self, done: PassResult, began_ms: int, now_ms: int) -> None:
+        """Remove traces, report erasures whose events are overdue, and end the work on others."""
+        cache = self._cache
+        numbers = [p for p in self._numbers if cache.header.partitions[p].has_erasures]
+        erased = _CachedErasures(cache, self._recovery, began_ms) if cache.has_erasures() else None
+        is_traced = bool(numbers) and self._traces.run(erased, numbers, now_ms)
         due_ms = now_ms - self.policy.events_ms - 4 * self.config.erase_step_ms
-        for part, records in zip(plan.partitions, fleet, strict=True):
-            number, times = (
-                part.partition,
-                [e.at for e in records.erasures.values() if e.at < due_ms],
-            )
-            if (
-                times
-                and part.low_water < self._broker.since("events", [number], max(times))[number]
-            ):
+        for number in numbers:
+            part, at = done.plan.partitions[number], cache.last_erasure(number, due_ms)
+            if at is None:
+                continue
+            if part.low_water < self._broker.since("events", [number], at)[number]:
                 log.error(
                     "erased content may stay for longer than erase_within: events[%d] is kept "
                     "from offset %d on for: %s", number, part.low_water, part.because,
                 )  # fmt: skip
+            elif is_traced:
+                cache.complete_erasures(number, due_ms)
 
     def _planned(
         self, fleet: list[PartitionRecords], now_ms: int, cannot: frozenset[bytes] = frozenset()
@@ -217,8 +331,19 @@ class Retention:
         self, plan: RetentionPlan, fleet: list[PartitionRecords], measure: bool
     ) -> RetentionPlan:
         parts = plan.partitions if measure else ()
-        count_losses(plan, fleet, {part.partition: self._deleted(part) for part in parts})
+        deleted = {part.partition: self._deleted(part) for part in parts}
+        fleet = [self._including(each, deleted.get(each.partition, ())) for each in fleet]
+        count_losses(plan, fleet, deleted)
         return plan
+
+    def _including(self, records: PartitionRecords, names: Iterable[str]) -> PartitionRecords:
+        """With the entries and snapshots of further agents."""
+        index, snapshots = dict(records.index), dict(records.snapshots)
+        for name in names:
+            agent = self._cache.agent(name.encode(), records.partition)
+            index |= agent.index
+            snapshots |= agent.snapshots
+        return replace(records, index=index, snapshots=snapshots)
 
     def _write(
         self,
@@ -244,7 +369,7 @@ class Retention:
             if stop.is_set():
                 return
             try:
-                seen = self._followed[part.partition].next_offsets["checkpoints"]
+                seen = self._cache.header.partitions[part.partition].next_offsets["checkpoints"]
                 sweeper.sweep(part.partition, part.drops, seen)
             except Overtaken as error:
                 log.info("partition %d: postponed to the next pass: %s", part.partition, error)
@@ -277,43 +402,69 @@ class Retention:
         )
         crash_point("retention.after_delete_records")
 
-    def _look(self, now_ms: int) -> list[PartitionRecords]:
-        created_at = self._broker.created_at()
-        if created_at != self._created_at:  # of another cluster, as after a restore
-            self._created_at = created_at
-            self._followed = [Followed(p) for p in self._numbers]
-        self._read("index", Followed.take_index)
-        self._read("snapshots", Followed.take_snapshot)
-        self._read("index", Followed.take_index)
-        self._read("checkpoints", Followed.take_checkpoint)
+    def _rounds(
+        self,
+        now_ms: int,
+        *,
+        bounded: bool = False,
+        with_backup: bool = True,
+        stop: threading.Event | None = None,
+    ) -> Iterator[list[PartitionRecords]]:
+        """The records of the agents with work: all at once, or if ``bounded`` in rounds. Only a
+        bounded pass forgets deleted agents, whose lost versions the others count.
+        """
+        self._validate()
+        self._follow(stop)
         starts = self._broker.starts("events", self._numbers)
         young = self._broker.since("events", self._numbers, now_ms - self.policy.events_ms)
-        return [
-            PartitionRecords(
-                partition=each.partition,
-                snapshots=each.snapshots,
-                chunks=each.chunks,
-                index=each.index(),
-                checkpoints=each.checkpoints,
-                states=each.states,
-                erasures=each.erasures,
-                policies=each.policies,
-                position=each.position,
-                events_start=starts[each.partition],
-                young=young[each.partition],
-                backup=each.backup,
-            )
-            for each in self._followed
-        ]
 
-    def _read(self, topic: str, take: Callable[[Followed, Message], None]) -> None:
-        ends = self._broker.ends(topic, self._numbers)
-        for each in self._followed:
-            end = ends[each.partition]
-            start = each.next_offsets.get(topic)
-            for message in self._broker.read(topic, each.partition, start, end):
-                take(each, message)
-            each.next_offsets[topic] = max(end, start or 0)
+        def fleet(work: list[tuple[int, Followed]]) -> list[PartitionRecords]:
+            progress = self._cache.header.partitions
+            parts = [Followed(position=each.position, backup=each.backup) for each in progress]
+            for number, agent in work:
+                parts[number].add(agent)
+            return [parts[p].records(p, starts[p], young[p]) for p in self._numbers]
+
+        work: list[tuple[int, Followed]] = []
+        for batch in self._cache.review(
+            self.policy, self._expiry, now_ms, with_backup=with_backup, forgets=bounded
+        ):
+            _check(stop)
+            work += batch
+            if bounded and len(work) >= _ROUND:
+                yield fleet(work)
+                work = []
+                self._follow(stop)  # or each sweep would read the tombstones of all rounds
+        yield fleet(work)
+
+    def _validate(self) -> None:
+        """Empty the cache if it is of other topics, or may have missed a tombstone."""
+        source = self._broker.identity(_UPDATES, self._numbers)
+        stale_ms = _tombstones_ms(self.config) // 2
+        for topic in _UPDATES:
+            ends = self._broker.ends(topic, self._numbers)
+            for number, each in zip(self._numbers, self._cache.header.partitions, strict=False):
+                if ends[number] < each.next_offsets.get(topic, 0):  # the log was truncated
+                    stale_ms = 0
+        self._cache.validate(source, len(self._numbers), wall_ms(), stale_ms)
+
+    def _follow(self, stop: threading.Event | None) -> None:
+        began_ms = wall_ms()
+        for topic in ("index", "snapshots", "index", "checkpoints"):
+            ends = self._broker.ends(topic, self._numbers)
+            for number in self._numbers:
+                self._cache.append(topic, number, self._read(topic, number, ends[number], stop))
+        self._cache.apply(began_ms, partial(_check, stop))
+
+    def _read(
+        self, topic: str, number: int, end: int, stop: threading.Event | None
+    ) -> Iterator[tuple[int, InventoryUpdate | None]]:
+        start = self._cache.header.partitions[number].next_offsets.get(topic)
+        if start is None or start < end:
+            for message in self._broker.read(topic, number, start, end):
+                _check(stop)
+                yield (message.offset() or 0) + 1, _UPDATES[topic](message)
+            yield end, None
 
     def _deleted(self, part: PartitionPlan) -> dict[str, Deleted]:
         found: dict[str, list[int]] = {}
@@ -331,6 +482,14 @@ class Retention:
 
     def _events(self, part: PartitionPlan) -> Iterable[Message]:
         return self._broker.read("events", part.partition, part.events_start, part.low_water)
+
+
+def _tombstones_ms(config: Config) -> int:
+    """How long the brokers keep the tombstones of the followed topics."""
+    specs = topics.INDEX, topics.SNAPSHOTS, topics.CHECKPOINTS
+    settings = (each for spec in specs for each in topics.settings_of(config, spec, 1))
+    values = [each.value for each in settings if each.key == "delete.retention.ms"]
+    return min((int(value) for value in values if value.isdecimal()), default=_KAFKAS_TOMBSTONES_MS)
 
 
 class Overtaken(RetryableError):

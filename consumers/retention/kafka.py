@@ -12,6 +12,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.access import RETENTION
+from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
 from headwater.kafka.reader import ReaderPool
@@ -21,6 +22,12 @@ _LONGEST_MS = 10_000
 """Transaction timeout. An open transaction hides all later records from readers, and if an instance
 dies, perhaps no other one takes over.
 """
+_SCANS = clients.SCANS | {
+    "queued.min.messages": 2_000,
+    "queued.max.messages.kbytes": 4096,
+    "fetch.message.max.bytes": 1 << 20,
+}
+"""Records are processed more slowly than they arrive, so a longer queue would only take memory."""
 
 
 class Broker:
@@ -30,7 +37,7 @@ class Broker:
         self._config = config
         self._client: AdminClient | None = None
         self._timeout_s = config.read_timeout.total_seconds()
-        self._decided = ReaderPool(config, clients.SCANS)
+        self._decided = ReaderPool(config, _SCANS)
         self._undecided = ReaderPool(config, clients.UNDECIDED)
 
     @property
@@ -49,10 +56,14 @@ class Broker:
         self._decided.close()
         self._undecided.close()
 
-    def created_at(self) -> int:
-        """When the topics were made, in milliseconds since 1970."""
+    def identity(self, topics: Iterable[str], partitions: Iterable[int]) -> str:
+        """A text that changes if these topics are replaced, or lose their oldest records."""
         with self._decided.lend() as reader:
-            return topics_created_at(self._config, reader)
+            found: list[object] = [topics_created_at(self._config, reader)]
+        for topic in topics:
+            starts = sorted(self.starts(topic, partitions).items())
+            found += [self._config.topic(topic), topic_id(self._config, topic), starts]
+        return repr(found)
 
     def ends(self, topic: str, partitions: Iterable[int]) -> dict[int, int]:
         """The end offset of each partition, open transactions included."""

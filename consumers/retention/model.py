@@ -18,11 +18,12 @@ UNREADABLE = "UNREADABLE"
 """The kind of an undecodable record. It is never deleted."""
 
 
-class Stored(msgspec.Struct, frozen=True, kw_only=True):
+class Stored(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A live record of ``snapshots``, without its payload.
 
     ``written_at`` is the log's timestamp, ``size`` the bytes of key and value. ``exact``: it has a
-    patch for each of its versions, so that each can be recovered.
+    patch for each of its versions, so that each can be recovered. ``attaches``: it may list
+    attached agents.
     """
 
     key: str
@@ -36,6 +37,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
     events_offset: int = 0
     exact: bool = True
     session_id: str = ""
+    attaches: bool = False
 
     @property
     def begins(self) -> bool:
@@ -48,15 +50,19 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind == INCREMENTAL
 
 
-class Indexed(msgspec.Struct, frozen=True, kw_only=True):
-    """An agent's newest index entry: version, and offsets of the snapshots that it lists."""
+class Indexed(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """An agent's newest index entry: version, and offsets of the snapshots that it lists.
+
+    ``updated_at`` is the time of its last record; None if the agent does not exist.
+    """
 
     version: int
     offsets: tuple[int, ...]
     written_at: int
+    updated_at: int | None = None
 
 
-class Marked(msgspec.Struct, frozen=True, kw_only=True):
+class Marked(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A checkpoint. ``made_at`` (ms since 1970) is never later than the log's timestamp."""
 
     key: bytes
@@ -72,7 +78,7 @@ class Marked(msgspec.Struct, frozen=True, kw_only=True):
     self_contained: bool = False
 
 
-class State(msgspec.Struct, frozen=True, kw_only=True):
+class State(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The record that refers to a checkpoint's own snapshot."""
 
     key: bytes

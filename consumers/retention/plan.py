@@ -472,7 +472,7 @@ def make_plan(
 
 def _split(agent: AgentRecords, version: int) -> tuple[AgentRecords, AgentRecords]:
     """An agent's records of the versions below ``version``, and the others."""
-    older, newer = (AgentRecords(agent_id=agent.agent_id, entry=agent.entry) for _ in range(2))
+    older, newer = (replace(agent, snapshots=[], checkpoints=[], states=[]) for _ in range(2))
     for record in agent.snapshots:
         (older if record.to_version < version else newer).snapshots.append(record)
     for checkpoint in agent.checkpoints:

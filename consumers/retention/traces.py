@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
+from typing import Protocol
 
 from confluent_kafka import Message
 from msgspec.structs import replace
@@ -33,8 +34,13 @@ from .kafka import Broker
 
 log = logging.getLogger("headwater.retention")
 
-Erased = Mapping[str, int]
-"""By agent id, the time (ms since 1970) up to which records about it are the erased agent's."""
+
+class Erased(Protocol):
+    """By agent id, the time (ms since 1970) up to which records about it are the erased agent's."""
+
+    def get(self, agent_id: str, default: int, /) -> int:
+        """That time, or ``default`` for an agent that was not erased."""
+
 
 _FILLER_KEY = b"!erasure"
 _FAILURES = (
@@ -55,8 +61,8 @@ def redact_audit(erased: Erased, value: bytes) -> bytes:
     record = AuditRecord.decode(value)
     if record.action in _OF_COMMANDS:
         return _redact_command(erased, record) or value
-    is_erased = record.at <= erased.get(agent_named(record.component) or "", -1)
-    if not is_erased or record.action in _OF_THE_DELETION:
+    name = agent_named(record.component) or ""
+    if record.action in _OF_THE_DELETION or record.at > erased.get(name, -1):
         return value
     return replace(record, message="(erased)", detail={}, reason="").encode()
 
@@ -86,12 +92,13 @@ class TraceRemover:
         self._broker = broker
         self._due_ms = 0
 
-    def run(self, erased: Erased, partitions: Iterable[int], now_ms: int) -> None:
-        """Remove the traces of agents, which are in ``partitions``, unless that was done lately.
-        A topic that fails is logged, and does not hold up the others.
+    def run(self, erased: Erased | None, partitions: Iterable[int], now_ms: int) -> bool:
+        """Remove the traces of agents, which are in ``partitions``, unless that was done lately;
+        whether it was done now. Without ``erased``, only segments are closed. A topic that fails is
+        logged, and does not hold up the others.
         """
-        if not erased or now_ms < self._due_ms:
-            return
+        if now_ms < self._due_ms:
+            return False
         config, failed = self._config, False
         producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
         with closing(Writer(producer, config.send_timeout.total_seconds(), "erasing")) as writer:
@@ -103,17 +110,20 @@ class TraceRemover:
                     log.error("erased content may stay for longer than erase_within: %s", error)
                     failed = True
         self._due_ms = 0 if failed else now_ms + config.erase_step_ms // 2
+        return not failed
 
     def _steps(
-        self, writer: Writer, erased: Erased, partitions: list[int]
+        self, writer: Writer, erased: Erased | None, partitions: list[int]
     ) -> Iterator[Callable[[], None]]:
-        yield partial(self._rewrite, writer, "dead-letters", partial(redact_letter, erased))
-        yield partial(self._rewrite, writer, "audit", partial(redact_audit, erased))
+        if erased is not None:
+            yield partial(self._rewrite, writer, "dead-letters", partial(redact_letter, erased))
+            yield partial(self._rewrite, writer, "audit", partial(redact_audit, erased))
         for topic in ("events", "snapshots", "checkpoints", "index"):
             yield partial(self._fill, writer, topic, partitions)
         cluster = clients.metadata(clients.admin(self._config), self._config)
         if self._config.topic("routes") in cluster.topics:
-            yield partial(self._delete_failures, writer, erased)
+            if erased is not None:
+                yield partial(self._delete_failures, writer, erased)
             for topic in ("routes", "recovery", "outcomes", "escalations"):
                 yield partial(self._fill, writer, topic, range(partitions_of(topic)))
         yield self._check_settings

@@ -11,7 +11,6 @@ from click.testing import CliRunner
 
 import headwater
 from consumers.retention import Retention
-from consumers.retention.finished import expire_finished
 from consumers.retention.kafka import Broker
 from consumers.retention.traces import TraceRemover
 from headwater.backup import Archive
@@ -148,6 +147,11 @@ def test_nothing_is_deleted_without_an_agent_its_claim_or_consent(hw, other):
     assert {"unknown", "busy"} & set(hw.agents()) == {"busy"}
 
 
+def expire(config, now_ms):
+    with closing(Retention(config, 1)) as job:
+        return job.expire(now_ms)
+
+
 def test_running_children_go_with_their_parent_and_finished_families_expire(hw, config):
     families = {"a-waits": ["a1", "a2-waits", "a3-waits"], "b": ["b1"], "c": ["c1-waits"]}
     with started_node(config):
@@ -167,10 +171,11 @@ def test_running_children_go_with_their_parent_and_finished_families_expire(hw, 
         hw.delete("a3-waits")
         assert "deleted" in hw.inbox("a-waits")[-1].payload["error"]
         hw.delete("a-waits", erase=True)
+        compact(config)
         expiring = config.with_(finished_keep="1h")
-        assert expire_finished(expiring, wall_ms()) == 0
-        assert expire_finished(config, wall_ms() + 2 * HOUR_MS) == 0
-        assert expire_finished(expiring, wall_ms() + 2 * HOUR_MS) >= 1
+        assert expire(expiring, wall_ms()) == 0
+        assert expire(config, wall_ms() + 2 * HOUR_MS) == 0
+        assert expire(expiring, wall_ms() + 2 * HOUR_MS) >= 1
     assert list(hw.agents(labels={"user": "u"})) == ["c"]
     assert [each.agent_id for each in hw.routes()] == ["c", "c1-waits"]
     for name in ("a-waits", *families["a-waits"], "b", "b1"):

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from consumers.retention import RetentionPolicy
+from consumers.retention import RetentionPolicy, make_plan
+from consumers.retention.cache import RetentionCache
+from consumers.retention.due import ExpiryPolicy
+from consumers.retention.inventory import Followed
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from tests.property.strategies import examples
-from tests.support.pruning import Shelf
+from tests.support.pruning import Shelf, read_into
 
 NAMES = st.sampled_from(["ada", "ben"])
 NOBODY = st.just("")
@@ -35,6 +39,7 @@ STEPS = st.lists(
     min_size=8,
     max_size=40,
 )
+PRUNE = ("prune", "", 0)
 SPANS = st.sampled_from([0, 10, 50])
 POLICIES = st.builds(
     lambda history, grace, keep, most, compress, listed: RetentionPolicy(
@@ -107,6 +112,33 @@ def test_what_is_promised_is_there_after_pruning(
         (part,) = shelf.prune(policy).partitions
         assert ([drop.keys for drop in part.drops], [h for h in part.holds if h.path]) == ([], [])
         shelf.check(policy)
+
+
+@settings(max_examples=examples(60))
+@given(policy=POLICIES, steps=STEPS)
+def test_the_due_agents_give_the_same_plan_as_all(
+    policy: RetentionPolicy, steps: list[tuple[str, str, Any]]
+) -> None:
+    """After each step, and while all periods end."""
+
+    def summary(plan: Any, other_reasons: dict[str, int]) -> object:
+        (part,) = plan.partitions
+        reasons = Counter(plan.reasons) + Counter(other_reasons)
+        return set(part.drops), set(part.holds), part.low_water, reasons
+
+    ending = [step for ms in (5, 5, 10, 30, 10, 440) for step in (("wait", "", ms), PRUNE)]
+    with quiet(), closing(RetentionCache()) as cache:
+        shelf = Shelf()
+        for step in (*steps, PRUNE, *ending):
+            play(shelf, policy, [step]) if "prune" not in step[0] else shelf.prune(policy)
+            read_into(cache, shelf)
+            due, everything = Followed(position=shelf.followed.position), shelf.holdings(policy)
+            for batch in cache.review(policy, ExpiryPolicy(), shelf.now_ms, forgets=True):
+                for _, agent in batch:
+                    due.add(agent)
+            records = due.records(0, everything.events_start, everything.young)
+            found, expected = (make_plan([r], policy, shelf.now_ms) for r in (records, everything))
+            assert summary(found, cache.header.reasons) == summary(expected, {})
 
 
 @contextmanager

@@ -10,9 +10,16 @@ from typing import Any
 from confluent_kafka import Message
 
 from consumers.retention import RetentionPolicy
+from consumers.retention.cache import RetentionCache
 from consumers.retention.chains import StoredChain, chains_of
 from consumers.retention.hold import Holder
-from consumers.retention.inventory import Followed
+from consumers.retention.inventory import (
+    Followed,
+    InventoryUpdate,
+    checkpoint_update,
+    index_update,
+    snapshot_update,
+)
 from consumers.retention.model import PartitionRecords, State, Stored
 from consumers.retention.plan import Hold, RetentionPlan, make_plan
 from headwater.errors import HeadwaterError
@@ -58,7 +65,8 @@ class Shelf:
         self.marked = 0
         self.low_water = 0
         self.ids = 0
-        self.followed = Followed(0)
+        self.followed = Followed()
+        self.updates: list[InventoryUpdate | None] = []
         self.attic: dict[int, tuple[str, bytes]] = {}
         self.ever: dict[str, Stored] = {}
 
@@ -119,18 +127,23 @@ class Shelf:
         self.rig.commit()
         for offset in sorted(set(store.snapshots) - known):
             key, value = store.snapshots[offset]
-            self.followed.take_snapshot(self._message(key.encode(), value, offset))
+            self.take(snapshot_update(self._message(key.encode(), value, offset)))
             self.attic[offset] = key, value
             if key in self.followed.snapshots:
                 self.ever[key] = self.followed.snapshots[key]
-        for name, new, old, take in (
-            ("checkpoints", store.checkpoints, checkpoints, self.followed.take_checkpoint),
-            ("index", store.index, index, self.followed.take_index),
+        for name, new, old, update in (
+            ("checkpoints", store.checkpoints, checkpoints, checkpoint_update),
+            ("index", store.index, index, index_update),
         ):
             for key_, value in new.items():
                 if old.get(key_) is not value:
                     self.marked += 1
-                    take(self._message(key_, value, self.marked, name))
+                    self.take(update(self._message(key_, value, self.marked, name)))
+
+    def take(self, update: InventoryUpdate | None) -> None:
+        """Retention reads a record."""
+        self.followed.take(update)
+        self.updates.append(update)
 
     def _message(
         self, key: bytes, value: bytes | None, offset: int, topic: str = "snapshots"
@@ -144,18 +157,7 @@ class Shelf:
         """What retention knows."""
         events, limit = self.rig.store.events, self.now_ms - policy.events_ms
         young = [offset for offset in range(len(events)) if self.written[offset] >= limit]
-        followed = self.followed
-        return PartitionRecords(
-            partition=0,
-            snapshots=followed.snapshots,
-            chunks=followed.chunks,
-            index=followed.index(),
-            checkpoints=followed.checkpoints,
-            states=followed.states,
-            position=followed.position,
-            events_start=self.low_water,
-            young=min(young, default=len(events)),
-        )
+        return self.followed.records(0, self.low_water, min(young, default=len(events)))
 
     def prune(self, policy: RetentionPolicy) -> RetentionPlan:
         """One pass."""
@@ -176,10 +178,10 @@ class Shelf:
         store = self.rig.store
         if topic == "snapshots":
             self.compact(key.decode())
-            self.followed.take_snapshot(self._message(key, None, 0))
+            self.take(snapshot_update(self._message(key, None, 0)))
         else:
             store.checkpoints.pop(key, None)
-            self.followed.take_checkpoint(self._message(key, None, 0))
+            self.take(checkpoint_update(self._message(key, None, 0)))
 
     def compact(self, key: str) -> None:
         """What a broker does to the records of a key when there is a newer one."""
@@ -224,7 +226,7 @@ class Shelf:
         to.
         """
         promised = 0
-        index, young = self.followed.index(), self.holdings(policy).young
+        index, young = self.followed.index, self.holdings(policy).young
         for name, versions in self.truth.items():
             for version, (digest, at_ms) in versions.items():
                 wanted = version == max(versions) and name in index
@@ -269,7 +271,7 @@ class Shelf:
             path = chain.path(version)
             if path and version <= self._last(chain):
                 return state_hash(name, self._walk(path, version).document)
-        entry = self.followed.index().get(name)
+        entry = self.followed.index.get(name)
         if entry is not None and entry.version == version and not entry.offsets:
             return state_hash(name, new_document())
         return self._from_events(name, version)
@@ -295,7 +297,7 @@ class Shelf:
 
     def _from_events(self, name: str, version: int) -> bytes | None:
         bases = [new_agent(name)]
-        entry = self.followed.index().get(name)
+        entry = self.followed.index.get(name)
         if entry is not None and not entry.offsets:
             bases.append(Agent(self.rig.store.entry(name).head, new_document()))
         for chain in chains_of(self._records(name)):
@@ -320,6 +322,15 @@ class Shelf:
         return None
 
 
+def read_into(cache: RetentionCache, shelf: Shelf) -> int:
+    """Bring a cache up to date; the number of records that it lacked."""
+    cache.validate("topics", 1, START_MS, 1)
+    start = cache.header.partitions[0].next_offsets.get("all", 0)
+    cache.append("all", 0, enumerate(shelf.updates[start:], start + 1))
+    cache.apply(START_MS, lambda: None)
+    return len(shelf.updates) - start
+
+
 class _Writer:
     """Writes into the shelf's store."""
 
@@ -342,8 +353,8 @@ class _Writer:
             store.put_snapshot(key.decode(), value, written)
             store.commit()
             offset = max(store.snapshots)
-            shelf.followed.take_snapshot(shelf._message(key, value, offset))
+            shelf.take(snapshot_update(shelf._message(key, value, offset)))
         else:
             decode_state(value)
             store.checkpoints[key] = value
-            shelf.followed.take_checkpoint(shelf._message(key, value, 0, topic))
+            shelf.take(checkpoint_update(shelf._message(key, value, 0, topic)))

@@ -122,6 +122,7 @@ class Settings(TypedDict, total=False):
     effects_keep: DurationLike | None
     effects_wait: DurationLike | None
     finished_keep: DurationLike | None
+    idle_keep: DurationLike | None
     erase_within: DurationLike | None
     operations_sampled: float | str | None
     metrics_listen: str | None
@@ -156,7 +157,8 @@ class Config:
     an agent can be recovered; ``snapshots_listed``, how many snapshots of each session are listed;
     and ``checkpoints``. Finished effects stay in their agent's ledger for ``effects_keep``. In
     a repeated step, a new call waits ``effects_wait`` for parallel ones to ask for their results.
-    Retention erases agents ``finished_keep`` after they have finished; None means never. An erased
+    Retention erases agents ``finished_keep`` after they have finished, and agents outside of nodes
+    and LangGraph threads ``idle_keep`` after their last change; None means never. An erased
     agent's content leaves all storage in ``erase_within``; None means ``snapshots_keep`` and 48 h.
 
     ``operations_sampled`` is the share of agents, from 0 to 1, whose operations are recorded, for
@@ -194,6 +196,7 @@ class Config:
     effects_keep: timedelta = timedelta(days=7)
     effects_wait: timedelta = timedelta(seconds=10)
     finished_keep: timedelta | None = None
+    idle_keep: timedelta | None = None
     erase_within: timedelta | None = None
     operations_sampled: float = 0.0
     metrics_listen: str = "127.0.0.1:19400"
@@ -254,8 +257,9 @@ class Config:
         self._check_erasure()
 
     def _check_erasure(self) -> None:
-        if self.finished_keep is not None and self.finished_keep <= timedelta(0):
-            raise ConfigError(f"finished_keep must be positive or unset, not {self.finished_keep}")
+        for name in ("finished_keep", "idle_keep"):
+            if (keep := getattr(self, name)) is not None and keep <= timedelta(0):
+                raise ConfigError(f"{name} must be positive or unset, not {keep}")
         least = self.snapshots_keep + _LEAST_TO_ERASE
         if self.erase_within is not None and self.erase_within < least:
             raise ConfigError(

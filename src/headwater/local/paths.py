@@ -35,6 +35,11 @@ def backup_dir(name: str) -> Path:
     return _data() / "backup" / name
 
 
+def retention_dir() -> Path:
+    """The directory of retention's caches, which may be deleted at any time."""
+    return _data() / "retention"
+
+
 def _data() -> Path:
     return _base("XDG_DATA_HOME", "Library/Application Support", ".local/share") / "headwater"
 

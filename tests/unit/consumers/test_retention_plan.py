@@ -14,7 +14,7 @@ from consumers.retention import (
     make_plan,
 )
 from consumers.retention.chains import chains_of, count, minus, redundant, union
-from consumers.retention.inventory import Followed
+from consumers.retention.inventory import Followed, snapshot_update
 from consumers.retention.model import (
     HELD,
     UNREADABLE,
@@ -305,19 +305,11 @@ def test_ranges() -> None:
 
 def test_keys_are_read_from_their_end() -> None:
     """For the id of an agent may look like any part of a key; tombstones take all away."""
-    followed = Followed(0)
+    followed = Followed()
 
     def take(key: str, value: bytes | None) -> None:
-        followed.take_snapshot(
-            Message(
-                topic="snapshots",
-                partition=0,
-                offset=7,
-                key=key.encode(),
-                value=value,
-                timestamp=(1, 5),
-            )
-        )
+        place = {"topic": "snapshots", "partition": 0, "offset": 7, "timestamp": (1, 5)}
+        followed.take(snapshot_update(Message(key=key.encode(), value=value, **place)))
 
     keys = ["x\x001-2\x003-4", "x\x003-3\0c", "x\x001-2\x000", "x\x003-3\0c\x000", "nothing"]
     for key in keys:

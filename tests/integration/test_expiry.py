@@ -1,0 +1,133 @@
+"""Retention's cache against a broker, and the expiry of agents outside of nodes."""
+
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+
+import headwater
+from consumers.retention import Retention, finished, job
+from headwater.clock import wall_ms
+from headwater.ext.langgraph import HeadwaterSaver
+from tests.integration.ext.test_belongings import add_page, host
+from tests.integration.test_no_harm import compact, write
+from tests.support.clusters import fresh_config
+from tests.support.graphs import on, put
+from tests.support.pruned import live
+from tests.support.stage import Stage
+
+pytestmark = pytest.mark.kafka
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def config(headwater_kafka):
+    settings = {"lease": "30s", "max_state_bytes": 128 << 10, "idle_keep": "1h"}
+    return fresh_config(headwater_kafka, profile="default", partitions=1, **settings)
+
+
+@pytest.fixture
+def hw(config):
+    with headwater.connect(config) as hw:
+        yield hw
+
+
+def attach(hw, owner, name):
+    with hw.agent(owner) as agent, agent.change() as state:
+        state.attach(name)
+
+
+def test_idle_agents_expire_unless_they_are_in_use_or_attached(hw, config):
+    saver = HeadwaterSaver(hw)
+    write(hw, "idle", "changed", "messaged", "labelled", "attached", "detached", "busy-part")
+    hw.set_labels("idle", {"user": "u"})
+    add_page(hw, "old")
+    kept_page = add_page(hw, "new")
+    hw.shared("settings").set("model", "m")
+    hw.start("waiting", kind="Any")
+    attach(hw, "whole", "busy-part")
+    host(hw, "graph")
+    for name in ("attached", "detached"):
+        attach(hw, "owner", name)
+    idle_since_ms = wall_ms()
+    write(hw, "owner", "graph", "busy-part")
+    put(saver, saver.get_tuple(on("new")).config, value="more")
+    hw.set_labels("labelled", {"user": "v"})
+    compact(config)
+    write(hw, "changed")
+    hw.send("messaged", "text")
+    stay = {"changed", "messaged", "labelled", "attached", "owner", "settings", "waiting", "whole"}
+    stay |= {"busy-part", "graph", "langgraph/graph", "langgraph/new", kept_page}
+    with closing(Retention(config, 1)) as retention:
+        assert retention.expire(idle_since_ms + HOUR_MS) == 2
+        assert set(hw.agents()) == {*stay, "detached"}
+        assert hw.labels("idle") == {}
+        with hw.agent("owner") as agent, agent.change() as state:
+            state.detach("detached")
+        compact(config)
+        assert sum(retention.expire(idle_since_ms + HOUR_MS) for _ in range(2)) == 1
+    assert set(hw.agents()) == stay
+
+
+@pytest.mark.long
+def test_an_agent_that_is_owned_or_changes_at_that_moment_stays(hw, config, monkeypatch):
+    write(hw, "racing")
+    erase = finished._Expirer._erase
+
+    def after_a_change(self, root, keep):
+        if root.agent_id == "racing":
+            write(hw, "racing")
+        erase(self, root, keep)
+
+    monkeypatch.setattr(finished._Expirer, "_erase", after_a_change)
+    monkeypatch.setattr(finished, "_CLAIM_TIMEOUT", timedelta(0))
+    with headwater.connect(config.with_(lease="3s")) as other, other.agent("owned") as agent:
+        compact(config)
+        with closing(Retention(config, 1)) as retention:
+            assert retention.expire(wall_ms() + 2 * HOUR_MS) == 0
+        with agent.change() as state:
+            state.status = "still mine"
+    assert hw.recover("racing").state.messages == ["paid", "paid"]
+
+
+@pytest.mark.long
+def test_no_idle_agent_expires_while_the_compactor_may_hide_an_attachment(hw, config):
+    write(hw, "part")
+    compact(config)
+    attach(hw, "owner", "part")
+    with closing(Retention(config.with_(max_compactor_lag="1ms"), 1)) as retention:
+        assert retention.expire(wall_ms() + 2 * HOUR_MS) == 0
+
+
+def test_a_backlog_is_deleted_in_rounds_and_the_erased_leave_the_cache(
+    hw, config, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(job, "_ROUND", 1)
+    monkeypatch.setattr("consumers.retention.cache._BATCH", 1)
+    write(hw, "stays", "erased-1", "erased-2", text="a secret")
+    compact(config)
+    for name in ("erased-1", "erased-2"):
+        hw.delete(name, erase=True)
+    compact(config)
+    path, later_ms = tmp_path / "cache", wall_ms() + 30 * 24 * HOUR_MS
+    with closing(Retention(config, 1, cache=path)) as retention, closing(Stage(config)) as stage:
+        planned = retention.plan(later_ms, measure=False)
+        assert (b"erased-1" in path.read_bytes(), b"secret" in path.read_bytes()) == (True, False)
+        done = retention.run(later_ms).plan
+        assert (done.total, done.reasons) == (planned.total, {"current": 1})
+        assert list(live(stage, "snapshots")) == [b"stays\x001-1"]
+        retention.run(later_ms)
+    assert not any(b"erased-" in each.read_bytes() for each in tmp_path.iterdir())
+
+    def snapshots_read():
+        read = []
+        with monkeypatch.context() as patch, closing(Retention(config, 1, cache=path)) as again:
+            update = job._UPDATES["snapshots"]
+            patch.setitem(job._UPDATES, "snapshots", lambda m: read.append(m) or update(m))
+            assert again.plan(later_ms).reasons == {"current": 1}
+        return len(read)
+
+    assert snapshots_read() == 0
+    monkeypatch.setattr("consumers.retention.kafka.topic_id", lambda *_: "created again")
+    assert snapshots_read() >= 5
