@@ -43,6 +43,7 @@ _TEMPORARY, _MEMORY = "", ":memory:"
 _BATCH, _UPDATES_A_COMMIT = 200, 2_000
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA auto_vacuum = FULL;
 PRAGMA journal_mode = TRUNCATE;
 PRAGMA secure_delete = ON;
 BEGIN EXCLUSIVE;
@@ -121,7 +122,7 @@ class RetentionCache:
                 row = self._db.execute("SELECT value FROM header").fetchone()
                 self.header = CacheHeader() if row is None else _unpack(row[0], CacheHeader)
                 return work()
-            except sqlite3.DatabaseError as error:
+            except (sqlite3.DatabaseError, UnicodeDecodeError) as error:  # a damaged schema's text
                 if (place := self._places[0]) == _MEMORY:
                     raise
                 if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY:
@@ -143,10 +144,7 @@ class RetentionCache:
                 with suppress(OSError):  # connecting fails, too
                     place.parent.mkdir(0o700, parents=True, exist_ok=True)
             self._connection = sqlite3.connect(place, timeout=0, check_same_thread=False)
-            try:
-                self._connection.executescript(_SCHEMA)
-            except UnicodeDecodeError as error:  # SQLite's message quotes the damaged text
-                raise sqlite3.DatabaseError("its schema is damaged") from error
+            self._connection.executescript(_SCHEMA)
         return self._connection
 
     def _delete(self) -> None:
@@ -235,9 +233,13 @@ class RetentionCache:
 
     def agent(self, name: bytes, part: int) -> Followed:
         """The records of an agent."""
+        value = self._value(name, part)
+        return Followed() if value is None else _unpack(value, Followed)
+
+    def _value(self, name: bytes, part: int) -> bytes | None:
         query = "SELECT value FROM agents WHERE name = ? AND part = ?"
         row = self._db.execute(query, (name, part)).fetchone()
-        return Followed() if row is None else _unpack(row[0], Followed)
+        return None if row is None else row[0]
 
     # What is due.
 
@@ -262,7 +264,7 @@ class RetentionCache:
             work = []
             with self._transaction():
                 for due_at, name, part, erased_at, reasons in rows:
-                    agent = self.agent(name, part)
+                    agent = _unpack(self._value(name, part), Followed)
                     backup = self.header.partitions[part].backup if with_backup else None
                     outlook = outlook_of(agent, policy, now_ms, backup)
                     self._count(_decode(reasons or b"\x80", dict[str, int]), outlook.reasons)
@@ -393,7 +395,7 @@ def _pack(value: msgspec.Struct) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(value), 1)
 
 
-def _unpack(value: bytes, cls: type[T]) -> T:
+def _unpack(value: Any, cls: type[T]) -> T:
     try:
         return _decode(zlib.decompress(value), cls)
     except (zlib.error, TypeError) as error:

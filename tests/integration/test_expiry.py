@@ -44,7 +44,7 @@ def test_idle_agents_expire_unless_they_are_in_use_or_attached(hw, config):
     hw.set_labels("idle", {"user": "u"})
     add_page(hw, "old")
     kept_page = add_page(hw, "new")
-    hw.shared("settings").set("model", "m")
+    hw.shared("settings").write(model="m")
     hw.start("waiting", kind="Any")
     attach(hw, "whole", "busy-part")
     host(hw, "graph")

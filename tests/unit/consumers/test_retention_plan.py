@@ -27,8 +27,9 @@ from consumers.retention.model import (
 from consumers.retention.plan import Deleted, count_losses, staying
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
-from headwater.errors import ConfigError, UndecodableRecord
+from headwater.errors import ConfigError
 from headwater.log.checkpoints import checkpoint_key, held_id, state_key
+from headwater.log.deletions import Deletion, UndecodableRecord
 from headwater.log.snapshots import FULL, INCREMENTAL, snapshot_key
 
 HOUR = 3_600_000
@@ -329,3 +330,26 @@ def test_periods_that_make_no_sense_are_refused() -> None:
     with pytest.raises(ConfigError, match="newest"):
         CheckpointPolicy(max_kept=0)
     assert RetentionPolicy(history=timedelta(0)).history_ms == RetentionPolicy().grace_ms
+
+
+def test_the_successor_of_an_erased_agent_has_its_own_checkpoint_policy() -> None:
+    """Its checkpoint outlives the usual seven days."""
+    place = {"agent_id": "a", "sequence": 9}
+    checkpoint = Marked(
+        key=b"a\0c",
+        checkpoint_id="c",
+        type="manual",
+        version=5,
+        offset=0,
+        made_at=0,
+        size=1,
+        **place,
+    )
+    records = PartitionRecords(
+        partition=0,
+        checkpoints={checkpoint.key: checkpoint},
+        policies={"a": b'{"keep": "30d"}'},
+        erasures={"a": Deletion(erases=True, version=3, epoch=1, hash=b"", at=0, **place)},
+    )
+    plans = (make_plan([records], RetentionPolicy(), days * 86_400_000) for days in (8, 30))
+    assert [plan.total.records for plan in plans] == [0, 1]
