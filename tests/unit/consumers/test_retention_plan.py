@@ -27,9 +27,9 @@ from consumers.retention.model import (
 from consumers.retention.plan import Deleted, count_losses, staying
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, held_id, state_key
-from headwater.log.deletions import Deletion, UndecodableRecord
+from headwater.log.deletions import Deletion
 from headwater.log.snapshots import FULL, INCREMENTAL, snapshot_key
 
 HOUR = 3_600_000
