@@ -14,7 +14,7 @@ from consumers.retention import (
     make_plan,
 )
 from consumers.retention.chains import chains_of, count, minus, redundant, union
-from consumers.retention.inventory import Followed
+from consumers.retention.inventory import Followed, snapshot_update
 from consumers.retention.model import (
     HELD,
     UNREADABLE,
@@ -29,6 +29,7 @@ from headwater.backup.pin import BackupPin, decode_pin, encode_pin
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import ConfigError, UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, held_id, state_key
+from headwater.log.deletions import Deletion
 from headwater.log.snapshots import FULL, INCREMENTAL, snapshot_key
 
 HOUR = 3_600_000
@@ -305,19 +306,11 @@ def test_ranges() -> None:
 
 def test_keys_are_read_from_their_end() -> None:
     """For the id of an agent may look like any part of a key; tombstones take all away."""
-    followed = Followed(0)
+    followed = Followed()
 
     def take(key: str, value: bytes | None) -> None:
-        followed.take_snapshot(
-            Message(
-                topic="snapshots",
-                partition=0,
-                offset=7,
-                key=key.encode(),
-                value=value,
-                timestamp=(1, 5),
-            )
-        )
+        place = {"topic": "snapshots", "partition": 0, "offset": 7, "timestamp": (1, 5)}
+        followed.take(snapshot_update(Message(key=key.encode(), value=value, **place)))
 
     keys = ["x\x001-2\x003-4", "x\x003-3\0c", "x\x001-2\x000", "x\x003-3\0c\x000", "nothing"]
     for key in keys:
@@ -337,3 +330,26 @@ def test_periods_that_make_no_sense_are_refused() -> None:
     with pytest.raises(ConfigError, match="newest"):
         CheckpointPolicy(max_kept=0)
     assert RetentionPolicy(history=timedelta(0)).history_ms == RetentionPolicy().grace_ms
+
+
+def test_the_successor_of_an_erased_agent_has_its_own_checkpoint_policy() -> None:
+    """Its checkpoint outlives the usual seven days."""
+    place = {"agent_id": "a", "sequence": 9}
+    checkpoint = Marked(
+        key=b"a\0c",
+        checkpoint_id="c",
+        type="manual",
+        version=5,
+        offset=0,
+        made_at=0,
+        size=1,
+        **place,
+    )
+    records = PartitionRecords(
+        partition=0,
+        checkpoints={checkpoint.key: checkpoint},
+        policies={"a": b'{"keep": "30d"}'},
+        erasures={"a": Deletion(erases=True, version=3, epoch=1, hash=b"", at=0, **place)},
+    )
+    plans = (make_plan([records], RetentionPolicy(), days * 86_400_000) for days in (8, 30))
+    assert [plan.total.records for plan in plans] == [0, 1]
