@@ -1,13 +1,15 @@
 """Look-ups through the pages of the index, beside a model."""
 
 import random
+from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
 
-from headwater.kafka import clients, reader
+from headwater import Unavailable
+from headwater.kafka import reader
 from headwater.kafka.topics import connect_topics
-from headwater.log import pages
+from headwater.log import lists, pages
 from headwater.log.lives import LIFE_KEY
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots import POSITION_KEY
@@ -34,12 +36,13 @@ class Index:
 
     def take_over(self):
         self.store = self._stack.enter_context(closing(KafkaStore(self.config, 0, self._readers)))
-        self.store.take_over()
+        return self.store.take_over()
 
-    def commit(self, records, *, with_pages=True):
+    def commit(self, records, *, with_pages=True, rows=None):
         store, self.position = self.store, self.position + 1
         position = encode_position(0, Position(self.position), "n", len(self.skips))
         store.begin()
+        store.put_rows(rows or {}, is_complete=True)
         for key, value in (*records.items(), (POSITION_KEY, position)):
             store.put_index(key, value) if with_pages else store._put(store._index, key, value)
         store.settle()
@@ -60,6 +63,8 @@ class Index:
 def written(headwater_kafka, monkeypatch):
     monkeypatch.setattr(paging, "TAIL", 30)
     monkeypatch.setattr(paging, "MOST_ROWS", (40, 100, 200))
+    monkeypatch.setattr(paging, "MOST_LISTED", (20, 100, 200))
+    monkeypatch.setattr(paging, "LIST_PAGE_BYTES", 100)
     monkeypatch.setattr(pages, "ROWS_A_PAGE", 16)
     monkeypatch.setattr(index, "FOLLOWED_ENTRIES", 10)
     connect_topics(config := fresh_config(headwater_kafka, partitions=1))
@@ -111,11 +116,33 @@ def test_a_new_id_costs_few_records_and_a_missing_page_hides_no_agent(written, m
         assert written.is_shown_by(recovery, KEYS)
     monkeypatch.setattr(reader.Reader, "get_many", get_many)
 
-    producer = clients.producer(written.config)
-    producer.produce(written.config.topic("index"), b"", pages.page_key(3, 0), 0)
-    assert producer.flush(30) == 0
-    written.take_over()
+    with monkeypatch.context() as patch, pytest.raises(Unavailable, match="lacks a record"):
+        patch.setattr(reader.Reader, "get_many", lambda *_: {})
+        written.take_over().older.values(KEYS)
+    assert written.take_over().older.values(KEYS) == written.model
     written.commit({})
     with closing(Recovery(written.config, 1)) as recovery:
         eventually(lambda: written.is_shown_by(recovery, KEYS), 30, "the pages are built anew")
         assert recovery._polled[0].lookup(KEYS) is not None
+
+
+def test_lists_agree_with_a_model_through_merges_and_takeovers(written):
+    chance, model = random.Random(2), set()
+    prefixes = [lists.stage_prefix(stage, "Chat") for stage in lists.LifeStage]
+    rows = [prefix + key for prefix in prefixes for key in KEYS[:150]]
+    with closing(Recovery(written.config, 1)) as recovery:
+        for number in range(40):
+            after = model ^ set(chance.sample(rows, chance.choice([0, 3, 60])))
+            records = dict.fromkeys(chance.sample(KEYS, chance.choice([1, 30])), b"entry")
+            written.commit(records, rows=lists.changes_between(model, after))
+            model = after
+            if number % 13 == 12:
+                assert written.take_over().older.rows(b"") == sorted(model)
+            eventually(lambda: written.is_shown_by(recovery, []), 30, "the commit is visible")
+            found, _ = recovery.lists(0)
+            prefix, start = chance.choice(prefixes), chance.choice(rows)
+            wanted = sorted(row for row in model if row.startswith(prefix) and row >= start)
+            assert found.rows(prefix, start, 10) == wanted[:10]
+            assert +Counter(found.counts()) == Counter(row[1:2] for row in model)
+        assert found.rows(b"") == sorted(model)
+        assert found.root.lists[-1].height > 1

@@ -74,9 +74,10 @@ class Native(HostedAgent):
 
 
 @contextmanager
-def node_in_process(config, name):
+def node_in_process(config, name, **settings):
     """A node for these agents, which drains at the end."""
-    node = Node(config.with_(node_id=name), load_kinds([__name__]), NodeSettings(replicas=0))
+    made = NodeSettings(replicas=0, **settings)
+    node = Node(config.with_(node_id=name), load_kinds([__name__]), made)
     node.start()
     try:
         yield node
