@@ -106,16 +106,14 @@ class TimeoutDetector:
 
     def _count_late_steps(self, process: NodeProcess) -> None:
         """Count late steps: one that is late only once was delayed with its whole node."""
-        before, listed = (
-            self._late.get(process.node_id, {}),
-            {a.agent_id for a in process.beat.agents},
-        )
-        late = [
-            (a.agent_id, a.step_started_at) for a in process.beat.agents if _late_ms(process, a) > 0
-        ]
-        # Agents that this heartbeat does not list keep their count.
-        unlisted = {step: count for step, count in before.items() if step[0] not in listed}
-        self._late[process.node_id] = unlisted | {step: before.get(step, 0) + 1 for step in late}
+        before, counts = self._late.get(process.node_id, {}), {}
+        late = [each for each in process.busy.values() if _late_ms(process, each) > 0]
+        listed = {each.agent_id for each in process.beat.agents} if late else set()
+        for report in late:
+            # Agents that this heartbeat does not list keep their count.
+            step = report.agent_id, report.step_started_at
+            counts[step] = before.get(step, 0) + (report.agent_id in listed)
+        self._late[process.node_id] = counts
 
     def findings(self, now_s: float) -> Iterator[Finding]:
         """The agents that make no progress."""
@@ -144,7 +142,8 @@ class TimeoutDetector:
             return f"agent {agent_id} should no longer run ({route.status.value})"
         report = self._report(agent_id, now_s)
         if report is None:
-            return ""
+            # Finished and sleeping agents have no route.
+            return f"no node runs agent {agent_id}" if route is None else ""
         return _why_over(event, report)
 
     def _report(self, agent_id: str, now_s: float) -> AgentReport | None:

@@ -268,7 +268,7 @@ def observed_conditions(
         by_kind[condition.name, f"kind:{kind}"].append(condition)
     for process in live:
         yield from process.conditions or ()
-        for agent in process.agents.values():
+        for agent in process.busy.values():
             suspect = agent.restarts >= FAILED_STEPS or agent.state is AgentMode.PAUSED
             if suspect and (found := _agent_condition(agent, route_of(agent.agent_id))):
                 by_kind[found.name, f"kind:{agent.kind}"].append(found)

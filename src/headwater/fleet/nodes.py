@@ -8,7 +8,7 @@ Clocks of other machines decide nothing.
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -59,9 +59,9 @@ class NodeProcess:
     conditions: tuple[Condition, ...] | None = None
     _listed_through: str | None = None
     _names: list[str] = field(default_factory=list)
-    """The ids in ``agents``, sorted; empty if they have to be sorted again."""
+    """The ids in ``agents``, sorted."""
     _busy: tuple[object, dict[str, AgentReport]] = field(default=(None, {}), repr=False)
-    """A value of ``agents``, and :attr:`busy` for it."""
+    """The value of ``agents`` that ``_names`` describes, and :attr:`busy` for it."""
 
     @property
     def mode(self) -> NodeMode:
@@ -96,30 +96,33 @@ class NodeProcess:
 
     @property
     def busy(self) -> dict[str, AgentReport]:
-        """Its agents without the waiting ones, of which there may be many thousands."""
+        """Its agents without those that only wait, of which there may be many thousands."""
         agents, (known, busy) = self.agents, self._busy
         if known is agents:
             return busy
-        return {name: each for name, each in agents.items() if each.state is not AgentMode.WAITING}
+        return {name: each for name, each in agents.items() if _is_busy(each)}
 
     def _take_agents(self, beat: Heartbeat) -> None:
-        """Takes time for the agents that the heartbeat is about, and little for the others."""
-        reports = {each.agent_id: each for each in beat.agents}
-        gone = [name for name, each in reports.items() if each.state is AgentMode.GONE]
-        if beat.agents_complete:
-            gone += [name for name in self._in_range(beat) if name not in reports]
-        agents, busy = self.agents | reports, self.busy | reports
-        if gone or len(agents) != len(self.agents):
-            self._names = []
+        """Visits only the agents that the heartbeat lists, and those in its range."""
+        if self._busy[0] is not self.agents:
+            self._names = sorted(self.agents)
+        listed = {each.agent_id: each for each in beat.agents}
+        reports = {name: each for name, each in listed.items() if each.state is not AgentMode.GONE}
+        covered = [*listed, *self._in_range(beat)]
+        gone = {name for name in covered if name not in reports and name in self.agents}
         for name in gone:
-            del agents[name]
-        for name in (*gone, *(n for n, each in reports.items() if each.state is AgentMode.WAITING)):
-            busy.pop(name, None)
+            del self._names[bisect_left(self._names, name)]
+        for name in reports:
+            if name not in self.agents:
+                insort(self._names, name)
+        working = {name: each for name, each in reports.items() if _is_busy(each)}
+        busy = _updated(self.busy, working, gone | (reports.keys() - working.keys()))
+        agents = _updated(self.agents, reports, gone)
         self.agents, self._busy = agents, (agents, busy)
 
     def _in_range(self, beat: Heartbeat) -> list[str]:
-        if not self._names or self._busy[0] is not self.agents:
-            self._names = sorted(self.agents)
+        if not beat.agents_complete:
+            return []
         names, through = self._names, beat.agents_through
         end = bisect_right(names, through) if through else len(names)
         return names[bisect_right(names, beat.agents_after) : end]
@@ -130,6 +133,23 @@ class NodeProcess:
             return
         self._listed_through = beat.agents_through
         self.all_listed = self.all_listed or not beat.agents_through
+
+
+def _is_busy(report: AgentReport) -> bool:
+    return report.state is not AgentMode.WAITING or report.restarts > 0
+
+
+def _updated(
+    table: dict[str, AgentReport], reports: dict[str, AgentReport], removed: set[str]
+) -> dict[str, AgentReport]:
+    """The table with these changes. A copy if its keys change: other threads iterate over it."""
+    removed = {name for name in removed if name in table}
+    if removed or not reports.keys() <= table.keys():
+        table = table.copy()
+    table.update(reports)
+    for name in removed:
+        del table[name]
+    return table
 
 
 def command_time_ms(receiver: NodeProcess | None) -> int:

@@ -305,6 +305,8 @@ def test_a_step_beyond_its_deadline_is_a_timeout() -> None:
     processes["n"].agents["a"] = agent(epoch=4)
     assert "claimed again" in detector.cleared(event, 0.0)
     processes["n"].agents.clear()
+    assert detector.cleared(event, 0.0) == "no node runs agent a"
+    routes.take("a", Route(agent_id="a", kind="K", node_id="n"))
     assert detector.cleared(event, 0.0) == ""
     routes.take("a", Route(agent_id="a", kind="K", node_id="n", status=RouteStatus.STOPPED))
     assert "should no longer run" in detector.cleared(event, 0.0)

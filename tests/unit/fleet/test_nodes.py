@@ -122,3 +122,20 @@ def test_only_agents_that_do_not_wait_are_busy():
     assert take("", "b", b=running) == (["b", "c"], ["b", "c"])
     assert take("b", "", c=waiting, d=running) == (["b", "c", "d"], ["b", "d"])
     assert take("c", "") == (["b", "c"], ["b"])
+
+
+def test_a_range_of_waiting_agents_copies_no_table() -> None:
+    """A table whose keys change is replaced, because another thread may be iterating over it."""
+    nodes, waiting = NodeTable(), [agent(name, state=AgentMode.WAITING) for name in "abcde"]
+    nodes.take(beat(1, agents_complete=True, agents=[*waiting, agent("f")]))
+    node, span = nodes.latest["n"], {"agents_after": "a", "agents_through": "c"}
+    table = node.agents
+    failing = replace(waiting[2], restarts=3)
+    nodes.take(beat(2, agents_complete=True, agents=[waiting[1], failing], **span))
+    assert node.agents is table
+    assert (table["c"].restarts, set(node.busy)) == (3, {"c", "f"})
+    nodes.take(beat(3, agents_complete=True, agents=[agent("bb")], **span))
+    assert (set(node.agents), set(node.busy)) == ({"a", "bb", "d", "e", "f"}, {"bb", "f"})
+    assert set(table) == set("abcdef")
+    nodes.take(beat(4, agents_complete=True, **span))
+    assert set(node.agents) == set("adef")
