@@ -152,4 +152,6 @@ def needs_node(context: RecoveryContext, agent: str) -> bool:
 def is_done(context: RecoveryContext, agent: str) -> bool:
     """Whether the agent's work is finished, or the agent was stopped."""
     route = context.fleet.route(agent)
-    return route is not None and route.status in (RouteStatus.DONE, RouteStatus.STOPPED)
+    if route is None:
+        return not context.fleet.is_unknown(agent)
+    return route.status in (RouteStatus.DONE, RouteStatus.STOPPED)

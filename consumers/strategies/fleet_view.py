@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -30,8 +31,11 @@ from headwater.fleet.records import (
     ProcessRole,
     RecoveryResult,
     Route,
+    RouteStatus,
 )
 from headwater.fleet.tables import TableUpdate, TopicTables
+from headwater.recovery import Recovery
+from headwater.recovery.bulk import noted_life
 
 # A repeated command gets a new reply, so older ones are not needed.
 _REPLIES_MS = 600_000
@@ -83,7 +87,7 @@ class FleetView:
         self._failures: defaultdict[str, list[int]] = defaultdict(list)
         self.on_outcome: Callable[[int, RecoveryResult], None] = lambda partition, result: None
         self.on_escalation: Callable[[Escalation], None] = lambda escalation: None
-        self.exists: Callable[[str], bool] = lambda agent_id: False
+        self.needs_route: Callable[[str], bool] = lambda agent_id: False
         self.on_receipt: Callable[[str], None] = lambda key: None
 
     def start(self) -> None:
@@ -201,11 +205,11 @@ class FleetView:
             return self._routes.get(agent_id)
 
     def is_unknown(self, agent_id: str) -> bool:
-        """Whether an agent has no route, although the log does not say that it was deleted: the
-        topic may be incomplete.
+        """Whether an agent has no route, although the log does not say that it has finished or was
+        deleted: the topic may be incomplete.
         """
         try:
-            return self.route(agent_id) is None and self.exists(agent_id)
+            return self.route(agent_id) is None and self.needs_route(agent_id)
         except HeadwaterError:
             return True
 
@@ -354,9 +358,9 @@ class FleetView:
                 StartedAgent(command.node_id, agent.kind, command.issued_at, now_s),
             )
         since = command.issued_at - _REPLIES_MS
-        for agent_id in list(self._started):
-            if self._started[agent_id][-1].at_ms >= since:
-                break
+        for agent_id in list(
+            takewhile(lambda a: self._started[a][-1].at_ms < since, self._started)
+        ):
             del self._started[agent_id]
 
     def _take_reply(self, update: TableUpdate) -> None:
@@ -372,6 +376,13 @@ class FleetView:
             known = self._metrics.get((metric.name, metric.component))
             if known is None or known.window_start <= metric.window_start:
                 self._metrics[metric.name, metric.component] = metric
+
+
+def needs_route(recovery: Recovery, agent_id: str) -> bool:
+    """Whether an agent exists and has not finished, by the log."""
+    life = noted_life(recovery, agent_id)
+    is_finished = bool(life.outcome) or life.status == RouteStatus.DONE
+    return not is_finished and recovery.look(agent_id).head.exists
 
 
 def strikes_in(detail: dict[str, Any]) -> Iterable[tuple[str, int]]:

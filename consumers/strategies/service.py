@@ -44,7 +44,7 @@ from .admission import RecoveryAdmission, RecoveryLimits
 from .alerting import AlertWatch
 from .context import STALL_S, ServiceContext
 from .escalation import Escalator
-from .fleet_view import FleetView
+from .fleet_view import FleetView, needs_route
 from .journal import first_result
 from .notifiers import LogNotifier, Notifier
 from .recovery_partition import RecoveryPartition, RunFactory
@@ -178,7 +178,7 @@ class RecoveryService:
         self._admission = RecoveryAdmission(self._settings.limits, suspended_clock())
         self._fleet.on_outcome = lambda partition, result: self._news.put((partition, result))
         self._fleet.on_escalation = self._news.put
-        self._fleet.exists = lambda name: self._shared.client._recovery.look(name).head.exists
+        self._fleet.needs_route = lambda name: needs_route(self._shared.client._recovery, name)
         self._fleet.on_receipt = escalator.receipts.take
         self._detectors = DetectorWatch(self._config, self._fleet)
         self._member = self._join()
