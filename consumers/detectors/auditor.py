@@ -1,11 +1,11 @@
 """Audits the agents' states continuously, on its own thread: STATE_CORRUPTION and
 DATA_INCONSISTENCY.
 
-Each round takes a part of one partition. It verifies the agents' snapshots, replays their events
-and compares the results, checks their changes of status, and verifies some copies on nodes. A round
-is followed by a pause of twenty times its CPU time, so that the audit uses 5 % of a core. New
-snapshots are checked at once (:mod:`.new_snapshots`). Suspect agents are checked again before a
-failure is reported.
+Each round takes up to 500 agents of one partition. It verifies their snapshots, replays their
+events and compares the results, checks their changes of status, and verifies some copies on nodes.
+Rounds of agents that have changed use at most 5 % of a core, and a sweep over all agents 1 %: each
+round is followed by a pause in proportion to its CPU time. New snapshots are checked at once
+(:mod:`.new_snapshots`). Suspect agents are checked again before a failure is reported.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ from .data_inconsistency import (
     snapshots_differ,
 )
 from .detector import Finding, Topic, topic_of
+from .index_cursors import IndexCursors
 from .new_snapshots import NewSnapshotChecker
 from .replay import ReplayResult, replay
 from .state_corruption import (
@@ -64,9 +65,8 @@ log = logging.getLogger("headwater.detectors")
 FIRST = timedelta(seconds=10)
 """The time between the start and the first round."""
 
-_REST_TIMES = 20
+_REST_TIMES, _SWEEP_REST_TIMES = 20, 100
 _LEAST_REST_S = 1.0
-_AGENTS_A_ROUND = 500
 _SUSPECT_S = 60.0
 _POLL_S = 0.25
 # A log that ends early for so long has lost records; before, its leader may be a replaced one.
@@ -102,9 +102,8 @@ class StateAuditor:
         self._suspects: dict[str, float] = {}
         self._doubted: dict[Topic, float] = {}
         self._short_since: dict[int, float] = {}
-        self._turns: dict[int, int] = {}
+        self._cursors = IndexCursors(self._recovery)
         self._mine: frozenset[int] = frozenset()
-        self._last_partition = -1
         self._thread = threading.Thread(target=self._run, name="headwater-auditor", daemon=True)
 
     def start(self) -> None:
@@ -127,7 +126,7 @@ class StateAuditor:
 
     def _run(self) -> None:
         fresh, control = NewSnapshotChecker(self._recovery), None
-        next_s = time.monotonic() + self._first_s
+        next_s = sweep_s = time.monotonic() + self._first_s
         again_s = 0.0
         try:
             while not self._stop.is_set():
@@ -143,7 +142,9 @@ class StateAuditor:
                     if time.monotonic() >= again_s:
                         again_s = _throttled(self._recheck, verifier)
                     if time.monotonic() >= next_s:
-                        next_s = _throttled(self._round, verifier)
+                        next_s = _throttled(self._audit_changed, verifier)
+                    if time.monotonic() >= sweep_s:
+                        sweep_s = _throttled(self._sweep, verifier, _SWEEP_REST_TIMES)
                 except RetryableError as error:
                     log.info("verifying agents failed, retrying: %s", error)
                     self._stop.wait(1.0)
@@ -163,18 +164,21 @@ class StateAuditor:
             self._doubted.clear()
         fresh.follow(mine)
 
-    def _round(self, verifier: CopyVerifier) -> None:
-        mine = sorted(self.scope.partitions)
-        if not mine:
+    def _audit_changed(self, verifier: CopyVerifier) -> None:
+        if self.scope.partitions:
+            self._round(*self._cursors.next_changed(self.scope.partitions), verifier)
+
+    def _sweep(self, verifier: CopyVerifier) -> None:
+        """Also takes agents with open failures, which would otherwise wait for a whole sweep."""
+        if self.scope.partitions:
+            number, ids = self._cursors.next_of_all(self.scope.partitions)
+            reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
+            here = {each for each in reported if self._recovery.partition_of(each) == number}
+            self._round(number, sorted({*ids, *here}), verifier)
+
+    def _round(self, number: int, ids: Sequence[str], verifier: CopyVerifier) -> None:
+        if not ids:
             return
-        number = next((p for p in mine if p > self._last_partition), mine[0])
-        self._last_partition = number
-        keys = sorted(self._recovery.index(number).entries)
-        if not keys:
-            return
-        turn = self._turns.get(number, 0)
-        ids = [k.decode(errors="replace") for k in keys[turn : turn + _AGENTS_A_ROUND]]
-        self._turns[number] = turn + _AGENTS_A_ROUND if len(keys) > turn + _AGENTS_A_ROUND else 0
         self._suspects |= dict.fromkeys(self._wrong(number, ids), time.monotonic() + _SUSPECT_S)
         self._check_transitions(number, ids)
         self._report_copies(verifier.verify_next(number, ids, self.scope))
@@ -300,17 +304,29 @@ class StateAuditor:
     def _check_transitions(self, number: int, ids: Sequence[str]) -> None:
         """Check changes of status against the transitions that were declared at their time."""
         reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
+        if not (reported or self.transitions.kinds):
+            return
+        kinds = self._kinds(number, ids)
         wanted: dict[str, set[int]] = {
-            a: set() for a in ids if a in reported or self._kind(a) in self.transitions.kinds
+            a: set() for a in ids if a in reported or kinds[a] in self.transitions.kinds
         }
         if not wanted:
             return
         began_ms = wall_ms()
         for agent_id, found in replay(self._recovery, number, wanted).items():
-            self._report_transitions(agent_id, found, began_ms)
+            self._report_transitions(agent_id, kinds[agent_id], found, began_ms)
 
-    def _report_transitions(self, agent_id: str, found: ReplayResult, at_ms: int) -> None:
-        kind = self._kind(agent_id)
+    def _kinds(self, number: int, ids: Sequence[str]) -> dict[str, str]:
+        """Finished and sleeping agents have no route; their life entries have the kind."""
+        kinds = {agent_id: self._kind(agent_id) for agent_id in ids}
+        if keys := [agent_id.encode() for agent_id, kind in kinds.items() if not kind]:
+            index = self._recovery.index_of(number, keys, lives=True)
+            kinds |= {key.decode(): index.life(key).kind for key in keys}
+        return kinds
+
+    def _report_transitions(
+        self, agent_id: str, kind: str, found: ReplayResult, at_ms: int
+    ) -> None:
         changes = (each for each in found.statuses if each.version > found.restored_at)
         wrong = [each for each in changes if self.transitions.forbids(kind, each)]
         if wrong:
@@ -364,7 +380,9 @@ def _apart(component: str) -> Iterator[None]:
         log.info("%s is audited later: %s", component, error)
 
 
-def _throttled(work: Callable[[CopyVerifier], None], verifier: CopyVerifier) -> float:
+def _throttled(
+    work: Callable[[CopyVerifier], None], verifier: CopyVerifier, rest_times: int = _REST_TIMES
+) -> float:
     """Run a task, and return when the next one may start to keep the share of CPU time."""
     began_s, least_s = time.thread_time(), _LEAST_REST_S
     try:
@@ -375,7 +393,7 @@ def _throttled(work: Callable[[CopyVerifier], None], verifier: CopyVerifier) -> 
         log.exception("verifying agents failed unexpectedly, retrying")
         least_s = _LEAST_REST_S * _REST_TIMES
     took_s = time.thread_time() - began_s
-    return time.monotonic() + max(least_s, _REST_TIMES * took_s)
+    return time.monotonic() + max(least_s, rest_times * took_s)
 
 
 def _is_unknown(each: Verified | Failed) -> bool:

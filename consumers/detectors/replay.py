@@ -68,7 +68,7 @@ def _begin(
     replays = {agent_id: Replay(new_agent(agent_id)) for agent_id in found}
     if first == 0:
         return replays
-    index, entries = recovery.index(partition), {}
+    index, entries = recovery.index_of(partition, [each.encode() for each in found]), {}
     for agent_id, result in found.items():
         try:
             if (entry := index.entry(agent_id.encode())) is not None:

@@ -171,9 +171,10 @@ def verify(
 ) -> Iterator[Verified | Failed]:
     """Verify ``agent_ids`` (None: all that exist), partition by partition.
 
-    Reads each partition of events, snapshots and index up to twice. Holds the states of one
-    partition's agents in memory. Yields a :class:`Failed` for an agent that is not in the log, or
-    that cannot be judged now: a source does not answer, or has data of a newer format.
+    Reads each partition of events, and these agents' index entries and snapshots, up to twice.
+    Holds the states of one partition's agents in memory. Yields a :class:`Failed` for an agent that
+    is not in the log, or that cannot be judged now: a source does not answer, or has data of a
+    newer format.
     """
     for number, keys in recovery.by_partition(agent_ids):
         check = partial(_verify_partition, recovery, number, keys, on_progress)
@@ -226,7 +227,7 @@ class _PartitionCheck:
             yield from self._result(key, recoveries.get(key))
 
     def _read_index(self) -> None:
-        index = self._recovery.index(self._number)
+        index = self._recovery.index_of(self._number, self._wanted)
         self._position = index.next_offset
         for key in index.entries if self._wanted is None else self._wanted:
             with suppress(UndecodableRecord):  # which its recovery reports

@@ -1,0 +1,68 @@
+"""Chooses the agents of the audit's rounds, from a few records of the index at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import closing
+from itertools import chain
+
+from headwater.recovery.log_reader import LogReader
+
+AGENTS_A_ROUND = 500
+RECORDS_A_ROUND = 8192
+"""The most records that are read to find them; also how far back a change counts as recent."""
+
+
+class IndexCursors:
+    """Two offsets in each partition of the index: one follows its end, and one sweeps it from the
+    start, again and again. Changes that the first one skips are left to the sweep. For one thread.
+    """
+
+    def __init__(self, log: LogReader) -> None:
+        self._log = log
+        self._topic = log.config.topic("index")
+        self._changed: dict[int, int] = {}
+        self._unswept: dict[int, range] = {}
+        self._changed_last = self._swept_last = -1
+
+    def next_changed(self, partitions: Collection[int]) -> tuple[int, list[str]]:
+        """The next of these partitions, and agents whose entries were written since its last turn."""
+        number = self._changed_last = _after(self._changed_last, partitions)
+        first, end = self._range(number)
+        start = max(first, min(self._changed.get(number, 0), end), end - RECORDS_A_ROUND)
+        ids, self._changed[number] = self._read(number, start, end)
+        return number, ids
+
+    def next_of_all(self, partitions: Collection[int]) -> tuple[int, list[str]]:
+        """The next of these partitions, and its next agents, whether they have changed or not."""
+        number = self._swept_last = _after(self._swept_last, partitions)
+        first, end = self._range(number)
+        # A sweep ends where the partition did at its start: the index may grow faster.
+        left = self._unswept.get(number) or range(first, end)
+        end = min(end, left.stop)
+        ids, after = self._read(number, max(first, left.start), end)
+        self._unswept[number] = range(after, end)
+        return number, ids
+
+    def _range(self, number: int) -> tuple[int, int]:
+        with self._log.near.lend() as reader:
+            return reader.range(self._topic, number)
+
+    def _read(self, number: int, start: int, end: int) -> tuple[list[str], int]:
+        """The agents of the first records in a range, and the offset at which to continue."""
+        keys: set[bytes] = set()
+        after = end
+        with self._log.near.lend() as reader:
+            with closing(reader.scan(self._topic, number, start, end)) as batches:
+                for count, record in enumerate(chain.from_iterable(batches)):
+                    if len(keys) == AGENTS_A_ROUND or count == RECORDS_A_ROUND:
+                        after = record.offset() or 0
+                        break
+                    key = record.key()
+                    if key and not key.startswith(b"!") and record.value() is not None:
+                        keys.add(key)
+        return sorted(key.decode(errors="replace") for key in keys), after
+
+
+def _after(last: int, partitions: Collection[int]) -> int:
+    return min((each for each in partitions if each > last), default=min(partitions))

@@ -1,0 +1,61 @@
+"""Which agents the audit takes next."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from confluent_kafka import Message
+
+from consumers.detectors import index_cursors
+from consumers.detectors.index_cursors import IndexCursors
+
+
+class ListedIndex:
+    def __init__(self, keys):
+        self.keys, self.records = list(keys), 0
+        log = SimpleNamespace(config=SimpleNamespace(topic=str), near=self)
+        self.cursors = IndexCursors(log)
+
+    def lend(self):
+        return nullcontext(self)
+
+    def range(self, topic, partition):
+        return 0, len(self.keys)
+
+    def scan(self, topic, partition, start, end):
+        for offset in range(start, end):
+            self.records += 1
+            yield [Message(offset=offset, key=self.keys[offset].encode(), value=b"entry")]
+
+    def changed(self):
+        return "".join(self.cursors.next_changed({0})[1])
+
+    def swept(self):
+        return "".join(self.cursors.next_of_all({0})[1])
+
+
+@pytest.fixture(autouse=True)
+def small_rounds(monkeypatch):
+    monkeypatch.setattr(index_cursors, "AGENTS_A_ROUND", 3)
+    monkeypatch.setattr(index_cursors, "RECORDS_A_ROUND", 5)
+
+
+def test_recent_changes_are_taken_once_without_reading_older_entries():
+    index = ListedIndex("z" * 1000 + "ab!cd")
+    assert [index.changed() for _ in range(3)] == ["abc", "d", ""]
+    index.keys += "aa"
+    assert index.changed() == "a"
+    assert index.records == 8
+
+
+def test_a_sweep_reaches_every_agent_and_begins_again_although_the_index_grows_faster():
+    index, rounds = ListedIndex("abcd!!!!!!ef"), []
+    for _ in range(4):
+        rounds.append(index.swept())
+        index.keys += "x" * 10
+    assert rounds == ["abc", "d", "ef", "abc"]
+
+
+def test_partitions_take_turns():
+    cursors = ListedIndex("a").cursors
+    assert [cursors.next_changed({1, 5})[0] for _ in range(3)] == [1, 5, 1]
