@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import logging
 import time
-from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from itertools import chain
 
 from headwater.backup.archive import SEGMENT_BYTES, Archive, Builder, end_of
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Kept
@@ -30,6 +30,7 @@ from headwater.backup.merge import (
 )
 from headwater.backup.moment import reach_of_moment
 from headwater.backup.names import START, Offsets, SegmentName, is_behind, up_to
+from headwater.backup.newest import newest_records
 from headwater.backup.pin import BackupPin
 from headwater.backup.relocate import pointed_to
 from headwater.backup.source import encode_replica, replica_key
@@ -59,6 +60,7 @@ HOLD = timedelta(days=3)
 """How long retention waits for a backup that has stopped."""
 
 _LOOK_S = 0.02
+_SNAPSHOT_OVERHEAD_BYTES = 1000
 _PIN_AGAIN_MS = 600_000
 _IDLE_AFTER_S = 60.0
 # Brokers keep tombstones for a day after they compact them, which is ten minutes after they were
@@ -177,44 +179,50 @@ class Copier:
         self, index_end: int, first: Offsets, seen: Offsets, replaced: Sequence[SegmentName] = ()
     ) -> None:
         source, p = self._source, self.partition
-        entries = source.newest(INDEX, p, seen.indexed, index_end)
-        marks_end = source.end(CHECKPOINTS, p)
-        marks = source.newest(CHECKPOINTS, p, seen.checkpoints, marks_end)
-        self._eraser.take(marks.values())
-        marks = {key: kept for key, kept in marks.items() if not self._eraser.has_removed(kept)}
-        snapshots_end = self._await_snapshots(entries, marks)
-        generation = next_generation(replaced, whole=True) if replaced else 0
-        builder = Builder(self._archive, p, first, self._segment_bytes, generation)
-        for kept in source.read(SNAPSHOTS, p, seen.snapshots, snapshots_end):
-            if self._eraser.has_removed(kept):
-                continue
+        with ExitStack() as stack:
+            # Both are read at once: brokers remove a record some minutes after it is superseded.
+            entries = stack.enter_context(source.newest(INDEX, p, seen.indexed, index_end))
+            marks_end = source.end(CHECKPOINTS, p)
+            marks = stack.enter_context(source.newest(CHECKPOINTS, p, seen.checkpoints, marks_end))
+            self._eraser.take(marks)
+            snapshots_end = self._await_snapshots(chain(entries, self._not_erased(marks)))
+            generation = next_generation(replaced, whole=True) if replaced else 0
+            builder = Builder(self._archive, p, first, self._segment_bytes, generation)
+            self._copy_snapshots(builder, seen.snapshots, snapshots_end)
+            ends = Offsets(index_end, snapshots_end, marks_end)
+            for topic, records in ((CHECKPOINTS, self._not_erased(marks)), (INDEX, iter(entries))):
+                for kept in records:
+                    builder.add(kept, kept.value)
+                builder.reached(topic, ends[topic])
+            position = entries.get(POSITION_KEY)
+        self._finish(builder, position, ends, replaced)
+
+    def _not_erased(self, records: Iterable[Kept]) -> Iterator[Kept]:
+        return (kept for kept in records if not self._eraser.has_removed(kept))
+
+    def _copy_snapshots(self, builder: Builder, start: int, end: int) -> None:
+        for kept in self._not_erased(self._source.read(SNAPSHOTS, self.partition, start, end)):
             builder.add(kept, kept.value)
             if self._replica is not None:
-                self._replica.take(p, kept)
+                self._replica.take(self.partition, kept)
+                if self._replica.pending_bytes >= self._segment_bytes:
+                    self.copies.replicas += self._replica.save()
         if self._replica is not None:
             self.copies.replicas += self._replica.save()
-        ends = Offsets(index_end, snapshots_end, marks_end)
-        self._finish(builder, entries, marks, ends, replaced)
+        builder.reached(SNAPSHOTS, end)
 
     def _finish(
         self,
         builder: Builder,
-        entries: dict[bytes, Kept],
-        marks: dict[bytes, Kept],
+        position: Kept | None,
         ends: Offsets,
         replaced: Sequence[SegmentName],
     ) -> None:
-        builder.reached(SNAPSHOTS, ends.snapshots)
-        for topic, kept_of in ((CHECKPOINTS, marks), (INDEX, entries)):
-            for kept in kept_of.values():
-                builder.add(kept, kept.value)
-            builder.reached(topic, ends[topic])
         # Write no segment without records. After a restart these offsets are then read again.
         builder.finish(empty=False)
         self._archive.replace(replaced)
         if builder.written:
             self._take_in(builder)
-            position = entries.get(POSITION_KEY)
             if position is not None and position.value is not None:
                 found = codec("Position").decode(position.value)
                 self._position = int(found["next_offset"])
@@ -254,6 +262,7 @@ class Copier:
         if now_ms >= self._erase_at_ms:
             self._erase_at_ms = now_ms + step_ms // 10  # after an error
             self._erase_at_ms = now_ms + step_ms if self._eraser.run() else 0
+        self._eraser.advance(self._seen.checkpoints)
 
     def _resume(self) -> None:
         """Continue from the end of the segments on the tier, and tell retention about it.
@@ -289,7 +298,7 @@ class Copier:
             log.error("partition %d: a segment is damaged: %s", p, error)
             self._position = 0  # retention keeps all events
         self._eraser = BackupEraser(archive, p, self._replica.tier if self._replica else None)
-        self._eraser.take(self._source.read(CHECKPOINTS, p, 0, self._source.end(CHECKPOINTS, p)))
+        self._eraser.take(self._source.read(CHECKPOINTS, p, self._eraser.start, reach.checkpoints))
         self._reach = self._seen = reach
         self._pin()
 
@@ -300,15 +309,14 @@ class Copier:
         archive, p, names = self._archive, self.partition, self._segments
         if not names or archive.read(names[-1]).has_lives:
             return
-        index = self._source.newest(INDEX, p, 0, end_of(names).indexed)
-        lives = [kept for key, kept in index.items() if key.startswith(LIFE_KEY)]
-        for name in names:
-            span = name.first.indexed, name.after.indexed
-            start, end = (bisect_left(lives, at, key=lambda kept: kept.offset) for at in span)
-            if start < end or name == names[-1]:
-                segment = archive.read(name)
-                found = {(r.topic, r.offset): r for r in (*segment.records(), *lives[start:end])}
-                archive.rewrite(name, segment, [found[place] for place in sorted(found)])
+        with self._source.newest(INDEX, p, 0, end_of(names).indexed) as index:
+            for name in names:
+                within = index.between(name.first.indexed, name.after.indexed)
+                lives = [kept for kept in within if kept.key.startswith(LIFE_KEY)]
+                if lives or name == names[-1]:
+                    segment = archive.read(name)
+                    found = {(r.topic, r.offset): r for r in (*segment.records(), *lives)}
+                    archive.rewrite(name, segment, [found[place] for place in sorted(found)])
         self._segments = archive.chain(p)
 
     def _check_replaceable(self, reach: Offsets) -> None:
@@ -318,24 +326,29 @@ class Copier:
         source, p = self._source, self.partition
         if (pin := source.pinned(p)) is None:
             return
-        needed: dict[int, str] = {}
-        for key, kept in source.newest(INDEX, p, 0, source.end(INDEX, p)).items():
-            if kept.value is not None and not key.startswith(b"!"):
-                with suppress(*PROOF_ERRORS):
-                    entry = decode_entry(kept.value)
-                    needed |= {each.offset: entry.head.agent_id for each in entry.snapshots}
-        for kept in source.read(SNAPSHOTS, p, reach.snapshots, pin.snapshots):
-            if kept.offset in needed and kept.value is not None:
-                with suppress(*PROOF_ERRORS):
-                    check_payload(decode_snapshot(kept.value, partial(source.fetch, p)))
-                    del needed[kept.offset]
-        for offset, agent_id in needed.items():
-            if reach.snapshots <= offset < pin.snapshots:
-                raise Unavailable(
-                    f"agent {agent_id!r} needs a snapshot that was backed up, and that neither "
-                    "Kafka nor this location has now; bring the former backup back, or, if it is "
-                    "gone for good, run `headwater backup release`"
-                )
+        span = reach.snapshots, pin.snapshots
+        with (
+            source.newest(INDEX, p, 0, source.end(INDEX, p)) as index,
+            newest_records(_pointers(index)) as needed,
+            closing(source.read(SNAPSHOTS, p, *span)) as present,
+        ):
+            for pointer in needed.between(*span):
+                kept = next((each for each in present if each.offset >= pointer.offset), None)
+                if kept is None or kept.offset != pointer.offset or not self._is_intact(kept):
+                    agent_id = (pointer.value or b"").decode(errors="replace")
+                    raise Unavailable(
+                        f"agent {agent_id!r} needs a snapshot that was backed up, and that neither "
+                        "Kafka nor this location has now; bring the former backup back, or, if it "
+                        "is gone for good, run `headwater backup release`"
+                    )
+
+    def _is_intact(self, snapshot: Kept) -> bool:
+        if snapshot.value is not None:
+            with suppress(*PROOF_ERRORS):
+                fetch = partial(self._source.fetch, self.partition)
+                check_payload(decode_snapshot(snapshot.value, fetch))
+                return True
+        return False
 
     def _pinned(self) -> Offsets:
         """The progress of an earlier process, without the index."""
@@ -346,10 +359,9 @@ class Copier:
             self._complete_ms = self._clock()  # a new backup: retention waits for its first copy
         return START if pin is None else Offsets(0, pin.snapshots, pin.checkpoints)
 
-    def _await_snapshots(self, entries: dict[bytes, Kept], marks: dict[bytes, Kept]) -> int:
+    def _await_snapshots(self, records: Iterable[Kept]) -> int:
         """The end of snapshots. Waits until it includes all that the given records refer to."""
-        found = (*entries.values(), *marks.values())
-        needed = max(map(_named, found), default=-1) + 1
+        needed = max(map(_named, records), default=-1) + 1
         deadline = time.monotonic() + self._source.config.read_timeout.total_seconds()
         while (end := self._source.end(SNAPSHOTS, self.partition)) < needed:
             if time.monotonic() > deadline:
@@ -379,6 +391,15 @@ class Copier:
         crash_point("backup.after_pin")
 
 
+def _pointers(entries: Iterable[Kept]) -> Iterator[Kept]:
+    """For each snapshot that index entries list, a record at its offset with its agent's key."""
+    for kept in entries:
+        if kept.value is not None and not kept.key.startswith(b"!"):
+            with suppress(*PROOF_ERRORS):
+                for each in decode_entry(kept.value).snapshots:
+                    yield Kept(SNAPSHOTS, each.offset, 0, b"%d" % each.offset, kept.key)
+
+
 def _named(kept: Kept) -> int:
     """The highest snapshots offset in a record of index or checkpoints; -1 if it has none."""
     if kept.value is None or kept.key.startswith(b"!"):
@@ -398,6 +419,8 @@ class SnapshotCopier:
         self.tier = tier
         self._source = source
         self._pending: dict[str, Snapshot] = {}
+        self.pending_bytes = 0
+        """About how much memory the snapshots take that were not saved yet."""
 
     def take(self, partition: int, kept: Kept) -> None:
         """Process a record of snapshots."""
@@ -409,6 +432,8 @@ class SnapshotCopier:
             log.warning("snapshot %r not replicated: %s", kept.key, error)
             return
         if snapshot.kind == FULL:
+            before = self._pending.get(snapshot.agent_id)
+            self.pending_bytes += _weight(snapshot) - (_weight(before) if before else 0)
             self._pending[snapshot.agent_id] = snapshot
 
     def save(self) -> int:
@@ -421,5 +446,10 @@ class SnapshotCopier:
             except TooLarge as error:
                 log.warning("snapshot of agent %r not replicated: %s", agent_id, error)
             del self._pending[agent_id]
+            self.pending_bytes -= _weight(snapshot)
             saved += 1
         return saved
+
+
+def _weight(snapshot: Snapshot) -> int:
+    return len(snapshot.payload) + _SNAPSHOT_OVERHEAD_BYTES

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from headwater.backup.archive import Archive
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, Item, Kept
@@ -22,8 +23,20 @@ from headwater.log.lives import LIFE_KEY, decode_life
 from headwater.log.snapshots import decode_entry
 from headwater.tiers import Tier
 
-Versions = Mapping[bytes, int]
-"""By the key of an agent, its first version that is not erased."""
+RECENT = 20_000
+"""For how many offsets of ``checkpoints`` an erasure is remembered after it is done: retention may
+still write a record of the agent that it had planned before.
+"""
+
+
+class _Erasure(NamedTuple):
+    """An agent's first version that is not erased, and the offset of the record that says so."""
+
+    version: int
+    offset: int
+
+
+Erasures = Mapping[bytes, _Erasure]
 
 
 class BackupEraser:
@@ -35,8 +48,19 @@ class BackupEraser:
         self._replica = replica
         self._key = f"{ROOT}/erased/p{partition:04}"
         self._done_below: int | None = None
-        self._done: dict[bytes, int] = {}
-        self._pending: dict[bytes, tuple[int, int]] = {}
+        self._done: dict[bytes, _Erasure] = {}
+        self._pending: dict[bytes, _Erasure] = {}
+
+    @property
+    def start(self) -> int:
+        """The offset in checkpoints from which :meth:`take` needs the records."""
+        return max(0, self._progress() - RECENT)
+
+    def advance(self, end: int) -> None:
+        """Note that it has taken all records below ``end``, and forget old erasures."""
+        if not self._pending and end - self._progress() > RECENT:
+            self._save_progress(end)
+        self._done = {key: each for key, each in self._done.items() if each.offset >= self.start}
 
     def take(self, records: Iterable[Kept]) -> None:
         """Note the erasures among records of checkpoints."""
@@ -44,10 +68,8 @@ class BackupEraser:
             if kept.value is None or not is_deletion_key(kept.key):
                 continue
             if (deletion := decode_deletion(kept.value)).erases:
-                if kept.offset < self._progress():
-                    self._done[_agent(kept)] = deletion.version
-                else:
-                    self._pending[_agent(kept)] = deletion.version, kept.offset
+                table = self._done if kept.offset < self._progress() else self._pending
+                table[_agent(kept)] = _Erasure(deletion.version, kept.offset)
 
     def has_removed(self, kept: Kept) -> bool:
         """Whether a record must not be copied, although Kafka still has it."""
@@ -74,9 +96,9 @@ class BackupEraser:
                 indexed |= {kept.key: _version(kept) or 0 for kept in found if kept.topic == INDEX}
             affected += [name] if found else []
         # An older entry lists snapshots, without which the backup could not be restored.
-        due = {key: v for key, (v, _) in self._pending.items() if indexed.get(key, 0) >= v}
-        for key, version in due.items():
-            self._remove_replica(key.decode(), version)
+        due = {key: e for key, e in self._pending.items() if indexed.get(key, 0) >= e.version}
+        for key, erasure in due.items():
+            self._remove_replica(key.decode(), erasure.version)
         for name in affected if due else ():
             self._rewrite(name, due)
         if damage:
@@ -89,7 +111,7 @@ class BackupEraser:
         found = segment.values(lambda number: _agent(segment.items[number]) in self._pending)
         return [Kept(i.topic, i.offset, i.timestamp, i.key, value) for i, value in found]
 
-    def _rewrite(self, name: SegmentName, due: Versions) -> None:
+    def _rewrite(self, name: SegmentName, due: Erasures) -> None:
         segment = self._archive.read(name)
         left = [kept for kept in segment.records() if not _is_erased(kept, due)]
         if len(left) < len(segment.items):
@@ -102,15 +124,19 @@ class BackupEraser:
                     return
             self._replica.delete(replica_key(agent_id))
 
-    def _finish(self, due: Versions) -> None:
+    def _finish(self, due: Erasures) -> None:
         for tier in filter(None, (self._archive.tier, self._replica)):
             tier.sweep()
         left = {key: each for key, each in self._pending.items() if key not in due}
         end = max(offset for _, offset in self._pending.values()) + 1
         below = min((offset for _, offset in left.values()), default=end)
-        self._archive.tier.save(self._key, b"%d" % below)
+        self._save_progress(below)
         self._done.update(due)
-        self._pending, self._done_below = left, below
+        self._pending = left
+
+    def _save_progress(self, below: int) -> None:
+        self._archive.tier.save(self._key, b"%d" % below)
+        self._done_below = below
 
     def _progress(self) -> int:
         if self._done_below is None:
@@ -125,9 +151,9 @@ def _agent(record: Item | Kept) -> bytes:
     return record.key.removeprefix(LIFE_KEY).partition(b"\0")[0]
 
 
-def _is_erased(kept: Kept, versions: Versions) -> bool:
-    first = versions.get(_agent(kept))
-    return first is not None and (version := _version(kept)) is not None and version < first
+def _is_erased(kept: Kept, erasures: Erasures) -> bool:
+    found = erasures.get(_agent(kept))
+    return found is not None and (version := _version(kept)) is not None and version < found.version
 
 
 def _version(kept: Kept) -> int | None:

@@ -413,8 +413,9 @@ def _take_moment(
         routes.read()
     with noting("the backup's moment"):
         has_moment = moments.take(copied, compare=compare)
-    with noting("the routes"):
-        routes.save(has_moment=has_moment, compare=compare)
+    if has_moment:
+        with noting("the routes"):
+            routes.save(compare=compare)
 
 
 @contextmanager

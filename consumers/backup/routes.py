@@ -4,93 +4,178 @@ until the reconciler has brought them into the log.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 
 import msgspec
+from confluent_kafka import Message
 from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
-from headwater.backup.format import INDEX
+from headwater.backup.format import INDEX, Kept
 from headwater.backup.hosted import save_hosted
-from headwater.errors import UndecodableRecord
+from headwater.backup.names import ROOT
+from headwater.backup.newest import NewestRecords, newest_records
+from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord, UnsupportedFormat
 from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
-from headwater.fleet.feed import decoded, partitions_of
+from headwater.fleet.feed import partitions_of
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import LABELS
+from headwater.fleet.routes import LABELS, SET_ASIDE
 from headwater.kafka.outcomes import headers_of
 from headwater.log.fold import genesis
-from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeNote, decode_life
+from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
 
 from .source import Source
 
+PROGRESS_KEY = f"{ROOT}/routes-progress"
+PROGRESS_STEP = 1000
+"""Offsets. The progress is saved when it has advanced by so many."""
+
+_PARTITIONS = partitions_of("routes")
+_ACT, _REPEAT = range(2)
+_AT_ONCE = 2000
+_LOOKUP_COST = 100
+"""A look-up in the index takes as long as reading so many of its records in order."""
+
+
+class _RoutesProgress(msgspec.Struct, frozen=True):
+    """For each partition of the topic with this id, an offset below which no act is unseen."""
+
+    topic_id: str = ""
+    offsets: tuple[int, ...] = (0,) * _PARTITIONS
+
 
 class RouteCopier:
-    """Call :meth:`read` before a moment is taken, and :meth:`save` after it: an act is left out
-    only once a moment has its life entry. Not thread-safe.
+    """Call :meth:`read` before a moment is taken, and :meth:`save` once it is saved: an act is left
+    out only if the moment has its life entry. Not thread-safe.
+
+    It keeps only the records with unseen acts, and a new process begins at the oldest of them. As
+    after the brokers' compaction, the last record of each key counts.
     """
 
     def __init__(self, source: Source, archive: Archive) -> None:
         self._source = source
         self._archive = archive
-        self._recorded: RecordedRoutes | None = None
-        self._next_routes: dict[int, int] = {}
-        self._next_index: dict[int, int] = {}
-        self._index_ends: dict[int, int] = {}
-        self._lives: dict[str, bytes] = {}
-        self._suspects: set[str] = set()
+        self._read: _RoutesProgress | None = None
+        self._stored = _RoutesProgress()
+        self._index_ends: list[int] = []
+        self._unseen: list[tuple[Kept, Route]] = []
+        """Records of ``routes`` as :func:`_kept` makes them, each with its act."""
         self._saved: list[Route] | None = None
 
     def read(self) -> None:
-        """Read the new routes. A cluster without nodes has no such topic."""
+        """Compare the new routes with the life entries. A cluster without nodes has no routes."""
         source = self._source
-        if self._recorded is None:
-            if not source.has_topic("routes"):
-                return
-            self._recorded = RecordedRoutes()
-        for partition in range(partitions_of("routes")):
-            start, end = self._next_routes.get(partition), source.end_of("routes", partition)
-            # A topic that was made again begins at 0.
-            for message in source.routes(partition, start if (start or 0) <= end else None, end):
-                key, route = (
-                    (message.key() or b"").decode(errors="replace"),
-                    decoded(Route, message),
-                )
-                if route is not None or message.value() is None:
-                    is_derived, at = DERIVED in headers_of(message), message.timestamp()[1]
-                    self._recorded.take(key, route, is_derived=is_derived, at=at)
-                    self._suspects.add(agent_of(key))
-            self._next_routes[partition] = end
-        self._index_ends = {p: source.end(INDEX, p) for p in range(source.partitions)}
-
-    def save(self, *, has_moment: bool, compare: bool = True) -> None:
-        """Save the acts; without ``compare`` only if they have changed."""
-        if self._recorded is None or not self._index_ends:
+        if self._read is not None and self._is_current(self._read):
             return
-        if has_moment and self._suspects:
-            self._read_lives()
-        acts = {name: self._acts(self._recorded, name) for name in sorted(self._suspects)}
-        self._suspects = {name for name, found in acts.items() if found}
-        routes = [route for found in acts.values() for route in found]
-        if compare or routes != self._saved:
-            save_hosted(self._archive, routes)
-            self._saved = routes
+        if (topic_id := source.routes_id()) is None:
+            self._read = None
+            return
+        if self._read is None:
+            self._stored = self._load_progress()
+        begun, earlier = self._read or self._stored, self._unseen if self._read else []
+        if begun.topic_id != topic_id:
+            begun, earlier = _RoutesProgress(), []
+        ends, index_ends = self._ends()
+        with newest_records(kept for kept, _ in earlier) as records:
+            for partition, span in enumerate(zip(begun.offsets, ends, strict=True)):
+                records.take(map(_kept, source.routes(partition, *span)))
+            self._unseen = list(self._compare(records, index_ends))
+        self._read, self._index_ends = _RoutesProgress(topic_id, ends), index_ends
 
-    def _read_lives(self) -> None:
-        for partition, end in self._index_ends.items():
-            start = self._next_index.get(partition, 0)
-            for kept in self._source.read(INDEX, partition, start, end):
-                if kept.key.startswith(LIFE_KEY) and kept.value is not None:
-                    name = kept.key.removeprefix(LIFE_KEY).decode(errors="replace")
-                    self._lives[name] = kept.value
-            self._next_index[partition] = max(start, end)
+    def save(self, *, compare: bool = True) -> None:
+        """Save the acts; without ``compare`` only if they have changed."""
+        if self._read is None:
+            return
+        acts = [act for _, act in self._unseen]
+        if compare or acts != self._saved:
+            save_hosted(self._archive, acts)
+            self._saved = acts
+        offsets = list(self._read.offsets)
+        for kept, _ in self._unseen:
+            offset, partition = divmod(kept.offset, _PARTITIONS)
+            offsets[partition] = min(offsets[partition], offset)
+        is_same_topic = self._stored.topic_id == self._read.topic_id
+        if sum(offsets) - sum(self._stored.offsets) * is_same_topic >= PROGRESS_STEP:
+            progress = replace(self._read, offsets=tuple(offsets))
+            self._archive.tier.save(PROGRESS_KEY, msgspec.msgpack.encode(progress))
+            self._stored = progress
 
-    def _acts(self, recorded: RecordedRoutes, agent_id: str) -> list[Route]:
-        life = NO_LIFE
-        with suppress(UndecodableRecord, KeyError):
-            life = decode_life(self._lives[agent_id])
-        # The restore, which has the agent's head, checks the notes against it.
-        head = replace(genesis(agent_id), sequence=1, epoch=life.born_epoch + 1)
-        return [_route(agent_id, note) for note in recorded.unseen(life, head)]
+    def _load_progress(self) -> _RoutesProgress:
+        with suppress(KeyNotFound, CorruptData, msgspec.DecodeError):
+            value = self._archive.tier.load(PROGRESS_KEY)
+            return msgspec.msgpack.decode(value, type=_RoutesProgress)
+        return _RoutesProgress()
+
+    def _ends(self) -> tuple[tuple[int, ...], list[int]]:
+        source = self._source
+        routes = tuple(source.end_of("routes", p) for p in range(_PARTITIONS))
+        return routes, [source.end(INDEX, p) for p in range(source.partitions)]
+
+    def _is_current(self, read: _RoutesProgress) -> bool:
+        ends, index_ends = self._ends()
+        return ends == read.offsets and (index_ends == self._index_ends or not self._unseen)
+
+    def _compare(
+        self, records: NewestRecords, index_ends: Sequence[int]
+    ) -> Iterator[tuple[Kept, Route]]:
+        """The records with acts that the index lacks. Reads all of it if that is faster."""
+        candidates = filter(_may_be_act, records)
+        is_most = sum(map(_may_be_act, records)) * _LOOKUP_COST > sum(index_ends)
+        with newest_records(self._all_lives(index_ends) if is_most else ()) as whole:
+            while batch := list(islice(candidates, _AT_ONCE)):
+                names = {agent_of(_key(kept)) for kept in batch}
+                lives = _lives_in(whole, names) if is_most else self._source.lives(names)
+                yield from ((kept, act) for kept in batch for act in _acts(kept, lives))
+
+    def _all_lives(self, index_ends: Sequence[int]) -> Iterator[Kept]:
+        for partition, end in enumerate(index_ends):
+            for kept in self._source.read(INDEX, partition, 0, end):
+                if kept.key.startswith(LIFE_KEY):
+                    yield replace(kept, offset=kept.offset * len(index_ends) + partition)
+
+
+def _kept(message: Message) -> Kept:
+    """A record of ``routes``. Its topic says whether it is derived, and its offset includes its
+    partition.
+    """
+    kind = _REPEAT if DERIVED in headers_of(message) else _ACT
+    place = (message.offset() or 0) * _PARTITIONS + (message.partition() or 0)
+    return Kept(kind, place, message.timestamp()[1], message.key() or b"", message.value())
+
+
+def _key(kept: Kept) -> str:
+    return kept.key.decode(errors="replace")
+
+
+def _may_be_act(kept: Kept) -> bool:
+    """Of the tombstones, only one that removes labels can be an act."""
+    key = _key(kept)
+    is_act = kept.value is not None or (kept.topic == _ACT and key.startswith(LABELS))
+    return is_act and not key.startswith(SET_ASIDE)
+
+
+def _lives_in(table: NewestRecords, agent_ids: set[str]) -> dict[str, LifeEntry]:
+    lives = {}
+    for name in sorted(agent_ids):
+        if (kept := table.get(LIFE_KEY + name.encode())) and kept.value is not None:
+            with suppress(UndecodableRecord):
+                lives[name] = decode_life(kept.value)
+    return lives
+
+
+def _acts(kept: Kept, lives: Mapping[str, LifeEntry]) -> list[Route]:
+    try:
+        route = None if kept.value is None else Route.decode(kept.value)
+    except (UndecodableRecord, UnsupportedFormat):
+        return []  # as every reader of the topic does
+    recorded, agent_id = RecordedRoutes(), agent_of(_key(kept))
+    recorded.take(_key(kept), route, is_derived=kept.topic == _REPEAT, at=kept.timestamp)
+    life = lives.get(agent_id, NO_LIFE)
+    # The restore, which has the agent's head, checks the notes against it.
+    head = replace(genesis(agent_id), sequence=1, epoch=life.born_epoch + 1)
+    return [_route(agent_id, note) for note in recorded.unseen(life, head)]
 
 
 def _route(agent_id: str, note: LifeNote) -> Route:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import closing
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing
 from functools import cached_property
 
 from confluent_kafka import Message
@@ -14,19 +14,22 @@ from msgspec.structs import replace
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, TOPICS, Kept
 from headwater.backup.names import MANIFEST_KEY, Manifest, Offsets, encode_manifest
+from headwater.backup.newest import NewestRecords, newest_records
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin, read_pin
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
+from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import LATEST, list_offsets
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
-from headwater.log.lives import LIFE_KEY
+from headwater.log.lives import LIFE_KEY, LifeEntry
 from headwater.log.snapshots import POSITION_KEY
+from headwater.recovery.log_reader import LogReader
 from headwater.tiers import open_tier
 from headwater.wire import FORMAT
 
@@ -45,7 +48,7 @@ class Source:
         self.partitions = partitions
         self._readers = ReaderPool(config, _TUNING)
         self._readers.kept = 1  # or each pass would connect anew
-        self._undecided = ReaderPool(config, clients.UNDECIDED)
+        self._log = LogReader(config, partitions)
 
     def end(self, topic: int, partition: int) -> int:
         """The last stable offset, below which no transaction is open."""
@@ -62,7 +65,9 @@ class Source:
         """
         return Offsets(*(self.end(topic, partition) for topic in range(len(TOPICS))))
 
-    def read(self, topic: int, partition: int, start: int, until: int) -> Iterator[Kept]:
+    def read(
+        self, topic: int, partition: int, start: int, until: int
+    ) -> Generator[Kept, None, None]:
         """The records from ``start`` to before ``until`` that a backup includes."""
         if start >= until:
             return
@@ -91,11 +96,18 @@ class Source:
             )  # fmt: skip
         return reader.scan(name, partition, max(start, first) or None, until)
 
-    def routes(self, partition: int, start: int | None, until: int) -> Iterator[Message]:
-        """The records of routes from ``start`` (None: the earliest) to before ``until``."""
-        with self._readers.lend() as reader:
-            for batch in reader.scan(self.config.topic("routes"), partition, start, until):
-                yield from batch
+    def routes(self, partition: int, start: int, until: int) -> Iterator[Message]:
+        """The records of routes that exist from ``start`` to before ``until``."""
+        if start < until:
+            topic = self.config.topic("routes")
+            with self._readers.lend() as reader:
+                start = max(start, reader.range(topic, partition)[0])
+                for batch in reader.scan(topic, partition, start, until):
+                    yield from batch
+
+    def routes_id(self) -> str | None:
+        """The id of the topic of routes, which may be created again; None if it does not exist."""
+        return topic_id(self.config, "routes")
 
     def events(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """The committed events from ``start`` to before ``until``. Waits for open transactions."""
@@ -124,27 +136,29 @@ class Source:
     def _admin(self) -> AdminClient:
         return clients.admin(self.config)
 
-    def newest(self, topic: int, partition: int, start: int, until: int) -> dict[bytes, Kept]:
-        """The newest record of each key, in the order of their offsets."""
-        found: dict[bytes, Kept] = {}
-        for kept in self.read(topic, partition, start, until):
-            found.pop(kept.key, None)
-            found[kept.key] = kept
+    def newest(
+        self, topic: int, partition: int, start: int, until: int
+    ) -> AbstractContextManager[NewestRecords]:
+        """The newest record of each key in a range, for the length of a block."""
+        return newest_records(self.read(topic, partition, start, until))
+
+    def lives(self, agent_ids: Iterable[str]) -> dict[str, LifeEntry]:
+        """The life entries of some agents, through the pages of the index."""
+        found = {}
+        for partition, keys in self._log.by_partition(agent_ids):
+            index = self._log.index_of(partition, keys, lives=True)
+            found |= {key.decode(): index.life(key) for key in keys or ()}
         return found
 
     def pinned(self, partition: int) -> BackupPin | None:
         """The recorded progress of a backup, if there is one."""
-        with self._undecided.lend() as reader:
+        with self._log.undecided.lend() as reader:
             return read_pin(reader, self.config, partition)
 
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
         with self._readers.lend() as reader:
             return reader.get_many(self.config.topic("snapshots"), partition, offsets)
-
-    def has_topic(self, name: str) -> bool:
-        """Whether the topic exists."""
-        return self.config.topic(name) in self._metadata().topics
 
     def manifest(self) -> Manifest:
         """The identity of the cluster and its topics."""
@@ -168,7 +182,7 @@ class Source:
     def close(self) -> None:
         """Disconnect."""
         self._readers.close()
-        self._undecided.close()
+        self._log.close()
 
 
 def local_place(config: Config, partitions: int) -> str:

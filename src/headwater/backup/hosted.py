@@ -1,12 +1,14 @@
 """The records of ``routes`` that no life entry reflects yet; in a backup of format 3, all of them.
 
-One value has them all. Its key is a hash of the content, so a listing shows whether
-it is up to date.
+They are saved in parts, of which a change replaces one; format 3 has a single value. A key is a
+hash of the content, so a listing shows what is up to date.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from hashlib import sha256
 
 import msgspec
@@ -14,10 +16,14 @@ import msgspec
 from headwater.backup.archive import Archive
 from headwater.backup.names import ROOT
 from headwater.clock import wall_ms
-from headwater.errors import CorruptData, KeyNotFound
+from headwater.errors import CorruptData, KeyNotFound, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 
 FOLDER = f"{ROOT}/hosted/"
+
+_PART = f"{FOLDER}part-"
+_PART_ROUTES, _PART_BYTES = 256, 64 << 10
+_LISTINGS = 5
 
 
 class HostedRoute(msgspec.Struct, frozen=True, array_like=True):
@@ -44,30 +50,49 @@ class _Hosted(msgspec.Struct, frozen=True):
 
 
 def save_hosted(archive: Archive, routes: Iterable[Route]) -> bool:
-    """Save the routes unless the tier already has them. True if they were saved."""
-    agents = [
-        HostedRoute(*(getattr(r, name) for name in HostedRoute.__struct_fields__)) for r in routes
-    ]
-    key = f"{FOLDER}{sha256(msgspec.msgpack.encode(agents)).hexdigest()}"
-    there = [entry.key for entry in archive.tier.list(FOLDER)]
-    if there == [key] or not (there or agents):
-        return False
-    archive.tier.save(key, msgspec.msgpack.encode(_Hosted(wall_ms(), agents)))
-    for old in there:
-        if old != key:
-            archive.tier.delete(old)
-    return True
+    """Save the routes unless the tier already has them. True if anything has changed."""
+    there, keys = {entry.key for entry in archive.tier.list(FOLDER)}, set()
+    for part in _parts(routes):
+        keys.add(key := f"{_PART}{sha256(msgspec.msgpack.encode(part)).hexdigest()}")
+        if key not in there:
+            archive.tier.save(key, msgspec.msgpack.encode(_Hosted(wall_ms(), part)))
+    for old in sorted(there - keys):
+        archive.tier.delete(old)
+    return there != keys
+
+
+def _parts(routes: Iterable[Route]) -> Iterator[list[HostedRoute]]:
+    """The ids decide where parts end, so that a new route leaves the other parts as they are."""
+    part, size_bytes = [], 0
+    for route in sorted(routes, key=lambda each: each.agent_id):
+        part.append(HostedRoute(*(getattr(route, name) for name in HostedRoute.__struct_fields__)))
+        size_bytes += len(msgspec.msgpack.encode(part[-1]))
+        if size_bytes >= _PART_BYTES or not zlib.crc32(route.agent_id.encode()) % _PART_ROUTES:
+            yield part
+            part, size_bytes = [], 0
+    if part:
+        yield part
 
 
 def load_hosted(archive: Archive) -> Sequence[HostedRoute]:
-    """The latest saved routes. Raises :class:`CorruptData`."""
-    found = _Hosted(0, ())
-    for entry in list(archive.tier.list(FOLDER)):
-        try:
-            value = msgspec.msgpack.decode(archive.tier.load(entry.key), type=_Hosted)
-        except KeyNotFound:
-            continue  # replaced since it was listed
-        except msgspec.DecodeError as error:
-            raise CorruptData(f"{entry.key} cannot be read: {error}", "hosted") from error
-        found = max(found, value, key=lambda each: each.saved_at)
-    return found.agents
+    """The latest saved routes. Raises :class:`CorruptData`, and :class:`Unavailable` if they keep
+    changing. After an interrupted save, the newer record of each agent counts.
+    """
+    for _ in range(_LISTINGS):
+        with suppress(KeyNotFound):  # replaced since it was listed
+            values = {
+                each.key: _load(archive, each.key) for each in list(archive.tier.list(FOLDER))
+            }
+            keys = sorted(values, key=lambda key: values[key].saved_at)
+            whole = [key for key in keys if not key.startswith(_PART)][-1:]
+            keys = [*whole, *(key for key in keys if key.startswith(_PART))]
+            newest = {route.agent_id: route for key in keys for route in values[key].agents}
+            return tuple(newest[name] for name in sorted(newest))
+    raise Unavailable("the backup was changed while it was read; try again")
+
+
+def _load(archive: Archive, key: str) -> _Hosted:
+    try:
+        return msgspec.msgpack.decode(archive.tier.load(key), type=_Hosted)
+    except msgspec.DecodeError as error:
+        raise CorruptData(f"{key} cannot be read: {error}", "hosted") from error

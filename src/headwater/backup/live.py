@@ -27,14 +27,10 @@ class Picked:
 
 
 class Selection:
-    """Finds the live records of segments, which are added in order.
+    """Finds the live records of segments, which are added in order from the first one on."""
 
-    With ``tombstones`` they are live, too: they may delete records in segments before the first.
-    """
-
-    def __init__(self, *, tombstones: bool = False) -> None:
+    def __init__(self) -> None:
         self.segments: list[Picked] = []
-        self._tombstones = tombstones
         self._newest: tuple[dict[bytes, tuple[int, int]], ...] = ({}, {}, {})
         self._last = [-1, -1, -1]
 
@@ -52,7 +48,7 @@ class Selection:
             before = newest[topic].get(key)
             if before is not None:
                 self.segments[before[0]].counts[before[1]] = 0
-            if item.is_tombstone and not self._tombstones:
+            if item.is_tombstone:
                 newest[topic].pop(key, None)
                 continue
             newest[topic][key] = segment, number

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import takewhile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from itertools import pairwise, takewhile
 
 from headwater.backup.archive import Archive, Builder
-from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS
-from headwater.backup.live import Selection, values
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item, Kept
 from headwater.backup.moment import reach_of_moment
 from headwater.backup.names import START, SegmentName, chain, up_to
+from headwater.backup.newest import NewestRecords, newest_records
 from headwater.crash import crash_point
+from headwater.errors import CorruptData
 
 MOST_SEGMENTS = 32
 _SMALL = 4
@@ -50,23 +52,56 @@ def merge(
     Saves them before it deletes the old ones. After a crash in between both exist, and
     :func:`clean` deletes the old ones.
     """
-    first, after = names[0].first, names[-1].after
-    # Tombstones are needed as long as older segments may have records with their keys.
-    selection = Selection(tombstones=first != START)
-    for name in names:
-        selection.take(name, archive.read(name).items)
-    partition = names[0].partition
+    partition, first, after = names[0].partition, names[0].first, names[-1].after
     generation = next_generation(names, whole=whole)
     builder = Builder(archive, partition, first, segment_bytes, generation)
-    for topic in (SNAPSHOTS, CHECKPOINTS, INDEX):
-        for item, value in values(archive, selection.segments, (topic,)):
-            builder.add(item, value)
-        builder.reached(topic, after[topic])
+    with ExitStack() as stack:
+        newest = [stack.enter_context(newest_records()) for _ in TOPICS]
+        spans = _list_keys(archive, names, newest)
+        for topic in (SNAPSHOTS, CHECKPOINTS, INDEX):
+            for name, start, end in spans[topic]:
+                # Tombstones are needed as long as older segments may have records with their keys.
+                found = newest[topic].between(start, end)
+                live = {each.offset for each in found if each.value is not None or first != START}
+                for item, value in _values_at(archive, name, topic, live):
+                    builder.add(item, value)
+            builder.reached(topic, after[topic])
     builder.finish()
     crash_point("backup.merged")
     archive.replace(names)
     crash_point("backup.merged_deleted")
     return builder.written
+
+
+def _list_keys(
+    archive: Archive, names: Sequence[SegmentName], newest: Sequence[NewestRecords]
+) -> list[list[tuple[SegmentName, int, int]]]:
+    """Add the segments' records to their topics' tables, with empty values. Returns for each topic
+    the segments that have records of it, each with their range of offsets.
+    """
+    spans: list[list[tuple[SegmentName, int, int]]] = [[] for _ in TOPICS]
+    for name in names:
+        items = archive.read(name).items
+        for topic, table in enumerate(newest):
+            if not (own := [each for each in items if each.topic == topic]):
+                continue
+            last = spans[topic][-1][2] - 1 if spans[topic] else -1
+            if any(a >= b for a, b in pairwise([last, *(each.offset for each in own)])):
+                raise CorruptData(f"the records in {name.key} are not in order", "order")
+            table.take(
+                Kept(topic, i.offset, 0, i.key, None if i.is_tombstone else b"") for i in own
+            )
+            spans[topic].append((name, own[0].offset, own[-1].offset + 1))
+    return spans
+
+
+def _values_at(
+    archive: Archive, name: SegmentName, topic: int, offsets: set[int]
+) -> Iterator[tuple[Item, bytes | None]]:
+    if offsets:
+        segment = archive.read(name)
+        wanted = bytes(each.topic == topic and each.offset in offsets for each in segment.items)
+        yield from segment.values(wanted.__getitem__)
 
 
 def next_generation(names: Sequence[SegmentName], *, whole: bool) -> int:

@@ -17,6 +17,8 @@ from headwater.kafka.reader import Reader
 
 BACKUP_KEY = b"!backup"
 
+_FIRST_LOOK, _FURTHER = 1024, 4
+
 
 class BackupPin(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a backup: it has copied all records below these offsets.
@@ -62,12 +64,15 @@ def read_pin(reader: Reader, config: Config, partition: int) -> BackupPin | None
 
     The record is written without a transaction, so ``reader`` must not wait for open ones.
     """
-    found = None
-    for batch in reader.scan(config.topic("checkpoints"), partition, None):
-        for message in batch:
-            if message.key() == BACKUP_KEY:
-                found = message.value()
-    return None if found is None else decode_pin(found)
+    topic = config.topic("checkpoints")
+    (first, end), size = reader.range(topic, partition), _FIRST_LOOK
+    while end > first:  # from the end back: a running backup writes it every few minutes
+        start = max(first, end - size)
+        batches = reader.scan(topic, partition, start, end)
+        if found := [m.value() for batch in batches for m in batch if m.key() == BACKUP_KEY]:
+            return None if found[-1] is None else decode_pin(found[-1])
+        end, size = start, size * _FURTHER
+    return None
 
 
 def read_pins(config: Config, partitions: Iterable[int]) -> list[BackupPin]:

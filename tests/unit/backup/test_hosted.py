@@ -54,3 +54,22 @@ def test_damage_is_reported() -> None:
     archive.tier.save(f"{hosted.FOLDER}x", b"\xc1")
     with pytest.raises(CorruptData, match="cannot be read"):
         load_hosted(archive)
+
+
+def test_one_more_route_replaces_one_small_part() -> None:
+    archive = Archive(open_tier("memory:"))
+    many = routes(*["n"] * 5000)
+    save_hosted(archive, many)
+    before = {entry.key for entry in archive.tier.list(hosted.FOLDER)}
+    save_hosted(archive, [*many, Route(agent_id="a-17x", kind="K", node_id="n")])
+    (new,) = (entry for entry in archive.tier.list(hosted.FOLDER) if entry.key not in before)
+    assert new.size_bytes < 30_000
+    assert len(load_hosted(archive)) == 5001
+
+
+def test_long_labels_make_no_large_value() -> None:
+    archive = Archive(open_tier("memory:"))
+    long = [Route(agent_id=f"a-{n}", kind="", node_id="", reason="x" * 70_000) for n in range(9)]
+    save_hosted(archive, long)
+    assert max(entry.size_bytes for entry in archive.tier.list(hosted.FOLDER)) < 71_000
+    assert [each.route() for each in load_hosted(archive)] == long

@@ -1,5 +1,6 @@
 """The life entries of the index in a backup."""
 
+from consumers.backup import erasing
 from consumers.backup.erasing import BackupEraser
 from headwater.backup import format as segments
 from headwater.backup.format import CHECKPOINTS, INDEX
@@ -54,3 +55,23 @@ def test_an_erasure_removes_the_older_ones():
     stored = (r for name in bench.archive.all(0) for r in bench.archive.read(name).records())
     lives = [r.value for r in stored if r.key.startswith(LIFE_KEY)]
     assert lives == [labelled("another"), labelled("successor", born_version=2)]
+
+
+def test_a_restart_reads_only_recent_checkpoints_and_misses_no_erasure(monkeypatch):
+    monkeypatch.setattr(erasing, "RECENT", 2)
+    bench, author = Bench(rig := Rig()), Author("a")
+    rig.store.checkpoints.update({b"other\0%d" % number: b"" for number in range(10)})
+    rig.store.index[LIFE_KEY + b"a"] = labelled("erased")
+    rig.add(author, author.say("hello"))
+    bench.copy(moment=True)
+    end = bench.source.end(CHECKPOINTS, 0)
+    rig.add(author, author.raw("DELETE", ERASES))
+    rig.store.index[LIFE_KEY + b"a"] = labelled("successor", born_version=2)
+    bench.copy()
+    bench.restart(0)
+    read, starts = bench.source.read, []
+    monkeypatch.setattr(bench.source, "read", lambda *at: starts.append(at[:3]) or read(*at))
+    bench.copy(moment=True)
+    assert min(start for topic, _, start in starts if topic == CHECKPOINTS) == end - 2
+    stored = (r for name in bench.archive.all(0) for r in bench.archive.read(name).records())
+    assert labelled("erased") not in [r.value for r in stored]
