@@ -42,7 +42,7 @@ from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.state.life import outcome_of, start_of, wait_of
 from headwater.state.runtime import runtime_of
 
-_IN_FLIGHT = 10_000
+_IN_FLIGHT, _IN_FLIGHT_CHARACTERS = 10_000, 1 << 20
 
 
 def read_index(archive: Archive, part: Live) -> tuple[dict[str, bytes], dict[str, LifeEntry]]:
@@ -160,10 +160,11 @@ def write_routes(config: Config, archive: Archive, parts: Sequence[Live]) -> Non
     """Write the routes and labels of a restored cluster."""
     connect_fleet(config.with_(create_topics=True))
     with closing(Sender(config, linger_ms=20)) as sender:
-        sent = []
+        sent, characters = [], 0
         for route in (route for part in parts for route in routes_of(archive, part)):
             sent.append(sender.send("routes", route.agent_id, route, headers=DERIVED_HEADERS))
-            if len(sent) == _IN_FLIGHT:
+            characters += len(route.reason)
+            if len(sent) == _IN_FLIGHT or characters >= _IN_FLIGHT_CHARACTERS:
                 sender.settle(*sent)
-                sent.clear()
+                sent, characters = [], 0
         sender.settle(*sent)
