@@ -144,7 +144,7 @@ class Source:
 
     def lives(self, agent_ids: Iterable[str]) -> dict[str, LifeEntry]:
         """The life entries of some agents, through the pages of the index."""
-        found = {}
+        found: dict[str, LifeEntry] = {}
         for partition, keys in self._log.by_partition(agent_ids):
             index = self._log.index_of(partition, keys, lives=True)
             found |= {key.decode(): index.life(key) for key in keys or ()}

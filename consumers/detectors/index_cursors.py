@@ -26,7 +26,7 @@ class IndexCursors:
         self._changed_last = self._swept_last = -1
 
     def next_changed(self, partitions: Collection[int]) -> tuple[int, list[str]]:
-        """The next of these partitions, and agents whose entries were written since its last turn."""
+        """The next of these partitions, and agents that have changed since its last turn."""
         number = self._changed_last = _after(self._changed_last, partitions)
         first, end = self._range(number)
         start = max(first, min(self._changed.get(number, 0), end), end - RECORDS_A_ROUND)
@@ -52,15 +52,17 @@ class IndexCursors:
         """The agents of the first records in a range, and the offset at which to continue."""
         keys: set[bytes] = set()
         after = end
-        with self._log.near.lend() as reader:
-            with closing(reader.scan(self._topic, number, start, end)) as batches:
-                for count, record in enumerate(chain.from_iterable(batches)):
-                    if len(keys) == AGENTS_A_ROUND or count == RECORDS_A_ROUND:
-                        after = record.offset() or 0
-                        break
-                    key = record.key()
-                    if key and not key.startswith(b"!") and record.value() is not None:
-                        keys.add(key)
+        with (
+            self._log.near.lend() as reader,
+            closing(reader.scan(self._topic, number, start, end)) as batches,
+        ):
+            for count, record in enumerate(chain.from_iterable(batches)):
+                if len(keys) == AGENTS_A_ROUND or count == RECORDS_A_ROUND:
+                    after = record.offset() or 0
+                    break
+                key = record.key()
+                if key and not key.startswith(b"!") and record.value() is not None:
+                    keys.add(key)
         return sorted(key.decode(errors="replace") for key in keys), after
 
 
