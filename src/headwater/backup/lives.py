@@ -42,7 +42,7 @@ from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.state.life import outcome_of, start_of, wait_of
 from headwater.state.runtime import runtime_of
 
-_IN_FLIGHT, _IN_FLIGHT_CHARACTERS = 10_000, 1 << 20
+_IN_FLIGHT = 10_000
 
 
 def read_index(archive: Archive, part: Live) -> tuple[dict[str, bytes], dict[str, LifeEntry]]:
@@ -143,7 +143,9 @@ def _imported(life: LifeEntry, head: Head, records: Sequence[HostedRoute]) -> Li
 
 
 def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
-    """The records of ``routes`` for a partition's agents. No route names a node."""
+    """The records of ``routes`` for a partition's unfinished agents. No route names a node. Labels
+    and outcomes are in the life entries.
+    """
     entries, lives = read_index(archive, part)
     for name, life in lives.items():
         if (entry := entry_of(name, entries)) is None or (life.kind and not entry.head.exists):
@@ -153,18 +155,23 @@ def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
         if life.outcome and is_due and (route := records[name]) is not None:
             # A node completes its last step, and takes no further one.
             records[name] = replace(route, status=RouteStatus.RUNNING, reason="")
-        yield from filter(None, records.values())
+        records.pop(LABELS + name, None)
+        yield from (r for r in records.values() if r and r.status is not RouteStatus.DONE)
+
+
+def has_fleet(archive: Archive, part: Live) -> bool:
+    """Whether a partition has an agent with a kind or labels."""
+    return any(life.kind or life.labels for life in read_index(archive, part)[1].values())
 
 
 def write_routes(config: Config, archive: Archive, parts: Sequence[Live]) -> None:
-    """Write the routes and labels of a restored cluster."""
+    """Create the fleet's topics in a restored cluster, and write its routes."""
     connect_fleet(config.with_(create_topics=True))
     with closing(Sender(config, linger_ms=20)) as sender:
-        sent, characters = [], 0
+        sent = []
         for route in (route for part in parts for route in routes_of(archive, part)):
             sent.append(sender.send("routes", route.agent_id, route, headers=DERIVED_HEADERS))
-            characters += len(route.reason)
-            if len(sent) == _IN_FLIGHT or characters >= _IN_FLIGHT_CHARACTERS:
+            if len(sent) == _IN_FLIGHT:
                 sender.settle(*sent)
-                sent, characters = [], 0
+                sent.clear()
         sender.settle(*sent)

@@ -29,7 +29,7 @@ from headwater.backup.exclusive import check_no_services, fence_compactor
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item
 from headwater.backup.hosted import HostedRoute, load_hosted
 from headwater.backup.live import Live, values
-from headwater.backup.lives import complete_lives, routes_of, write_routes
+from headwater.backup.lives import complete_lives, has_fleet, routes_of, write_routes
 from headwater.backup.losses import Losses, LossSurvey
 from headwater.backup.relocate import Lost, Relocation, pointed_to
 from headwater.backup.view import BackupView
@@ -160,6 +160,7 @@ def _plan_lives(plan: RestorePlan, hosted: Sequence[HostedRoute], advance: Advan
         for route in routes_of(view, plan.partitions[number]):
             plan.hosted += not route.agent_id.startswith("!")
             plan.has_routes = True
+        plan.has_routes = plan.has_routes or has_fleet(view, plan.partitions[number])
 
 
 def _hosted(archive: Archive, partial: bool) -> tuple[Sequence[HostedRoute], list[str]]:

@@ -3,7 +3,7 @@
 import pytest
 
 from headwater.backup.hosted import save_hosted
-from headwater.backup.lives import routes_of
+from headwater.backup.lives import read_index, routes_of
 from headwater.backup.restore import plan_restore
 from headwater.fleet.deriving import labels_record
 from headwater.fleet.records import Route, RouteStatus
@@ -34,7 +34,9 @@ def restored(runtime, saved=None, *, is_owned=False, has_lives=True):
     plan = plan_restore(bench.archive)
     routes = list(routes_of(plan.view, plan.partitions[0]))
     assert not any(route.node_id for route in routes)
-    return {r.agent_id: r.reason if r.agent_id.startswith("!") else r.status for r in routes}
+    assert plan.has_routes
+    life = read_index(plan.view, plan.partitions[0])[1]["a"]
+    return {route.agent_id: route.status for route in routes}, life.labels
 
 
 @pytest.mark.parametrize(
@@ -43,11 +45,11 @@ def restored(runtime, saved=None, *, is_owned=False, has_lives=True):
         (CHILD, True, "RUNNING"),
         (CHILD | DONE, False, "RUNNING"),
         (CHILD | DONE | {"reported": True}, True, "RUNNING"),
-        (CHILD | DONE | {"reported": True}, False, "DONE"),
+        (CHILD | DONE | {"reported": True}, False, None),
     ],
 )
 def test_a_finished_agent_gets_a_node_while_its_last_step_is_incomplete(runtime, is_owned, status):
-    assert restored(runtime, is_owned=is_owned) == {"a": status}
+    assert restored(runtime, is_owned=is_owned) == ({"a": status} if status else {}, {})
 
 
 @pytest.mark.parametrize(
@@ -56,15 +58,15 @@ def test_a_finished_agent_gets_a_node_while_its_last_step_is_incomplete(runtime,
         (START, "STOPPED", "STOPPED"),
         (START, "QUARANTINED", "QUARANTINED"),
         (START, "DONE", "RUNNING"),
-        (START | DONE, "RUNNING", "DONE"),
-        ({}, "DONE", "DONE"),
+        (START | DONE, "RUNNING", None),
+        ({}, "DONE", None),
         ({}, "RUNNING", "RUNNING"),
     ],
 )
 def test_a_route_of_format_3_counts_unless_the_state_contradicts_it(runtime, saved, status):
     route = Route(agent_id="a", kind="K", node_id="n1", status=RouteStatus(saved))
     routes = restored(runtime, [route, labels_record("a", {"user": "later"})], has_lives=False)
-    assert routes == {"a": status, "!labels/a": '{"user":"later"}'}
+    assert routes == ({"a": status} if status else {}, {"user": "later"})
 
 
 def test_a_saved_act_of_format_3_overrides_the_life_entry():
@@ -72,5 +74,5 @@ def test_a_saved_act_of_format_3_overrides_the_life_entry():
         agent_id="a", kind="K", node_id="", epoch=9, status=RouteStatus.STOPPED, updated_at=5
     )
     no_labels = Route(agent_id="!labels/a", kind="", node_id="", reason="{}", updated_at=5)
-    assert restored(START) == {"a": "RUNNING", "!labels/a": '{"user":"first"}'}
-    assert restored(START, [stop, no_labels]) == {"a": "STOPPED"}
+    assert restored(START) == ({"a": "RUNNING"}, {"user": "first"})
+    assert restored(START, [stop, no_labels]) == ({"a": "STOPPED"}, {})
