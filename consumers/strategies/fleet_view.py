@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -36,8 +37,9 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.tables import TableUpdate, TopicTables
 
-# A repeated command gets a new reply, so older ones are not needed.
 _RESTED_S = 1.0
+"""For so long, what the log has said about an agent without a route counts."""
+# A repeated command gets a new reply, so older ones are not needed.
 _REPLIES_MS = 600_000
 _REPLIES_MAX = 20_000
 _STARTS_KEPT = 4
@@ -217,8 +219,8 @@ class FleetView:
         return rested[agent_id]
 
     def is_unknown(self, agent_id: str) -> bool:
-        """Whether an agent has no route, although the log does not say that it was deleted: the
-        topic may be incomplete.
+        """Whether an agent has no route, although the log does not say that it has finished or was
+        deleted: the topic may be incomplete.
         """
         try:
             return self.route(agent_id) is None and self.exists(agent_id)
@@ -370,9 +372,9 @@ class FleetView:
                 StartedAgent(command.node_id, agent.kind, command.issued_at, now_s),
             )
         since = command.issued_at - _REPLIES_MS
-        for agent_id in list(self._started):
-            if self._started[agent_id][-1].at_ms >= since:
-                break
+        for agent_id in list(
+            takewhile(lambda a: self._started[a][-1].at_ms < since, self._started)
+        ):
             del self._started[agent_id]
 
     def _take_reply(self, update: TableUpdate) -> None:

@@ -143,7 +143,9 @@ def _imported(life: LifeEntry, head: Head, records: Sequence[HostedRoute]) -> Li
 
 
 def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
-    """The records of ``routes`` for a partition's agents. No route names a node."""
+    """The records of ``routes`` for a partition's unfinished agents. No route names a node. Labels
+    and outcomes are in the life entries.
+    """
     entries, lives = read_index(archive, part)
     for name, life in lives.items():
         if (entry := entry_of(name, entries)) is None or (life.kind and not entry.head.exists):
@@ -153,11 +155,17 @@ def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
         if life.outcome and is_due and (route := records[name]) is not None:
             # A node completes its last step, and takes no further one.
             records[name] = replace(route, status=RouteStatus.RUNNING, reason="")
-        yield from filter(None, records.values())
+        records.pop(LABELS + name, None)
+        yield from (r for r in records.values() if r and r.status is not RouteStatus.DONE)
+
+
+def has_fleet(archive: Archive, part: Live) -> bool:
+    """Whether a partition has an agent with a kind or labels."""
+    return any(life.kind or life.labels for life in read_index(archive, part)[1].values())
 
 
 def write_routes(config: Config, archive: Archive, parts: Sequence[Live]) -> None:
-    """Write the routes and labels of a restored cluster."""
+    """Create the fleet's topics in a restored cluster, and write its routes."""
     connect_fleet(config.with_(create_topics=True))
     with closing(Sender(config, linger_ms=20)) as sender:
         sent = []

@@ -16,9 +16,9 @@ from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
 from streams.snapshots import paging, partition, retiring
 from tests.support.clusters import fresh_config
-from tests.support.restoring import command
 from tests.support.living import Echo, Search, Sleeper, node_in_process
 from tests.support.processes import eventually
+from tests.support.restoring import command
 from tests.support.stage import compacting
 
 pytestmark = pytest.mark.kafka
@@ -51,7 +51,9 @@ def soon(condition, what):
 
 
 def falls_asleep(hw, name):
-    soon(lambda: noted_life(hw._recovery, name).sleep and not hw._directory.route(name), "it sleeps")
+    soon(
+        lambda: noted_life(hw._recovery, name).sleep and not hw._directory.route(name), "it sleeps"
+    )
 
 
 def test_a_message_or_a_due_time_wakes_an_agent(running):

@@ -88,7 +88,9 @@ def test_locate_says_what_an_agent_without_a_node_waits_for(capsys, reason, endi
 
 @pytest.mark.parametrize(("kind", "known"), [("Done", True), ("Unused", True), ("Nope", False)])
 def test_waking_a_kind_without_agents_or_nodes_is_an_error(monkeypatch, kind, known):
-    client = Fake(config=None, wake=lambda kind: [], routes=lambda: [Fake(kind="Done")])
+    client = Fake(
+        config=None, wake=lambda kind: [], agents=lambda kind, limit: ["a"] * (kind == "Done")
+    )
     monkeypatch.setattr("headwater.connect", lambda *_, **__: nullcontext(client))
     monkeypatch.setattr(control, "load_config", list)
     monkeypatch.setattr(

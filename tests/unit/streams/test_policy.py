@@ -305,4 +305,4 @@ def test_an_own_policy_applies_from_before_the_first_change_until_the_deletion()
     assert len(rig.store.dead_letters) == 2
     rig.say(a, a.raw("DELETE"), a.claim(), a.say("a new agent"))
     assert [version for _, version in rig.checkpoints] == [1, 2, 3]
-    assert not rig.store.take_over().policies
+    assert not rig.store.index[b"!policy\0a"]
