@@ -57,11 +57,17 @@ class Child(headwater.HostedAgent):
 KINDS = {each.kind: kind_of(each) for each in (Parent, Child)}
 
 
+def node_settings(world, replicas):
+    return NodeSettings(
+        replicas=replicas, sleep_after_s=0.2 if world.scenario.has("sleep") else None
+    )
+
+
 def run_home(world, name, kinds=KINDS):
     """A node with a supervisor."""
     while True:
         try:
-            node = Node(world.config(name), kinds, NodeSettings(replicas=0))
+            node = Node(world.config(name), kinds, node_settings(world, replicas=0))
             run_node(node, threading.Event())
         except HeadwaterError as error:
             world.check_error(name, error)

@@ -17,7 +17,7 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import CommandKind, FailureEvent, ProcessRole
 from headwater.node.hosted import kind_of
-from headwater.node.node import Node, NodeSettings
+from headwater.node.node import Node
 from headwater.node.node import run as run_node
 from tests.simulation import family, kernel
 from tests.simulation.ledger import BrokenPromise
@@ -67,7 +67,7 @@ def run_hosting(world: World, name: str) -> None:
     while True:
         kinds = {Hosted.kind: kind_of(Released), **family.KINDS}
         try:
-            node = Node(world.config(name), kinds, NodeSettings(replicas=2))
+            node = Node(world.config(name), kinds, family.node_settings(world, replicas=2))
             code = run_node(node, threading.Event())
         except HeadwaterError as error:
             world.check_error(name, error)

@@ -15,6 +15,7 @@ import headwater
 import headwater.node.reclaim
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
+from headwater.client.selecting import resting
 from headwater.errors import AgentNotFound, PointNotFound
 from headwater.fleet.deriving import labels_in
 from headwater.fleet.feed import decoded
@@ -28,6 +29,7 @@ from tests.simulation import callers, family, services
 from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.ledger import BrokenPromise
+from tests.simulation.listed import mislisted
 from tests.simulation.world import RESTORED, World
 
 PATIENCE_S = 100.0
@@ -200,10 +202,12 @@ class LivesWorld(World):
         yield from _incomplete(agents)
         for routes, labels in self._routes():
             for name in sorted({*agents, *routes, *labels}):
-                yield from self._misrouted(name, agents.get(name), routes.get(name), is_exact)
+                route = routes.get(name) or resting(hw._recovery, name)
+                yield from self._misrouted(name, agents.get(name), route, is_exact)
                 allowed = self.model.labels(name) if is_exact else self._labels_ever(name, agents)
-                if labels.get(name, {}) not in allowed:
-                    yield f"{name} has the labels {labels.get(name)}, and none of {allowed}"
+                if (found := labels.get(name) or hw.labels(name)) not in allowed:
+                    yield f"{name} has the labels {found}, and none of {allowed}"
+        yield from mislisted(hw)
         for name, found in agents.items() if is_exact else ():
             if lost := self.model.unread(name) - set(found.unread.get("orders", ())):
                 yield f"{name} has lost the messages {lost}"
@@ -242,7 +246,9 @@ class LivesWorld(World):
             allowed = {"RUNNING", "STOPPED", "DONE"} if stops else {"RUNNING"}
         if route.kind != start.kind or route.status.value not in allowed:
             yield f"{name} is a {start.kind} and {' or '.join(sorted(allowed))}, but has {route}"
-        elif route.needs_node and (found.unread or not (found.is_owned and route.node_id)):
+        elif route.needs_node and (
+            found.unread or not (route.is_asleep or (found.is_owned and route.node_id))
+        ):
             yield f"{name} does not run, with the unread messages {found.unread} and {route}"
         elif (
             route.needs_node

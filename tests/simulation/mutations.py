@@ -550,5 +550,37 @@ _OF_LIVES = (
 )
 """The causes for which the log decides a life (decision 0071)."""
 
-MUTATIONS = {mutation.name: mutation for mutation in (*_ALL, *_OF_LIVES)}
+_OF_SCALE = (
+    # A message arrives between a node's last look at the inbox and its note.
+    Mutation(
+        name="sleep-misses-a-message",
+        module="streams.snapshots.lives",
+        replace={"if inbox.version != sleep.inbox_version or self": "if self"},
+        seeds=100,
+        only=("lives", "sleep", "slow"),
+    ),
+    Mutation(
+        name="due-time-forgotten",
+        module="streams.snapshots.ledger",
+        replace={"self.lives.committed(batch.rows)": "pass"},
+        seeds=10,
+        only=("children", "sleep"),
+    ),
+    Mutation(
+        name="agent-forgotten-before-its-page",
+        module="streams.snapshots.recent",
+        replace={"if self.older is None or not self.older.is_current:": "if self.older is None:"},
+        seeds=10,
+        only=("lives", "sleep"),
+    ),
+    Mutation(
+        name="takeover-forgets-woken-agents",
+        module="streams.snapshots.reconciler",
+        replace={"for prefix in (stage_prefix(LifeStage.ROUTED), OWING):": "for prefix in ():"},
+        seeds=100,
+        only=("lives", "sleep", "routes"),
+    ),
+)
+
+MUTATIONS = {mutation.name: mutation for mutation in (*_ALL, *_OF_LIVES, *_OF_SCALE)}
 """By name."""

@@ -54,6 +54,7 @@ ACTIVITIES: Mapping[str, float] = {
     "inputs": 0.1,  # members of a consumer group consume in transactions
     "messages": 1.0,  # clients send to one agent, wait and take
     "children": 1.0,  # hosted agents wait, and spawn others
+    "sleep": 0.6,  # waiting agents leave their nodes at once
 }
 
 LIVES: Mapping[str, float] = {
@@ -71,6 +72,7 @@ LIVES: Mapping[str, float] = {
     "pauses": 0.4,  # besides the share of all seeds: these two faults strike within acts
     "crashes": 0.3,
     "routes": 0.25,  # a fault: this topic is deleted
+    "sleep": 0.7,
 }
 """The activities of a run of lives, which has no others."""
 LIVES_SHARE = 0.3
@@ -90,7 +92,7 @@ _LATER = (
     "inputs",
 )
 """Drawn apart, so that older seeds have the same other faults and activities as before."""
-_LATER += ("tiers", "rules", "messages", "children")
+_LATER += ("tiers", "rules", "messages", "children", "sleep")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,8 +12,12 @@ import consumers.backup.copier
 import consumers.backup.job
 import headwater.agent.large
 import headwater.log.pages
+import headwater.node.sleeping
 import headwater.recovery.index
+import streams.snapshots.lives
 import streams.snapshots.paging
+import streams.snapshots.partition
+import streams.snapshots.retiring
 from consumers.backup import Backup
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
@@ -55,6 +59,10 @@ PARTS_KEEP = timedelta(seconds=20)
 headwater.agent.large.LONGEST_S = 2.0
 streams.snapshots.paging.TAIL, streams.snapshots.paging.MOST_ROWS = 40, (2, 4, 8)
 headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 2
+streams.snapshots.paging.MOST_LISTED, streams.snapshots.paging.LIST_PAGE_BYTES = (4, 8), 40
+streams.snapshots.partition._KEPT_AGENTS = 2
+streams.snapshots.retiring.MOST_KEPT = 1
+streams.snapshots.lives.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4
 BACKUP = "backup"
 BACKUP_INTERVAL = timedelta(seconds=1)
 BACKUP_HOLD = timedelta(seconds=10)
@@ -66,8 +74,10 @@ COMPACTED = ("snapshots", "index", "checkpoints")
 
 
 def beating(world: World, name: str, role: ProcessRole) -> AbstractContextManager[object]:
-    """The heartbeats of a service, which only detectors need."""
-    return heartbeats_of(world.config(name), role) if world.scenario.has("nodes") else nullcontext()
+    """The heartbeats of a service, which only detectors need, and nodes whose agents sleep."""
+    is_waker = role is ProcessRole.COMPACTOR and world.scenario.has("sleep")
+    is_needed = is_waker or world.scenario.has("nodes")
+    return heartbeats_of(world.config(name), role) if is_needed else nullcontext()
 
 
 def run_compactor(world: World, name: str) -> None:
