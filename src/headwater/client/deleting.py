@@ -170,12 +170,19 @@ class _FamilyDeletion(ExitStack):
             return bool(appender.outcome())
 
     def note(self, session: Session, stopped: _Stopped) -> None:
-        """Make the deletion one act, if it takes more than the agent's DELETE."""
-        if stopped.belongings or parent_of(session._document) is not None:
+        """Make the deletion one act, if it takes more than the agent's DELETE. A note is void if
+        the session was fenced before it, or has claimed the agent again.
+        """
+        noted = None
+        while stopped.belongings or parent_of(session._document) is not None:
             deletion = DeletionNote(version=session.version, epoch=session.epoch, how=self._how)
-            note = LifeNote(at=wall_ms(), deletion=deletion)
-            self._context.directory.write(session.agent_id, {}, note)
-            self._noted = session.agent_id
+            if deletion == noted:
+                return
+            self._context.directory.write(
+                session.agent_id, {}, LifeNote(at=wall_ms(), deletion=deletion)
+            )
+            noted, self._noted = deletion, session.agent_id
+            stopped.check()
 
     def stop(
         self, agent_id: str, belonging: Belonging | None = None, version: int | None = None
@@ -205,7 +212,6 @@ class _FamilyDeletion(ExitStack):
         stopped = self.owned(session, belonging)
         if belonging is None:
             self.note(session, stopped)
-            session.ensure_ownership()  # or the note may be void
         return stopped
 
     def _confirmed(self, absent: Recovered) -> Recovered:

@@ -46,7 +46,15 @@ class AgentHistories:
         trip.check_usable()
         with self._beginning(new_id, session) as opened:
             opened._put(trip.recovered.agent.document)
-        return self._recovery.recover(new_id)
+        return self._written(new_id)
+
+    def _written(self, agent_id: str) -> Recovered:
+        """With all that this process has written: an isolated broker may have an older log."""
+        found = self._recovery.look(agent_id)
+        seen = self._context.causality.past.offsets.get(found.partition, 0)
+        if found.head.exists and found.next_offset >= seen:
+            return found
+        return self._recovery.recover(agent_id, until=max(seen, found.next_offset))
 
     def checkpoint(self, agent_id: str, note: Note) -> Checkpoint:
         """Append a checkpoint's marker, and read it back."""
@@ -84,7 +92,7 @@ class AgentHistories:
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
             details = {**checkpoint.details, "imported": origin}
             opened.checkpoint(checkpoint.type, checkpoint.label, details)
-        return self._recovery.recover(new_id)
+        return self._written(new_id)
 
     @contextmanager
     def _beginning(self, new_id: str, session: IdLike | None) -> Iterator[Session]:

@@ -4,11 +4,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
 import headwater
 from headwater import AgentNotFound, Done, crash
+from headwater.agent.session import Session
+from headwater.client import deleting
 from headwater.client.settling import settle_life
 from headwater.clock import wall_ms
 from headwater.fleet.deriving import (
@@ -22,6 +25,7 @@ from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka import clients
 from headwater.log.inboxes import inbox_id
+from headwater.log.lives import DeletionNote
 from headwater.recovery.bulk import noted_life
 from headwater.state.life import wait_of
 from headwater.state.spawns import spawns_of
@@ -300,6 +304,36 @@ def test_an_erasure_does_not_trust_a_stale_broker(headwater_kafka, monkeypatch):
         )
         hw.delete("root", erase=True)
         assert look("root").head.deleted
+
+
+def test_a_fork_does_not_trust_a_stale_broker(hw, monkeypatch):
+    with hw.agent("original") as agent, agent.change() as state:
+        state.status = "forked"
+    look, stale = hw._recovery.look, hw._recovery.look("copy")
+    put = Session._put
+
+    def put_and_isolate(session, document):
+        put(session, document)
+        monkeypatch.setattr(
+            hw._recovery,
+            "look",
+            lambda name, **more: look(name, **more) if more.get("until") else stale,
+        )
+
+    monkeypatch.setattr(Session, "_put", put_and_isolate)
+    assert hw.fork("original", 1, "copy").state.status == "forked"
+
+
+def test_a_session_that_is_fenced_before_its_note_deletes_no_child(hw, monkeypatch):
+    with hw.agent("fenced") as agent:
+        with agent.change() as state:
+            state.spawn("fenced/1", kind=Echo)
+        waits(hw, "fenced/1")
+        fence = partial(agent._invalidate, headwater.SessionClosed("its lease has expired"))
+        monkeypatch.setattr(deleting, "DeletionNote", lambda **f: DeletionNote(**f | {"epoch": 0}))
+        with at("life.after_note", fence), pytest.raises(headwater.SessionClosed):
+            agent.delete()
+    assert hw.recover("fenced/1").head.exists
 
 
 def test_the_undoing_of_a_deletion_is_completed_without_its_caller(hw):
