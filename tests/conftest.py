@@ -62,6 +62,16 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Schedulin
     return Scheduling(config, log)
 
 
+def pytest_runtest_logreport(report):
+    """Name a failure at once: a run that is killed prints no summary."""
+    if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
+        print(
+            f"\nFAILED {report.nodeid}\n{report.longreprtext[-1500:]}",
+            file=sys.__stdout__,
+            flush=True,
+        )
+
+
 def pytest_runtest_setup(item):
     if sys.version_info >= (3, 15) and item.get_closest_marker("faust"):
         pytest.skip("the extra `streams` has no build for this Python")

@@ -90,7 +90,7 @@ class AgentLives:
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
         found, route = context.recovery.look(agent_id), None
-        if found.head.sequence and outcome_of(found.agent.document) is None:
+        if found.head.sequence:
             # Before the state, so that a route that says DONE is not newer than it.
             route, found = self._route(agent_id), context.recovery.look(agent_id)
         created, head, document = self._create(found, start, task, version, route, parent_version)

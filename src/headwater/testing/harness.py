@@ -276,15 +276,26 @@ class Harness:
         return datetime.fromtimestamp(self._cluster.now_ms / 1000, UTC)
 
     def agents(
-        self, *, labels: LabelsLike | None = None, status: StatusLike | None = None
+        self,
+        *,
+        labels: LabelsLike | None = None,
+        status: StatusLike | None = None,
+        kind: KindLike | None = None,
+        after: IdLike | None = None,
+        limit: int | None = None,
     ) -> list[str]:
         """The ids of all agents, oldest first; with a filter, as ``Client.agents``."""
         found = [name for name, agent in self._cluster.agents.items() if agent.head.exists]
         for label, value in as_selector({} if labels is None else labels).items():
             found = [name for name in sorted(found) if label in self.labels(name)]
             found = [name for name in found if value in (None, self.labels(name)[label])]
+        if kind is not None:
+            kinds, agents = {kind_name(kind), *former_names(kind)}, self._cluster.agents
+            found = [name for name in found if life_of(agents[name].document).kind in kinds]
+        if after is not None or limit is not None:
+            found = sorted(name for name in found if name > str(after or ""))
         statuses = None if status is None else as_statuses(status)
-        return [name for name in found if statuses is None or self.status(name) in statuses]
+        return [name for name in found if statuses is None or self.status(name) in statuses][:limit]
 
     def status(self, agent_id: IdLike) -> LifeStatus:
         """As ``Client.status``."""
