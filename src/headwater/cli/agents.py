@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -82,10 +84,11 @@ _SORT_KEYS: dict[str, Callable[[_Row], Any]] = {
     "Only agents with this label; NAME alone: with any value. Repeat for more.", selects=True
 )
 @status_option
+@click.option("--kind", metavar="NAME", help="Only hosted agents of this kind.")
+@number_option("--limit", None, "Only the first N, in the order of their ids.")
+@click.option("--after", metavar="ID", default="", help="Only agents whose ids follow this one.")
 @json_option
-def agents(
-    long: bool, sort: str, labels: dict[str, Any], statuses: frozenset[LifeStatus], as_json: bool
-) -> None:
+def agents(long: bool, sort: str, as_json: bool, **filters: Any) -> None:
     """List the agents.
 
     OWNER is the process that owns the agent, or "-"; "(gone)" says that its lease has expired, so
@@ -96,7 +99,7 @@ def agents(
     waiting, failing (its last step failed), read only, down (its node is dead), paused, stopped,
     quarantined, done or failed. Others are owned, owner gone or idle.
     """
-    rows, fleet = _rows(labels, statuses, predicting=as_json or sort == "rto")
+    rows, fleet = _rows(**filters, predicting=as_json or sort == "rto")
     rows.sort(key=lambda row: (_SORT_KEYS[sort](row), row.entry.head.agent_id))
     if as_json:
         emit_json([_agent_json(row) for row in rows])
@@ -115,11 +118,16 @@ def agents(
 
 
 def _rows(
-    labels: dict[str, Any], statuses: frozenset[LifeStatus], *, predicting: bool
+    *,
+    labels: dict[str, Any],
+    statuses: frozenset[LifeStatus],
+    kind: str | None,
+    limit: int | None,
+    after: str,
+    predicting: bool,
 ) -> tuple[list[_Row], FleetPrediction | None]:
-    from headwater.client.selecting import Selection, in_batches
+    from headwater.client.selecting import Selection
     from headwater.client.status import StatusReader
-    from headwater.fleet.directory import AgentDirectory
     from headwater.fleet.status import stages_of
     from headwater.recovery.calibrate import Predictor
     from headwater.state.life import as_selector
@@ -127,25 +135,28 @@ def _rows(
     try:
         # Predict for a client that follows the index, as every node does.
         with reading(follow_index=predicting) as recovery:
-            directory = AgentDirectory(recovery.config, recovery.scans, recovery.partitions)
-            reader = StatusReader(recovery, directory)
-            selection = Selection(labels=as_selector(labels), stages=stages_of(statuses))
-            batches = in_batches(reader.finder.sorted(selection))
-            listed = (each for batch in batches for each in reader.listed(batch))
-            found = [each for each in listed if not statuses or each.status in statuses]
+            reader, kinds = StatusReader(recovery), () if kind is None else [kind]
+            selection = Selection(
+                labels=as_selector(labels), kinds=kinds, stages=stages_of(statuses)
+            )
+            listed = reader.in_order(reader.finder.sorted(selection, after))
+            matches = (each for each in listed if not statuses or each.status in statuses)
+            found = list(islice(matches, limit))
+            if next(matches, None) is not None:
+                say(f"more agents follow: --after {shlex.quote(found[-1].entry.head.agent_id)}")
             entries = [each.entry for each in found]
             fleet = Predictor(recovery).fleet(entries) if predicting and entries else None
             predictions = fleet.agents if fleet else [None] * len(entries)
             return [
                 _Row(
-                    partition=recovery.partition_of(e.head.agent_id),
-                    entry=e,
-                    labels=life.labels,
-                    status=status,
-                    owner_gone=owner_gone,
-                    prediction=p,
+                    partition=recovery.partition_of(each.entry.head.agent_id),
+                    entry=each.entry,
+                    labels=each.labels,
+                    status=each.status,
+                    owner_gone=each.owner_gone,
+                    prediction=prediction,
                 )
-                for (e, status, owner_gone, life, _), p in zip(found, predictions, strict=True)
+                for each, prediction in zip(found, predictions, strict=True)
             ], fleet
     except NoTopics as error:
         say(str(error))

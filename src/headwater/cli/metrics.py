@@ -92,10 +92,10 @@ def _updates(config: Config, *, follow: bool) -> Iterator[list[MetricSummary]]:
 
 
 def _stored_states(config: Config) -> int:
-    from headwater.recovery.bulk import agent_heads
+    from headwater.client.selecting import AgentFinder
 
     with reading(config) as recovery:
-        return sum(1 for _ in agent_heads(recovery))
+        return AgentFinder.of(recovery).counts().total()
 
 
 def _print(summaries: list[MetricSummary], stored: int, *, as_json: bool, follow: bool) -> None:

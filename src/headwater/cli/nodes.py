@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli.connection import connected, fleet_config
+from headwater.cli.connection import connected, fleet_config, load_config, reading
 from headwater.cli.errors import Exit, NoTopics
 from headwater.cli.options import COMPLETION_TIMEOUT, agent_argument, json_option, long_option
 from headwater.cli.output import (
     age,
+    counted,
     echo,
     emit_columns,
     emit_fields,
@@ -74,6 +77,7 @@ def nodes(node_ids: tuple[str, ...], of_agents: bool, long: bool, as_json: bool)
             emit_columns(_LONG if long else _SHORT, map(_node_cells, wanted), _NUMBERS)
         if not node_ids:
             _print_others(processes, any_node=bool(wanted))
+            _print_sleeping()
     if missing := [name for name in node_ids if name not in found]:
         say(f"no such node: {', '.join(missing)}")
         return Exit.NOT_FOUND
@@ -98,6 +102,18 @@ def _print_others(processes: list[ProcessView], *, any_node: bool) -> None:
     emit_table(["ROLE", "LIVE", "PROCESSES"], rows, "LIVE")
 
 
+def _print_sleeping() -> None:
+    """Nodes are worth listing also while the index cannot be read."""
+    from headwater.client.selecting import AgentFinder
+    from headwater.log.lists import LifeStage
+
+    with suppress(HeadwaterError), reading(load_config(read_timeout=_COUNT_TIMEOUT)) as recovery:
+        if count := AgentFinder.of(recovery).counts(listed_only=True)[LifeStage.ASLEEP]:
+            echo()
+            echo(f"{counted(count, 'agent')} asleep: waiting without a node")
+
+
+_COUNT_TIMEOUT = timedelta(seconds=3)
 _SHORT = "NODE MODE LAST_SEEN AGENTS KINDS UNREACHABLE"
 _LONG = "NODE MODE LAST_SEEN AGENTS KINDS CPU MEMORY DISK_FREE LOOP_LAG BROKER UNREACHABLE"
 _AGENTS = "ID NODE STATE VERSION RESTARTS LAST_ERROR"
@@ -181,6 +197,8 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     which node an agent without one waits for. An agent that has finished or sleeps shows its last
     node.
     """
+    from headwater.fleet.routes import follow_routes
+
     config = fleet_config()
     with connected(config) as client:
         route = client.locate(agent_id)
@@ -189,7 +207,7 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
             _print_location(route, node, as_json)
             return
         _print_change(route, as_json)
-        for each in client.routes(follow=True):
+        for each in follow_routes(config, follow=True, timeout=None):
             if each.agent_id == agent_id and each != route:
                 route = each
                 _print_change(route, as_json)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import islice
+from os.path import commonprefix
 from typing import Any
 
 import click
@@ -17,6 +20,7 @@ from headwater.config.services import OptionTable, OptionType, ServiceOption
 from headwater.errors import ConfigError, HeadwaterError
 from headwater.text import printable
 
+_COMPLETED = 200
 COMPLETION_TIMEOUT = timedelta(seconds=3)
 
 
@@ -93,12 +97,18 @@ def complete_agent_ids(ctx: click.Context, _: click.Parameter, incomplete: str) 
     """Agent ids for the shell's completion; none if Kafka does not answer within seconds. Ids that
     a terminal cannot show unescaped are left out.
     """
-    from headwater.recovery.bulk import agent_ids
+    from headwater.client.selecting import AgentFinder, Selection
 
     try:
         with reading(load_config(ctx, read_timeout=COMPLETION_TIMEOUT)) as recovery:
-            found = (each for each in agent_ids(recovery) if each.startswith(incomplete))
-            return sorted(each for each in found if each == printable(each))
+            ids = partial(AgentFinder.of(recovery).sorted, Selection(prefix=incomplete))
+            found = list(islice(ids(), _COMPLETED))
+            # The shell inserts what all candidates begin with, which must hold for the others, too.
+            while len(found) >= _COMPLETED and (common := commonprefix(found)) != incomplete:
+                if (other := next(ids(max(common + "\U0010ffff", found[-1])), None)) is None:
+                    break
+                found.append(other)
+            return [each for each in found if each == printable(each)]
     except HeadwaterError:
         return []
 

@@ -6,10 +6,11 @@ import heapq
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import islice
-from typing import TypeVar
+from itertools import islice, takewhile
+from typing import Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -33,8 +34,9 @@ from headwater.recovery.pages import IndexLists, PagesOutdated
 
 T = TypeVar("T")
 
-_FIRST_BATCH, _LARGEST_BATCH = 64, 2048
+FIRST_BATCH, _LARGEST_BATCH = 64, 2048
 _FINISHED = {LifeStage.DONE, LifeStage.FAILED}
+_RESTING = (*_FINISHED, LifeStage.ASLEEP)
 
 _Term = Callable[[bytes, int], list[bytes]]
 """Returns so many of some ids, in order, from one on."""
@@ -44,15 +46,17 @@ _Recorded = Callable[[], tuple[dict[str, Route], dict[str, dict[str, str]]]]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
     """Agents with all ``labels``, where None matches any value, of one of the ``kinds``, and at one
-    of the ``stages``; empty ones select all. Labels alone also select ids without an agent.
+    of the ``stages``; empty ones select all. Labels alone also select ids without an agent. The
+    ids begin with ``prefix``.
     """
 
     labels: Mapping[str, str | None] = field(default_factory=dict)
     kinds: Collection[str] = ()
     stages: Collection[LifeStage] = ()
+    prefix: str = ""
 
     def matches(self, head: Head, life: LifeEntry) -> bool:
-        """Whether it has an agent."""
+        """Whether it has an agent, whatever its id."""
         if not self.has_labels(life):
             return False
         if not (self.kinds or self.stages):
@@ -75,6 +79,16 @@ class AgentFinder:
         self._recovery = recovery
         self._directory = directory
 
+    @classmethod
+    def of(cls, recovery: Recovery) -> Self:
+        """For a connection that only reads."""
+        return cls(recovery, directory_of(recovery))
+
+    def is_imported(self, partition: int) -> bool:
+        """Whether a partition's lives have all that ``routes`` says about their agents."""
+        index = self._recovery.other_records(partition, ())
+        return bool(index and index.pointer and index.pointer.is_complete)
+
     def labels(self, agent_id: str) -> dict[str, str]:
         """An agent's labels."""
         return self._directory.labels(agent_id) or dict(noted_life(self._recovery, agent_id).labels)
@@ -85,7 +99,7 @@ class AgentFinder:
 
     def resting_routes(self) -> Iterator[Route]:
         """The routes of all agents that have finished or sleep, sorted by id."""
-        ids = self.sorted(Selection(stages=(*_FINISHED, LifeStage.ASLEEP)))
+        ids = self.sorted(Selection(stages=_RESTING))
         for batch in in_batches(ids):
             found = [
                 resting_route(entry.head, life)
@@ -100,24 +114,38 @@ class AgentFinder:
 
     def by_partition(self, selection: Selection, after: str = "") -> list[Iterator[str]]:
         """As :meth:`sorted`, for each partition."""
-        start = after.encode(errors="surrogatepass") + b"\0"
+        prefix = selection.prefix.encode(errors="surrogatepass")
+        start = max(after.encode(errors="surrogatepass") + b"\0", prefix)
         recorded = cache(self._directory.recorded)
-        return [
-            map(bytes.decode, self._in_partition(selection, number, start, recorded))
+        parts = (
+            self._in_partition(selection, number, start, recorded)
             for number in range(self._recovery.partitions)
-        ]
+        )
+        return [map(bytes.decode, takewhile(lambda k: k.startswith(prefix), p)) for p in parts]
 
-    def counts(self) -> Counter[LifeStage]:
-        """The numbers of agents by stage, as of the compactors' last commits."""
+    def counts(self, *, listed_only: bool = False) -> Counter[LifeStage]:
+        """The numbers of agents by stage, as of the compactors' last commits. With ``listed_only``,
+        without the partitions that would have to be read whole.
+        """
         counts: Counter[LifeStage] = Counter()
         recorded = cache(self._directory.recorded)
         for number in range(self._recovery.partitions):
             if (found := self._recovery.lists(number)) is not None:
                 counts.update({LifeStage(value): n for value, n in found[0].counts().items()})
-            else:
+            elif not listed_only:
                 lives = self._all_lives(number, recorded)
                 counts.update(stage_of(life, is_owned=h.owned) for h, life in lives if h.exists)
         return +counts
+
+    def resting_kinds(self) -> set[str]:
+        """The kinds of the finished and sleeping agents in the lists that can be read now."""
+        prefixes: set[bytes] = set()
+        for lists, _ in filter(None, map(self._recovery.lists, range(self._recovery.partitions))):
+            with suppress(PagesOutdated):
+                for stage in _RESTING:
+                    skipped = len(stage_prefix(stage))
+                    prefixes.update(each[skipped:-1] for each in _kind_prefixes(lists, stage))
+        return set(map(bytes.decode, prefixes - {b""}))
 
     def _in_partition(
         self, selection: Selection, partition: int, start: bytes, recorded: _Recorded
@@ -132,9 +160,10 @@ class AgentFinder:
                 return
             except PagesOutdated:
                 continue
+        needs_routes = selection.labels or selection.kinds or selection.stages
         keys = (
             head.agent_id.encode()
-            for head, life in self._all_lives(partition, recorded if selection != _ALL else None)
+            for head, life in self._all_lives(partition, recorded if needs_routes else None)
             if selection.matches(head, life) or _may_have_finished(selection, head, life)
         )
         yield from sorted(key for key in keys if key >= start)
@@ -178,7 +207,9 @@ class AgentFinder:
         yield from ((genesis(name), replace(NO_LIFE, labels=labels[name])) for name in left)
 
 
-_ALL = Selection()
+def directory_of(recovery: Recovery) -> AgentDirectory:
+    """A directory that reads with a connection's readers."""
+    return AgentDirectory(recovery.config, recovery.scans, recovery.partitions)
 
 
 def resting(recovery: Recovery, agent_id: str) -> Route | None:
@@ -186,9 +217,9 @@ def resting(recovery: Recovery, agent_id: str) -> Route | None:
     return resting_route(*noted_agent(recovery, agent_id))
 
 
-def in_batches(items: Iterable[T]) -> Iterator[list[T]]:
+def in_batches(items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]]:
     """In batches that grow, so that a caller who needs few pays for few."""
-    left, size = iter(items), _FIRST_BATCH
+    left, size = iter(items), first
     while batch := list(islice(left, size)):
         yield batch
         size = min(2 * size, _LARGEST_BATCH)
@@ -236,7 +267,7 @@ def _first_ids(lists: IndexLists, prefixes: list[bytes], start: bytes, count: in
 
 def _common(terms: list[_Term], start: bytes) -> Iterator[bytes]:
     """The ids that all terms have. Passes over those that one of them lacks."""
-    count = _FIRST_BATCH
+    count = FIRST_BATCH
     while all(batches := [term(start, count) for term in terms]):
         yield from sorted(set(batches[0]).intersection(*batches[1:]))
         if not (ends := [batch[-1] for batch in batches if len(batch) == count]):

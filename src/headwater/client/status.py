@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from headwater.agent.lease import heartbeat_partition
-from headwater.client.selecting import AgentFinder, in_batches, resting
+from headwater.client.selecting import FIRST_BATCH, AgentFinder, directory_of, in_batches, resting
 from headwater.clock import suspended_clock, wall_ms
 from headwater.errors import RetryableError, Unprovable
 from headwater.fleet.deriving import resting_route
@@ -26,6 +26,8 @@ from headwater.log.snapshots import IndexEntry
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import agent_lives, look_many
 
+T = TypeVar("T")
+
 
 class ListedAgent(NamedTuple):
     """An agent with its head at the end of the log. ``owner_gone``: its owner's lease expired."""
@@ -35,6 +37,7 @@ class ListedAgent(NamedTuple):
     owner_gone: bool
     life: LifeEntry
     route: Route | None
+    labels: dict[str, str]
 
 
 @dataclass(slots=True)
@@ -50,10 +53,10 @@ class _HeartbeatCopy:
 class StatusReader:
     """The statuses of agents. Reads only during calls, and only new heartbeats. Thread-safe."""
 
-    def __init__(self, recovery: Recovery, directory: AgentDirectory) -> None:
+    def __init__(self, recovery: Recovery, directory: AgentDirectory | None = None) -> None:
         self._recovery = recovery
-        self._directory = directory
-        self.finder = AgentFinder(recovery, directory)
+        self._directory = directory or directory_of(recovery)
+        self.finder = AgentFinder(recovery, self._directory)
         self._copies = [_HeartbeatCopy() for _ in range(partitions_of("heartbeats"))]
 
     def status(self, agent_id: str) -> LifeStatus:
@@ -75,16 +78,27 @@ class StatusReader:
 
     def having(self, statuses: Collection[LifeStatus], agent_ids: Iterable[str]) -> Iterator[str]:
         """Those of some sorted ids whose agents have one of these statuses."""
-        for batch in in_batches(agent_ids):
-            yield from sorted(
-                e.entry.head.agent_id for e in self.listed(batch) if e.status in statuses
-            )
+        return (e.entry.head.agent_id for e in self.in_order(agent_ids) if e.status in statuses)
+
+    def in_order(self, agent_ids: Iterable[str], first: int = FIRST_BATCH) -> Iterator[ListedAgent]:
+        """:meth:`listed` for sorted ids, in their order. Reads the ``first`` ones at once."""
+        for batch in in_batches(agent_ids, first):
+            yield from sorted(self.listed(batch), key=lambda each: each.entry.head.agent_id)
 
     def listed(self, agent_ids: Iterable[str] | None = None) -> Iterator[ListedAgent]:
         """Those of ``agent_ids`` (None: all) that exist, partition by partition."""
         for partition, keys in self._recovery.by_partition(agent_ids):
+            is_imported = self.finder.is_imported(partition)
             found = list(agent_lives(self._recovery, partition, keys))
-            routes = self._routes([entry.head for entry, life in found if not life.outcome])
+            if is_imported:
+                routes, recorded = (
+                    self._routes([e.head for e, life in found if not life.outcome]),
+                    {},
+                )
+            else:
+                heads = [entry.head for entry, _ in found]
+                routes = self._recorded(heads, self._directory.route)
+                recorded = self._recorded(heads, self._directory.labels)
             for entry, life in found:
                 if life.sleep is not None or routes.get(entry.head.agent_id) is None:
                     name = entry.head.agent_id
@@ -102,14 +116,19 @@ class StatusReader:
                 owner = owners.get(head.incarnation)
                 status = life_status(head, proved.get(name, life), routes.get(name), owner)
                 is_gone = head.owned and owner is None
-                rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name)))
+                labels = recorded.get(name) or life.labels
+                rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))
             yield from rows
 
     def _routes(self, heads: list[Head]) -> dict[str, Route | None]:
+        return self._recorded(heads, self._directory.route)
+
+    def _recorded(self, heads: list[Head], read: Callable[[str, float], T]) -> dict[str, T]:
+        """Reads each partition of ``routes`` once at most."""
         if not heads or not self._directory._has_topic():
             return {}
-        began_s, route = suspended_clock(), self._directory.route
-        return {h.agent_id: route(h.agent_id, suspended_clock() - began_s) for h in heads}
+        began_s = suspended_clock()
+        return {h.agent_id: read(h.agent_id, suspended_clock() - began_s) for h in heads}
 
     def _live(self, partition: int) -> dict[bytes, NodeProcess]:
         """The live processes with heartbeats in a partition, by incarnation."""

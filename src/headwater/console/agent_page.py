@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
+from headwater.client.status import StatusReader
 from headwater.config.convert import as_choice
-from headwater.console.catalog import AgentFacts
 from headwater.console.chat import chat_of
 from headwater.console.cluster import ClusterWatch
 from headwater.console.markup import PageAddress, PageData
 from headwater.console.reads import PageReads
 from headwater.console.values import branches, descend, preview
-from headwater.errors import ConfigError, HeadwaterError
+from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
 from headwater.fleet.components import agent_component, effects_component
 from headwater.fleet.effects import STARTED, effect_status
-from headwater.fleet.status import life_of
 from headwater.log.fold import Head
 from headwater.log.records import check_agent_id
 from headwater.recovery import Recovered
@@ -43,10 +43,9 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
     tabs = AgentTabs(cluster.reads, here, head)
     components = agent_component(head.agent_id), effects_component(head.agent_id)
     moment, tab = here.get("at"), as_choice(here.get("tab", "conversation"), "tab", TABS)
-    facts = AgentFacts(cluster.tables, cluster.partitions)
     page: PageData = {
         "head": head,
-        "facts": facts,
+        "report": cluster.statuses.report(head),
         "open": [i for i in cluster.tables.incidents() if i.component in components and i.open],
         "alerts": cluster.tables.alerts(),
         "unescalated": [a for a in cluster.tables.unescalated() if a.component in components],
@@ -64,21 +63,23 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
         page["content"] = page["content"] or TABS[tab](tabs)
     except HeadwaterError as error:
         page["error"] = error
-    return page | {"tab": tab} | _statuses(facts, head, page, is_past=bool(moment))
+    return page | {"tab": tab} | _statuses(cluster.statuses, head.agent_id, page)
 
 
-def _statuses(facts: AgentFacts, head: Head, page: PageData, *, is_past: bool) -> PageData:
+def _statuses(reader: StatusReader, agent_id: str, page: PageData) -> PageData:
     """Those of the agent and its newest children now, whichever version the page shows."""
-    children = facts.heads(name for name, _ in page.get("children", ())[-_CHILDREN:])
-    is_present = page["document"] is not None and not is_past
+    if (listed := next(reader.listed([agent_id]), None)) is None:
+        raise AgentNotFound(f"agent {agent_id!r} was deleted")
+    children = {}
+    with suppress(HeadwaterError):  # the page is worth showing without them
+        for each in reader.listed(name for name, _ in page.get("children", ())[-_CHILDREN:]):
+            children[each.entry.head.agent_id] = each.status
     return {
-        "mode": facts.status(head, life_of(page["document"]))
-        if is_present
-        else facts.statuses([head])[0],
+        "mode": listed.status,
+        "route": listed.route,
+        "labels": listed.labels,
         "children_shown": _CHILDREN,
-        "child_statuses": {
-            h.agent_id: each for h, each in zip(children, facts.statuses(children), strict=True)
-        },
+        "child_statuses": children,
     }
 
 

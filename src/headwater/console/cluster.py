@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import operator
 import threading
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import timedelta
@@ -13,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.console.catalog import PartitionHeads
+from headwater.console.listing import REST_FACTOR, AgentListing, FollowedStatuses
 from headwater.console.plots import PLOTTED_MS
 from headwater.console.reads import PageReads
 from headwater.console.tables import FleetTables
@@ -25,6 +27,7 @@ from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.layout import read_layout
 from headwater.kafka.topics import connect_topics
+from headwater.log.lists import LifeStage
 from headwater.recovery import Recovery
 from headwater.text import error_text
 
@@ -53,8 +56,6 @@ class StillConnecting(Unavailable):
 class SerialRecovery(Recovery):
     """Reads snapshots with one consumer, where a node uses up to six for speed."""
 
-    keeps_whole_index = True  # it lists all agents
-
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
         return self._fetch(self.near, partition, offsets)
@@ -68,37 +69,48 @@ class FollowedCluster:
         stack.callback(recovery.close)
         self.tables = FleetTables()
         self.reads = PageReads(recovery)
-        self.partitions = [PartitionHeads(recovery, p) for p in range(recovery.partitions)]
-        self.listed = threading.Event()
+        self.statuses = FollowedStatuses(recovery, self.tables)
+        self.listing = AgentListing(self.statuses)
+        self.counts: Counter[LifeStage] = Counter()
+        self.uncounted = "they are still being counted"
+        """Why the counts may be out of date."""
+        self.resting_kinds: set[str] | None = None
+        """Read once: any later kind appears in the routes."""
+        self.counted = threading.Event()
         self._closed = threading.Event()
         stack.callback(self.tables.close)
         self.tables.follow(config, {name: _start(name) for name in topics})
         # In a thread of its own, so that one partition without a leader delays no incident.
-        self._lister = threading.Thread(target=self._list, name="headwater-agents", daemon=True)
-        self._lister.start()
-        stack.callback(self._lister.join)
+        self._counter = threading.Thread(target=self._count, name="headwater-agents", daemon=True)
+        self._counter.start()
+        stack.callback(self._counter.join)
         stack.callback(self._closed.set)
 
     def read(self, seconds: float) -> None:
         """Update the tables for so long."""
-        if not self._lister.is_alive():
+        if not self._counter.is_alive():
             raise Unavailable("the topics have changed; reading them again")
         self.tables.wait_for(lambda: False, seconds)
 
-    def _list(self) -> None:
-        while True:
-            for each in self.partitions:
-                if self._closed.is_set():
+    def _count(self) -> None:
+        """Until it is closed, or the log has become shorter, as after a restore."""
+        recovery, finder = self.reads.recovery, self.statuses.finder
+        ends = [0] * recovery.partitions
+        while not self._closed.is_set():
+            began_s = time.thread_time()
+            try:
+                before, ends = ends, list(map(recovery.events_end, range(recovery.partitions)))
+                if any(map(operator.lt, ends, before)):
                     return
-                try:
-                    each.refresh()
-                    each.problem = ""
-                except TopicMismatch:
-                    return
-                except HeadwaterError as error:
-                    each.problem = str(error)
-            self.listed.set()
-            self._closed.wait(_ROUND_S)
+                self.counts, self.uncounted = finder.counts(), ""
+                if self.resting_kinds is None:
+                    self.resting_kinds = finder.resting_kinds()
+            except TopicMismatch:
+                return
+            except HeadwaterError as error:
+                self.uncounted = str(error)
+            self.counted.set()
+            self._closed.wait(max(_ROUND_S, REST_FACTOR * (time.thread_time() - began_s)))
 
 
 def _start(topic: str) -> FeedStart:
@@ -186,7 +198,7 @@ class ClusterWatch:
             raise EmptyCluster(f"{config.bootstrap_servers} has no data in topics {config.prefix}*")
         missing = [name for name in _TOPICS if config.topic(name) not in existing]
         cluster = FollowedCluster(config, [t for t in _TOPICS if t not in missing], stack)
-        cluster.listed.wait(_AGAIN_S)
+        cluster.counted.wait(_AGAIN_S)
         while self._is_wanted():
             asked_at = wall_ms()
             try:

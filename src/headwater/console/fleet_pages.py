@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from headwater.console.catalog import ORDERS, AgentFacts, search
-from headwater.console.cluster import ClusterWatch, FollowedCluster
+from headwater.console.cluster import ClusterWatch
+from headwater.console.listing import ORDERS, AgentQuery
 from headwater.console.markup import PageAddress, PageData
 from headwater.console.plots import plots_of
 from headwater.console.reads import NEXT_STEP
@@ -15,6 +15,7 @@ from headwater.fleet.metrics import FLEET
 from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole, Severity
 from headwater.fleet.status import LifeStatus
+from headwater.log.lists import LifeStage
 
 _TIMELINE_ROWS = 200
 
@@ -28,8 +29,9 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
     live, rank = live_by_role(processes), list(Severity).index
     nodes = [each for each in processes if each.role is ProcessRole.NODE]
     return {
-        "agents": sum(len(each.existing) for each in cluster.partitions),
-        "unlisted": _unlisted(cluster),
+        "agents": cluster.counts.total(),
+        "asleep": cluster.counts[LifeStage.ASLEEP],
+        "unlisted": cluster.uncounted,
         "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
         "past": [each for each in found[:100] if not each.open][:3],
         "alerts": tables.alerts(),
@@ -47,27 +49,22 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
     }
 
 
-def _unlisted(cluster: FollowedCluster) -> str:
-    return next((each.problem for each in cluster.partitions if each.problem), "")
-
-
 def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
     """A page of the agents that match the filters."""
-    cluster = watch.cluster()
-    facts = AgentFacts(cluster.tables, cluster.partitions, is_offline=watch.problem is not None)
-    unlisted = _unlisted(cluster)
-    found = search(cluster.partitions, facts, here.query)
-    paging = here.paging(len(found))
+    cluster, query = watch.cluster(), AgentQuery.of(here)
+    found = cluster.listing.find(query, watch.problem)
+    paging = here.paging(len(found.agents))
+    is_all = not (found.last or query.after)
+    total = None if query.has_filter or cluster.uncounted else cluster.counts.total()
     owners = {each.node_id for each in cluster.tables.processes() if each.role not in SERVICES}
     return {
-        "heads": paging.of(found),
-        "statuses": facts.statuses(paging.of(found)),
+        "found": found,
         "paging": paging,
-        "facts": facts,
-        "unlisted": unlisted,
+        "is_all": is_all,
+        "total": paging.total if is_all else total,
         "choices": {
             "status": list(LifeStatus),
-            "kind": cluster.tables.kinds(),
+            "kind": sorted({*cluster.tables.kinds(), *(cluster.resting_kinds or ())}),
             "owner": sorted(owners),
         },
         "orders": ORDERS,

@@ -31,6 +31,8 @@ _TONES = {
 }
 _TONE_OF = {word: tone for tone, words in _TONES.items() for word in words.split()}
 
+PAGE_ROWS = 50
+
 PageData = dict[str, Any]
 
 
@@ -63,7 +65,7 @@ class PageAddress:
         """The URL with other parameters; None removes one."""
         return link(self.path, **{**self.query, **query})
 
-    def paging(self, total: int, each: int = 50, *, from_end: bool = False) -> Paging:
+    def paging(self, total: int, each: int = PAGE_ROWS, *, from_end: bool = False) -> Paging:
         """The requested page of a list, or the nearest one that exists."""
         last = max(1, -(-total // each))
         number = min(max(1, as_count(self.get("page", "1"), "page")), last)

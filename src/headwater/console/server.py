@@ -105,7 +105,11 @@ class ConsoleSite:
             return await asyncio.to_thread(self._probe, path)
         section, _, name = path[1:].partition("/")
         return await asyncio.get_running_loop().run_in_executor(
-            self._readers if name else None, self._page, here, section, unquote(name)
+            self._readers if name or section == "agents" else None,
+            self._page,
+            here,
+            section,
+            unquote(name),
         )
 
     def _is_signed_in(self, request: web.BaseRequest) -> bool:

@@ -18,14 +18,14 @@ _ITEMS_KEPT = 50
 
 
 class FleetTables(TopicTables):
-    """Processes, routes, labels, incidents and metrics. One thread writes, any may read.
+    """Processes, routes, incidents and metrics. One thread writes, any may read.
 
     ``as_of`` is when Kafka last answered, in ms since 1970: its outage is not the nodes' silence.
     """
 
     def __init__(self) -> None:
         on = dict.fromkeys(INCIDENT_TOPICS, self._take_incident)
-        super().__init__(on | {"routes": self._take_route}, with_labels=True)
+        super().__init__(on | {"routes": self._take_route})
         self.as_of = wall_ms()
         self.routed: Counter[str] = Counter()
         """How many agents should run on each node."""
@@ -75,7 +75,7 @@ class FleetTables(TopicTables):
         return [*views, *map(ProcessView, sorted(silent))]
 
     def kinds(self) -> list[str]:
-        """The kinds of hosted agents."""
+        """The kinds that routes have had."""
         with self.lock:
             return sorted(filter(None, self._kinds))
 

@@ -129,7 +129,8 @@ class Scenario:
 
         def started() -> bool:
             nonlocal asked_s
-            missing = [agent for agent in places if self._observer.routes.get(agent) is None]
+            routes, done = self._observer.routes, self.timeline.done
+            missing = [agent for agent in places if not (routes.get(agent) or done[agent])]
             if missing and time.monotonic() > asked_s + _START_AGAIN_S:  # a fenced node refuses
                 asked_s = time.monotonic()
                 start = CommandKind.START
@@ -234,11 +235,12 @@ class Scenario:
         """Wait until all agents are done, and a while for recoveries that are under way."""
         routes, timeline = self._observer.routes, self.timeline
 
-        def finished() -> bool:
-            found = map(routes.get, timeline.planned)
-            return all(route is not None and route.status is RouteStatus.DONE for route in found)
+        def has_finished(agent: str) -> bool:
+            if (route := routes.get(agent)) is None:  # that of a finished agent is not kept
+                return timeline.done[agent] == timeline.planned[agent]
+            return route.status is RouteStatus.DONE
 
-        self.wait_for(finished, "the agents to finish")
+        self.wait_for(lambda: all(map(has_finished, timeline.planned)), "the agents to finish")
         timeline.read_steps()
         self._narrator.say("nodes -> events", "all agents have finished")
         until_s = time.monotonic() + _OTHER_RECOVERIES_S

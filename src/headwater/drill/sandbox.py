@@ -18,6 +18,7 @@ from typing import Self
 import msgspec
 
 from headwater.client import Client
+from headwater.client.selecting import Selection
 from headwater.clock import wall_ms
 from headwater.drill.observer import FleetObserver
 from headwater.drill.shadow_agent import (
@@ -25,6 +26,7 @@ from headwater.drill.shadow_agent import (
     DISK,
     FIELD,
     KIND,
+    SHADOW_PREFIX,
     ShadowAgent,
     is_shadow,
     shadow_id,
@@ -40,7 +42,6 @@ from headwater.local.ports import choose_nodes
 from headwater.local.process import Child, Identity
 from headwater.process.supervise import ChildProcesses
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import agent_heads
 
 log = logging.getLogger("headwater.drill")
 
@@ -278,17 +279,15 @@ def delete_shadows(client: Client, agents: Iterable[str]) -> None:
 
 def abandoned_shadows(client: Client, observer: FleetObserver) -> list[str]:
     """Shadows of drills that were killed: their nodes send no heartbeats, or they never got one."""
-    routes = [route for route in observer.routes.all() if is_shadow(route.agent_id)]
-    heads = (entry.head for entry in agent_heads(client._recovery))
-    routed = {route.agent_id for route in routes}
+    reader = client._statuses
+    shadows = list(reader.in_order(reader.finder.sorted(Selection(prefix=SHADOW_PREFIX))))
+    known = [*(each.route for each in shadows if each.route), *observer.routes.all()]
+    routes = {route.agent_id: route for route in known if is_shadow(route.agent_id)}
+    heads = (each.entry.head for each in shadows)
     old_ms = wall_ms() - _COPYING_MS
     return [
-        *(route.agent_id for route in routes if observer.node(route.node_id) is None),
-        *(
-            head.agent_id
-            for head in heads
-            if is_shadow(head.agent_id) and head.agent_id not in routed and head.updated_at < old_ms
-        ),
+        *(name for name, route in routes.items() if observer.node(route.node_id) is None),
+        *(h.agent_id for h in heads if h.agent_id not in routes and h.updated_at < old_ms),
     ]
 
 

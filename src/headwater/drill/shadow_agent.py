@@ -30,7 +30,7 @@ SPOIL = "spoil"
 FILL = "fill"
 """Request: fill the disk of the node, until :func:`free_disk`."""
 
-_PREFIX = "drill."
+SHADOW_PREFIX = "drill."
 _DRILLED, _SPOILT = "drilled", "spoilt"
 _FREE = "free-disk"
 _BLOCK = b"\0" * (1 << 18)
@@ -39,12 +39,12 @@ _POLL_S = 0.1
 
 def shadow_id(drill_id: str, agent_id: str) -> str:
     """The id of an agent's shadow in a drill."""
-    return f"{_PREFIX}{drill_id}.{agent_id}"
+    return f"{SHADOW_PREFIX}{drill_id}.{agent_id}"
 
 
 def is_shadow(agent_id: str) -> bool:
     """Whether an agent is a shadow."""
-    return agent_id.startswith(_PREFIX)
+    return agent_id.startswith(SHADOW_PREFIX)
 
 
 def request_fault(directory: Path, agent_id: str, what: str) -> None:

@@ -155,9 +155,9 @@ class AgentDirectory:
         with copy.lock:
             return copy.routes.get(agent_id)
 
-    def labels(self, agent_id: str) -> dict[str, str]:
+    def labels(self, agent_id: str, max_age_s: float = 0.0) -> dict[str, str]:
         """An agent's labels, if the topic still has them."""
-        copy = self._read(partition_for(_TOPIC, LABELS + agent_id))
+        copy = self._read(partition_for(_TOPIC, LABELS + agent_id), max_age_s)
         with copy.lock:
             return dict(copy.routes.labels.get(agent_id, ()))
 

@@ -8,13 +8,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from headwater.errors import AgentNotFound, HeadwaterError
 from headwater.log.inboxes import is_inbox
-from headwater.log.snapshots import IndexEntry, decode_entry
+from headwater.log.lists import EXISTING, key_in
+from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.bulk import recover_partition
 from headwater.recovery.index import IndexPartition
+from headwater.recovery.pages import PagesOutdated
 from headwater.recovery.predict import (
     TYPICAL,
     TYPICAL_BULK,
@@ -35,6 +38,7 @@ _SAMPLE = 64
 """The most agents that are recovered to measure the rates."""
 _CANDIDATES = 256
 """The agents of which those are a sample, so that it has all sizes."""
+_SAMPLED_FROM = 8192
 _BULK_BYTES = 32_000_000
 """The bytes that are recovered at once to measure the bulk rate."""
 
@@ -82,8 +86,8 @@ class Predictor:
         for entry in found:
             partition = recovery.partition_of(entry.head.agent_id)
             if partition not in tails:
-                tails[partition] = self._recovery.unread(
-                    partition, recovery.index(partition).next_offset
+                tails[partition] = recovery.unread(
+                    partition, recovery.lookup(partition, POSITION_KEY)[1]
                 )
             readings.append(Reading.of(entry.snapshots, tails[partition]))
         rates = self._known_rates(0)
@@ -140,7 +144,7 @@ class Predictor:
         partitions, left = self._recovery.partitions, _CANDIDATES
         for number in range(partitions):
             partition = (near + number) % partitions
-            index = self._recovery.index(partition)
+            index = self._recovery.index_of(partition, self._some_keys(partition, left))
             tail = self._recovery.unread(partition, index.next_offset)
             values = random.Random(partition).sample(
                 list(index.entries.values()), min(left, len(index.entries))
@@ -152,6 +156,14 @@ class Predictor:
                     left -= 1
             if left <= _CANDIDATES // 2:
                 return
+
+    def _some_keys(self, partition: int, count: int) -> list[bytes] | None:
+        """A sample of a partition's first agents; None if it has no lists."""
+        with suppress(PagesOutdated):
+            if (found := self._recovery.lists(partition)) is not None:
+                keys = list(map(key_in, found[0].rows(EXISTING, limit=_SAMPLED_FROM)))
+                return random.Random(partition).sample(keys, min(count, len(keys)))
+        return None
 
     def _reading_of(self, agent_id: str) -> Reading:
         partition = self._recovery.partition_of(agent_id)

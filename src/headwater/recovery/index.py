@@ -119,9 +119,7 @@ class IndexTail:
     Each root lets it forget all but ``kept`` entries. Not thread-safe.
     """
 
-    def __init__(
-        self, pages: PageReader, skips: set[bytes], kept: float, *, is_whole: bool
-    ) -> None:
+    def __init__(self, pages: PageReader, skips: set[bytes], kept: int, *, is_whole: bool) -> None:
         self.index = IndexPartition(skips=skips)
         self.is_whole = is_whole
         self._pages = pages
@@ -176,7 +174,7 @@ class IndexTail:
         for values in (self.index.entries, self.index.lives, self.index.others):
             if len(values) > self._kept:
                 self.is_whole = False
-                for key in list(islice(values, len(values) - int(self._kept))):
+                for key in list(islice(values, len(values) - self._kept)):
                     del values[key]
 
     def begin_lookup(self, keys: Collection[bytes], *, lives: bool) -> PendingLookup:
@@ -338,21 +336,15 @@ def _has_no_skips(position: bytes | None) -> bool:
 
 class IndexFollower:
     """Follows all index partitions, and keeps their recent entries, about 600 bytes each: all of
-    them with ``keeps_all``, or where there are no pages. After an error it reads them anew.
+    them where there are no pages. After an error it reads them anew.
     """
 
     def __init__(
-        self,
-        config: Config,
-        partitions: int,
-        skips: set[bytes],
-        points: ReaderPool,
-        *,
-        keeps_all: bool = False,
+        self, config: Config, partitions: int, skips: set[bytes], points: ReaderPool
     ) -> None:
         self._config = config
         self._count, self._skips, self._points = partitions, skips, points
-        self._kept = math.inf if keeps_all else FOLLOWED_ENTRIES
+        self._kept = FOLLOWED_ENTRIES
         self._partitions: list[IndexTail] = []
         self._progress = 0
         self._lock = threading.Lock()

@@ -36,9 +36,6 @@ OnProgress = Callable[[int, int], None]
 class LogReader:
     """The follower and the pools of readers for the topics of one cluster. Thread-safe."""
 
-    keeps_whole_index = False
-    """Whether following the index means keeping all of it in memory."""
-
     def __init__(self, config: Config, partitions: int, follow_index: bool = False) -> None:
         self.config = config
         self.partitions = partitions
@@ -62,9 +59,7 @@ class LogReader:
         ]
         self._index: IndexFollower | None = None
         if follow_index:
-            self._index = IndexFollower(
-                config, partitions, self.skips, self.points, keeps_all=self.keeps_whole_index
-            )
+            self._index = IndexFollower(config, partitions, self.skips, self.points)
 
     def close(self) -> None:
         """Stop following the index and close the readers."""

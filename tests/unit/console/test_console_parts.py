@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from headwater import ConfigError
 from headwater.cli.console import add_console
 from headwater.console import access
-from headwater.console.catalog import AgentFacts
 from headwater.console.chat import chat_of
 from headwater.console.markup import command_line
 from headwater.console.plots import plots_of
@@ -21,6 +20,7 @@ from headwater.console.values import branches, descend, differing, preview
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import ReceivedHeartbeat
 from headwater.fleet.records import AgentReport, Heartbeat, Metric, ProcessRole, Route
+from headwater.fleet.status import life_status
 from headwater.log.lives import NO_LIFE
 from headwater.state.types import Types
 from tests.support.runs import find_runs, read_runs
@@ -232,7 +232,8 @@ def test_an_agent_is_failing_also_while_its_step_is_retried(restarts, status):
     report = AgentReport(agent_id="a", kind="Chat", restarts=restarts)
     tables = tables_with([Route(agent_id="a", kind="Chat", node_id="n")], agents=[report])
     head = SimpleNamespace(agent_id="a", owned=True, incarnation=b"1")
-    assert AgentFacts(tables, []).status(head, NO_LIFE) == status
+    (view,) = tables.processes()
+    assert life_status(head, NO_LIFE, tables.routes.get("a"), view.process) == status
 
 
 def test_steps_that_time_out_are_plotted_as_errors():

@@ -1,0 +1,167 @@
+"""The list of agents: a bounded part of those that the index's lists select, for each page."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import NamedTuple, Self
+
+from headwater.client.selecting import Selection
+from headwater.client.status import ListedAgent, StatusReader
+from headwater.config.convert import as_count
+from headwater.console.markup import PAGE_ROWS, PageAddress
+from headwater.console.tables import FleetTables
+from headwater.errors import HeadwaterError
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import AgentReport, Route
+from headwater.fleet.status import LifeStatus, as_statuses, stages_of
+from headwater.log.fold import Head
+from headwater.log.lists import LifeStage
+from headwater.recovery import Recovery
+
+ORDERS = {"updated": "updated_at", "id": "agent_id", "version": "version"}
+EXAMINED = 1000
+"""The most agents that are read for one page."""
+REST_FACTOR = 10
+"""A read is repeated only after so many times the CPU time that it took."""
+
+_KEPT_QUERIES = 16
+
+
+class FollowedStatuses(StatusReader):
+    """Takes routes and heartbeats from the console's tables, so that they are read only once."""
+
+    def __init__(self, recovery: Recovery, tables: FleetTables) -> None:
+        super().__init__(recovery)
+        self._tables = tables
+
+    def report(self, head: Head) -> AgentReport | None:
+        """What an agent's live owner reports."""
+        process = self._live(0).get(head.incarnation) if head.owned else None
+        return process.agents.get(head.agent_id) if process else None
+
+    def _routes(self, heads: list[Head]) -> dict[str, Route | None]:
+        return {head.agent_id: self._tables.routes.get(head.agent_id) for head in heads}
+
+    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
+        views = self._tables.processes()
+        return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentQuery:
+    """The parameters of the list. ``wanted`` is the number of rows up to the end of its page."""
+
+    text: str
+    prefix: str
+    label: str
+    kind: str
+    owner: str
+    statuses: frozenset[LifeStatus]
+    order: str
+    after: str
+    wanted: int
+
+    @classmethod
+    def of(cls, here: PageAddress) -> Self:
+        """Raises :class:`ConfigError`."""
+        return cls(
+            text=here.get("q").strip().casefold(),
+            prefix=here.get("prefix"),
+            label=here.get("label").strip(),
+            kind=here.get("kind"),
+            owner=here.get("owner"),
+            statuses=as_statuses(here.get("status") or ()),
+            order=here.get("sort") if here.get("sort") in ORDERS else "",
+            after=here.get("after"),
+            wanted=max(1, as_count(here.get("page", "1"), "page")) * PAGE_ROWS,
+        )
+
+    @property
+    def has_filter(self) -> bool:
+        """Whether it may leave agents out."""
+        return any((self.text, self.prefix, self.label, self.kind, self.owner, self.statuses))
+
+    def selection(self) -> Selection:
+        """What the lists have in the order of ids: not a label with any value."""
+        name, equals, value = self.label.partition("=")
+        return Selection(
+            prefix=self.prefix,
+            labels={name: value} if equals else {},
+            kinds=[self.kind] if self.kind else (),
+            stages=stages_of(self.statuses),
+        )
+
+    def matches(self, agent: ListedAgent) -> bool:
+        """Whether an agent of the selection passes the other filters."""
+        head = agent.entry.head
+        return (
+            self.text in f"{head.agent_id}\0{head.session_id}".casefold()
+            and (not self.label or self.label.partition("=")[0] in agent.labels)
+            and (not self.owner or (head.owned and head.node_id == self.owner))
+            and (not self.statuses or agent.status in self.statuses)
+        )
+
+
+class FoundAgents(NamedTuple):
+    """The matches among so many ``examined`` agents, sorted by ``order``. ``last`` is the id after
+    which more remain to be examined, if any do.
+    """
+
+    agents: list[ListedAgent]
+    order: str
+    examined: int
+    last: str
+
+
+class AgentListing:
+    """Answers queries, and keeps the last answers for pages that poll. Thread-safe."""
+
+    def __init__(self, reader: StatusReader) -> None:
+        self._reader = reader
+        self._known: OrderedDict[AgentQuery, tuple[FoundAgents, float]] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def find(self, query: AgentQuery, outage: HeadwaterError | None) -> FoundAgents:
+        """During an ``outage`` it returns the last answer, or raises that error."""
+        found, until_s = self._known.get(query, (None, 0.0))
+        if found is not None and (outage or time.monotonic() < until_s):
+            return found
+        if outage is not None:
+            raise outage.with_traceback(None)
+        began_s = time.thread_time()
+        found = self._search(query)
+        until_s = time.monotonic() + REST_FACTOR * (time.thread_time() - began_s)
+        with self._lock:
+            self._known[query] = found, until_s
+            self._known.move_to_end(query)
+            if len(self._known) > _KEPT_QUERIES:
+                self._known.popitem(last=False)
+        return found
+
+    def _search(self, query: AgentQuery) -> FoundAgents:
+        ids = self._candidates(query)
+        is_all = len(ids) <= EXAMINED and not query.after
+        order = query.order or ("updated" if is_all else "id")
+        wanted = min(query.wanted, EXAMINED) if order == "id" and not is_all else EXAMINED
+        matches = filter(query.matches, self._reader.in_order(ids[:EXAMINED], wanted))
+        found = list(islice(matches, wanted))
+        examined = min(len(ids), EXAMINED)
+        if len(found) == wanted:
+            examined = ids.index(found[-1].entry.head.agent_id) + 1
+        found.sort(key=lambda each: getattr(each.entry.head, ORDERS[order]), reverse=order != "id")
+        return FoundAgents(found, order, examined, ids[examined - 1] if examined < len(ids) else "")
+
+    def _candidates(self, query: AgentQuery) -> list[str]:
+        """One more than are examined, if there are more."""
+
+        def first(selection: Selection) -> list[str]:
+            return list(islice(self._reader.finder.sorted(selection, query.after), EXAMINED + 1))
+
+        ids = first(selection := query.selection())
+        if query.owner and not selection.stages and (len(ids) > EXAMINED or query.after):
+            return first(replace(selection, stages=(LifeStage.ROUTED, LifeStage.OWNED)))
+        return ids
