@@ -14,14 +14,15 @@ from headwater.cli.metrics import _stored_states
 from headwater.client import status
 from headwater.console import listing
 from headwater.drill import sandbox
-from headwater.fleet.deriving import labels_record
-from headwater.fleet.records import ProcessRole
+from headwater.fleet.deriving import labels_record, route_without_node
+from headwater.fleet.records import ProcessRole, RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.log.lists import LifeStage
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
+from headwater.recovery import bulk
 from headwater.recovery.log_reader import LogReader
-from streams.snapshots import paging, retiring
+from streams.snapshots import paging, reconciler, retiring
 from tests.support.clusters import fresh_config
 from tests.support.console import fetch, serving
 from tests.support.living import Echo, Search, node_in_process
@@ -36,6 +37,11 @@ PLAIN = [f"a-{number:02}" for number in range(60)]
 ALL = [*PLAIN, "drill.1.a", "found", "held", "sleeper"]
 
 
+def forbidden(reader, partition, config, read=LogReader.index):
+    assert reader.config.prefix != config.prefix, "it reads a whole partition of the index"
+    return read(reader, partition)
+
+
 @pytest.fixture(scope="module")
 def fleet(headwater_kafka):
     """`routes` has nothing of the agents that have finished or sleep, and reading a whole partition
@@ -46,6 +52,11 @@ def fleet(headwater_kafka):
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(paging, "TAIL", 20)
         patch.setattr(retiring, "MOST_KEPT", 0)
+        patch.setattr(retiring, "_LOOK_S", 0)
+        patch.setattr(reconciler, "GRACE_S", 0.2)
+        patch.setattr(reconciler, "_ROUTES_S", 0.2)
+        patch.setattr(sleeping, "_NO_WAKER_S", 0.1)
+        patch.setattr(sleeping, "_LOOK_S", 0.2)
         patch.setattr(sleeping, "_SHORTEST_S", 0.1)
         patch.setattr(listing, "EXAMINED", 55)
         patch.setattr(listing, "REST_FACTOR", 0)
@@ -66,7 +77,7 @@ def fleet(headwater_kafka):
             return is_counted and hw._directory.recorded() == ({}, {})
 
         eventually(is_settled, 60, "the routes are retired", step_s=0.1)
-        patch.setattr(LogReader, "index", None)
+        patch.setattr(LogReader, "index", lambda self, p: forbidden(self, p, config))
         url = stack.enter_context(serving(config))
         eventually(lambda: '"agent-count">64<' in fetch(url).text, 60, "counted", step_s=0.1)
         yield SimpleNamespace(config=config, hw=hw, url=url)
@@ -137,7 +148,9 @@ def test_agents_without_a_route_show_their_kind_labels_node_and_status(fleet):
 
 
 def run(fleet, *words, **variables):
-    return CliRunner().invoke(cli, words, env=environment(fleet.config) | variables)
+    return CliRunner().invoke(
+        cli, words, env=environment(fleet.config) | variables, prog_name="headwater"
+    )
 
 
 def test_the_command_line_lists_pages_and_counts(fleet):
@@ -164,11 +177,13 @@ def test_a_drill_finds_abandoned_shadows_by_their_prefix(fleet, read, monkeypatc
     assert read == [b"drill.1.a"]
 
 
-def test_labels_that_only_routes_has_are_listed(headwater_kafka):
-    """As those of format 3, until a compactor has imported them."""
+def test_what_only_routes_has_is_listed(headwater_kafka):
+    """As after format 3, until a compactor has imported it. The agent was restored when done."""
     with headwater.connect(fresh_config(headwater_kafka, partitions=1)) as hw:
-        with hw.agent("old", claim=None) as agent:
-            append(agent, "hello")
-        hw._directory.derive({LABELS + "old": labels_record("old", {"user": "u1"})})
-        (row,) = command(hw.config, "agents", "--label=user=u1")
-    assert row["labels"] == {"user": "u1"}
+        hw.start("old", kind=Search)
+        done = route_without_node("old", "Search", RouteStatus.DONE, 9, "")
+        hw._directory.derive({"old": done, LABELS + "old": labels_record("old", {"user": "u1"})})
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(bulk, "after_record", lambda life, *_: life)
+            (row,) = command(hw.config, "agents", "--label=user=u1", "--status=stopped")
+    assert (row["agent_id"], row["labels"]) == ("old", {"user": "u1"})

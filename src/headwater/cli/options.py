@@ -104,7 +104,7 @@ def complete_agent_ids(ctx: click.Context, _: click.Parameter, incomplete: str) 
             ids = partial(AgentFinder.of(recovery).sorted, Selection(prefix=incomplete))
             found = list(islice(ids(), _COMPLETED))
             # The shell inserts what all candidates begin with, which must hold for the others, too.
-            while len(found) >= _COMPLETED and (common := commonprefix(found)) != incomplete:
+            while len(found) >= _COMPLETED and (common := commonprefix(found)) != incomplete:  # noqa: RUF071
                 if (other := next(ids(max(common + "\U0010ffff", found[-1])), None)) is None:
                     break
                 found.append(other)

@@ -164,7 +164,7 @@ class AgentFinder:
         keys = (
             head.agent_id.encode()
             for head, life in self._all_lives(partition, recorded if needs_routes else None)
-            if selection.matches(head, life) or _may_have_finished(selection, head, life)
+            if selection.matches(head, life) or _may_match(selection, head, life)
         )
         yield from sorted(key for key in keys if key >= start)
 
@@ -225,9 +225,10 @@ def in_batches(items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]
         size = min(2 * size, _LARGEST_BATCH)
 
 
-def _may_have_finished(selection: Selection, head: Head, life: LifeEntry) -> bool:
-    """An entry that is not complete may lack the outcome."""
-    is_asked = life.kind and not life.outcome and _FINISHED.intersection(selection.stages)
+def _may_match(selection: Selection, head: Head, life: LifeEntry) -> bool:
+    """An entry that is not complete may lack the outcome, or the restore that took it back."""
+    stages = {*_FINISHED, LifeStage.ROUTED} if life.is_finished else _FINISHED
+    is_asked = life.kind and not life.outcome and stages.intersection(selection.stages)
     return bool(is_asked) and Selection(labels=selection.labels, kinds=selection.kinds).matches(
         head, life
     )
