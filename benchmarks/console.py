@@ -21,6 +21,8 @@ from benchmarks.report import Report, Target, say
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.console.access import listen
+from headwater.fleet.deriving import status_note
+from headwater.fleet.directory import NoteWriter
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Metric, Route
 from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
@@ -105,7 +107,7 @@ def _measure(console: MeasuredConsole, agents: int, report: Report) -> None:
     began = time.monotonic()
     while f'"agent-count">{agents:,}<' not in console.get("/"):
         if time.monotonic() - began > 120:
-            raise RuntimeError("the console does not list all agents")
+            raise RuntimeError("the console does not count all agents")
         time.sleep(0.2)
     report.add(first_list_s=time.monotonic() - began)
     for number in range(ROUNDS):
@@ -135,10 +137,11 @@ def _events(chains: list[Chain]) -> Iterator[Event]:
 def _write_fleet(config: Config, chains: list[Chain]) -> None:
     rng, now = random.Random(1), wall_ms()
     with closing(Sender(config, linger_ms=20)) as sender:
-        sent = []
+        sent, notes = [], NoteWriter(DEFAULT_PARTITIONS, config.node_id)
         for number, chain in enumerate(chains):
-            route = Route(agent_id=chain.key.decode(), kind="Chat", node_id=f"n{number % NODES}")
-            sent.append(sender.send("routes", route.agent_id, route))
+            name, node_id = chain.key.decode(), f"n{number % NODES}"
+            route = Route(agent_id=name, kind="Chat", node_id=node_id, epoch=1, updated_at=now)
+            sent += notes.send(sender, name, status_note(route)), sender.send("routes", name, route)
         for start in range(now - 840_000, now + 60_000, 5000):
             for component in ("fleet", "kind:Chat", *(f"node:n{n}" for n in range(NODES))):
                 for name in ("states", "changes", "steps", "step_ms"):
