@@ -270,7 +270,7 @@ def _common(terms: list[_Term], start: bytes) -> Iterator[bytes]:
     """The ids that all terms have. Passes over those that one of them lacks."""
     count = FIRST_BATCH
     while all(batches := [term(start, count) for term in terms]):
-        yield from sorted(set(batches[0]).intersection(*batches[1:]))
+        yield from (found := sorted(set(batches[0]).intersection(*batches[1:])))
         if not (ends := [batch[-1] for batch in batches if len(batch) == count]):
             return
         start = min(ends) + b"\0"
@@ -279,4 +279,4 @@ def _common(terms: list[_Term], start: bytes) -> Iterator[bytes]:
                 start = batch[at]
             elif len(batch) < count:
                 return
-        count = min(2 * count, _LARGEST_BATCH) if len(terms) == 1 else count
+        count = min(2 * count, _LARGEST_BATCH) if found else count

@@ -68,9 +68,8 @@ class TopicTables:
         on: Mapping[str, Callable[[TableUpdate], None]] | None = None,
         *,
         keep_records: bool = True,
-        with_labels: bool = False,
     ) -> None:
-        self.routes = RouteTable(with_labels=with_labels, finished=FINISHED_KEPT)
+        self.routes = RouteTable(finished=FINISHED_KEPT)
         self.nodes = NodeTable()
         self.metric_windows = MetricTable()
         self.failures: dict[str, FailureEvent] = {}

@@ -25,7 +25,7 @@ from headwater.node import SHUTDOWN_S
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import LoopThreads, TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue
-from headwater.node.commands import MOST_AGENTS, CommandExecutor
+from headwater.node.commands import CommandExecutor
 from headwater.node.fencing import LeaseGuard, remove_erased
 from headwater.node.fleet import FleetFollower
 from headwater.node.handover import Handover
@@ -135,9 +135,6 @@ class Node:
         )
         self.host.replicas = self.replicas.take
         self.host.on_lost = self.orphans.claim_lost
-        self.fleet.on_outdated = self.host.publish_route
-        self.fleet.on_derived = self.host.follow_route
-        self.fleet.on_late = self.host.check_route
         self.host.lease_holds = self.guard.holds
         self.host.strained = lambda: self.lease.strained
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
@@ -145,8 +142,7 @@ class Node:
         executor = self._executor()
         self.commands = CommandQueue(config.node_id, self.outbox, executor)
         self._starts = PendingStarts(self.host, self.fleet, executor.room)
-        places = settings.max_agents or MOST_AGENTS
-        self._sleepers = Sleepers(self.host, executor.room, places, settings.sleep_after_s)
+        self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
         ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
@@ -157,6 +153,12 @@ class Node:
         )
         self.reporter = HeartbeatReporter(self.host, predecessor_killed_by())
         self._loops = LoopThreads(self._thread_failed)
+
+    def _follow_routes(self, stop: threading.Event) -> None:
+        self.fleet.on_outdated = self.host.publish_route
+        self.fleet.on_derived = self.host.follow_route
+        self.fleet.on_late = self.host.check_route
+        self.fleet.follow_routes(stop)
 
     def _executor(self) -> CommandExecutor:
         return CommandExecutor(
@@ -176,7 +178,7 @@ class Node:
         """Start the threads and the heartbeats, and claim the agents of the previous process."""
         loops = self._loops
         loops.start("heartbeats", self.fleet.follow_heartbeats)
-        loops.start("routes", self.fleet.follow_routes)
+        loops.start("routes", self._follow_routes)
         loops.start("health", self.health.run)
         self.reporter.address = self.outbox.address = self.health.await_address()
         self.reporter.peers = self.health.peers

@@ -15,6 +15,7 @@ from headwater.fleet.records import AgentMode, NodeMode, ProcessRole
 from headwater.log.lives import WAKE_AHEAD_MS
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
+from headwater.node.commands import MOST_AGENTS
 from headwater.node.host import AgentHost
 
 log = logging.getLogger("headwater.node")
@@ -31,16 +32,14 @@ _LONGEST_S = 120.0
 
 
 class Sleepers:
-    """``room`` returns how many more agents the node accepts, of ``places``. Agents sleep after
-    ``after_s`` of waiting; never, if that is None. The compactor wakes them.
+    """``room`` returns how many more agents the node accepts. Agents sleep after ``after_s`` of
+    waiting; never, if that is None. The compactor wakes them.
     """
 
-    def __init__(
-        self, host: AgentHost, room: Callable[[], int], places: int, after_s: float | None
-    ) -> None:
+    def __init__(self, host: AgentHost, room: Callable[[], int], after_s: float | None) -> None:
         self._host = host
         self._room = room
-        self._spare = math.ceil(places * _SPARE_SHARE)
+        self._spare = math.ceil((host.max_agents or MOST_AGENTS) * _SPARE_SHARE)
         self._after_s = after_s
         self._tasks = TaskPool(16)
 
