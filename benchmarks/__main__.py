@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -17,8 +18,15 @@ BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph"),
-    "messages",
+    *("messages", "year"),
 )
+
+
+def _two_sizes(text: str) -> tuple[int, int]:
+    smaller, larger = map(int, text.split(","))
+    if not 100 <= smaller < larger:
+        raise ValueError("the first size must be at least 100, and below the second")
+    return smaller, larger
 
 
 @click.command(help="Measure Headwater beside its peers.")
@@ -30,14 +38,26 @@ BENCHES = (
     type=click.Path(file_okay=False, path_type=Path),
     help="Folder for a cProfile file of each side; the figures of such a run mean nothing.",
 )
-def main(name: str, quick: bool, as_json: bool, profile: Path | None) -> None:
+@click.option("--sizes", type=_two_sizes, metavar="A,B", help="year: finished conversations.")
+@click.option("--sleeping", type=click.IntRange(100), help="year: sleeping agents.")
+@click.option("--window", type=click.FloatRange(4), help="year: seconds of idle time to measure.")
+@click.option(
+    "--without",
+    type=click.Choice(["finished", "retention", "backup", "sleeping", "dbos"]),
+    multiple=True,
+    help="year: leave a part out. Retention and backup are parts of finished.",
+)
+def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure."""
+    given = {option: value for option, value in options.items() if value}
+    if given and name != "year":
+        raise click.UsageError(f"only year has --{next(iter(given))}")
     # Brokers and compactors end with their blocks, so blocks have to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if profile:
         profile.mkdir(parents=True, exist_ok=True)
         os.environ[PROFILE_ENV] = str(profile.resolve())
-    report = importlib.import_module(f"benchmarks.{name}").run(quick=quick)
+    report = importlib.import_module(f"benchmarks.{name}").run(quick=quick, **given)
     emit(report, as_json=as_json)
 
 

@@ -44,6 +44,7 @@ class Report:
 
     ``rounds`` holds a figure's value in each round; the figure itself is their median. ``sides``
     holds each side's own figures, round by round; the names of ours begin with ``headwater``.
+    ``details`` are further fields of the JSON, and ``tables`` show them to people.
     """
 
     name: str
@@ -54,6 +55,8 @@ class Report:
     sides: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
     setup: dict[str, Any] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    details: dict[str, Any] = field(default_factory=dict)
+    tables: list[Table] = field(default_factory=list)
     peer_versions: dict[str, str] = field(default_factory=dict)
     load_before: tuple[float, float, float] = field(default_factory=os.getloadavg)
 
@@ -86,6 +89,7 @@ class Report:
             "quick": self.quick,
             **{name: figures.get(name) for name in self.targets},
             **figures,
+            **self.details,
             "targets": targets,
             "spread": {name: spread(values) for name, values in self.rounds.items()},
             "headwater": {k: v for k, v in sides.items() if k.startswith(_OURS)},
@@ -155,7 +159,7 @@ def print_tables(report: Report, console: Console) -> None:
         shown = [f"{values[k]:.4g}" for k in ("median", "min", "max")] if values else ["-"] * 3
         verdict = ("yes" if target["met"] else "NO") if target else ""
         table.add_row(name, *shown, target["bar"] if target else "", verdict)
-    console.print(table)
+    console.print(table, *report.tables)
     for side, results in report.sides.items():
         console.print(side, style="bold", end=": ")
         medians = _medians(results)
