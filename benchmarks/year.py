@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 
 from rich.table import Table
@@ -15,7 +16,7 @@ from tests.support.postgres import postgres
 
 SIZES, QUICK_SIZES = (300_000, 3_000_000), (10_000, 100_000)
 SLEEPING, QUICK_SLEEPING = 1_000_000, 100_000
-WINDOW_S, QUICK_WINDOW_S = 60.0, 40.0
+WINDOW_S, QUICK_WINDOW_S = 90.0, 60.0
 TARGETS = {
     "worst_ratio": Target(at_most=1.5),
     "lookup_records": Target(at_most=1100),
@@ -70,6 +71,7 @@ def run(
         targets=TARGETS,
         setup={"sizes": sizes, "sleeping": sleeping, "window_s": window, "without": list(without)},
     )
+    logging.getLogger("headwater").setLevel(logging.ERROR)  # each old snapshot gets a warning
     rows: _Rows = {}
     if "finished" not in without:
         rows |= _finished(report, sizes, window / 4, without)

@@ -72,7 +72,9 @@ def labels_of(number: int) -> dict[str, str]:
 
 
 def pass_events(config: Config) -> None:
-    """Let each partition of new ``events`` begin after offset 0, as it does after retention."""
+    """Let each partition of new ``events`` begin after offset 0, as it does after retention. A
+    compactor needs the position that `fill` writes, even without agents.
+    """
     topic = config.topic("events")
     with closing(Writer(clients.producer(config), 60)) as writer:
         for partition in PARTITIONS:
@@ -91,7 +93,8 @@ def fill(config: Config, numbers: range, *, asleep: bool) -> dict[str, float]:
         split = list(pool.map(_by_partition, chunks))
         parts = ([n for chunk in split for n in chunk[partition]] for partition in PARTITIONS)
         used = pool.map(partial(_fill_partition, config, asleep), PARTITIONS, parts)
-        return {name: total / len(numbers) for name, total in sum(used, Counter[str]()).items()}
+        totals = sum(used, Counter[str]())
+    return {name: total / len(numbers) for name, total in totals.items() if numbers}
 
 
 def _by_partition(numbers: range) -> list[list[int]]:

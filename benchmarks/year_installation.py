@@ -111,6 +111,8 @@ class Installation:
         """Add old agents, and check them. Returns figures for each agent."""
         figures = fill(self.config, range(self.size, size), asleep=asleep)
         self.size = size
+        if not size:
+            return {}
         sample = [name_of(n) for n in range(size - 1, -1, -max(size // _VERIFIED, 1))]
         with closing(Recovery(self.config, DEFAULT_PARTITIONS)) as recovery:
             found = list(verify(recovery, sample))

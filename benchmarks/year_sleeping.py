@@ -36,11 +36,9 @@ WAKES = 40
 _SETTLE_S = FIRST.total_seconds() + 5
 _PAUSE_S = 0.25
 """The compactor's interval: sends are spread over it."""
-_CHECKS = {
-    **dict.fromkeys(("node", "compact", "detect", "heal", "insights"), is_ready),
-    "retain": has_passed,
-    "backup": has_copied,
-}
+_STARTS = dict.fromkeys(("node", "compact", "detect", "heal", "insights"), is_ready)
+_BUILDS = {"retain": has_passed, "backup": has_copied}
+_CHECKS = _STARTS | _BUILDS
 
 _Processes = list[tuple[str, psutil.Process]]
 
@@ -52,11 +50,11 @@ def measure(agents: int, window_s: float) -> list[dict[str, float]]:
         fleets = [stack.enter_context(installation()) for stack in (others, others, largest)]
         say(f"{agents:,} sleeping: writing")
         sizes = zip(fleets, (0, agents // 10, agents), strict=True)
-        figures = [fleet.grow(size, asleep=True) if size else {} for fleet, size in sizes]
+        figures = [fleet.grow(size, asleep=True) for fleet, size in sizes]
         say(f"{agents:,} sleeping: services, retention's cache and the backup's copy")
-        roots = [_start(fleet) for fleet in fleets]
+        roots = [_start(fleet) for fleet in reversed(fleets)][::-1]  # the longest builds first
         for fleet, each in zip(fleets, roots, strict=True):
-            for command in _CHECKS:
+            for command in _BUILDS:
                 fleet.wait_until(command, partial(_is_steady, each, command), BUILD_S)
         say(f"{agents:,} sleeping: idle for {_SETTLE_S:g} + {window_s:g} s")
         time.sleep(_SETTLE_S)
@@ -70,7 +68,10 @@ def measure(agents: int, window_s: float) -> list[dict[str, float]]:
 
 def _start(fleet: Installation) -> _Processes:
     up, node = fleet.start("up", "up", "--console=127.0.0.1:0"), fleet.start("node", *NODE)
-    return [("broker", fleet.broker), ("up", up), ("node", node)]
+    roots = [("broker", fleet.broker), ("up", up), ("node", node)]
+    for command in _STARTS:
+        fleet.wait_until(command, partial(_is_steady, roots, command))
+    return roots
 
 
 def _family(roots: _Processes) -> _Processes:
