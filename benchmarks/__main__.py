@@ -39,7 +39,7 @@ def _two_sizes(text: str) -> tuple[int, int]:
     help="Folder for a cProfile file of each side; the figures of such a run mean nothing.",
 )
 @click.option("--sizes", type=_two_sizes, metavar="A,B", help="year: finished conversations.")
-@click.option("--sleeping", type=click.IntRange(100), help="year: sleeping agents.")
+@click.option("--sleeping", type=click.IntRange(2000), help="year: sleeping agents.")
 @click.option("--window", type=click.FloatRange(4), help="year: seconds of idle time to measure.")
 @click.option(
     "--without",

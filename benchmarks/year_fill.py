@@ -71,10 +71,8 @@ def labels_of(number: int) -> dict[str, str]:
     return {"user_id": f"user-{number // OF_A_USER:08}", "tenant": f"tenant-{number % 50:02}"}
 
 
-def pass_events(config: Config) -> None:
-    """Let each partition of new ``events`` begin after offset 0, as it does after retention. A
-    compactor needs the position that `fill` writes, even without agents.
-    """
+def _pass_events(config: Config) -> None:
+    """Let each partition of new ``events`` begin after offset 0, as it does after retention."""
     topic = config.topic("events")
     with closing(Writer(clients.producer(config), 60)) as writer:
         for partition in PARTITIONS:
@@ -87,6 +85,8 @@ def fill(config: Config, numbers: range, *, asleep: bool) -> dict[str, float]:
     """Add finished or sleeping agents, while no compactor runs. Returns, for each agent, the CPU
     time of that and the bytes of its records before compression.
     """
+    if not numbers.start:
+        _pass_events(config)
     config = config.with_(send_timeout=timedelta(minutes=10), kafka=_BATCHES)
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn"), gc.disable) as pool:
         chunks = (numbers[at : at + _CHUNK] for at in range(0, len(numbers), _CHUNK))
@@ -94,7 +94,7 @@ def fill(config: Config, numbers: range, *, asleep: bool) -> dict[str, float]:
         parts = ([n for chunk in split for n in chunk[partition]] for partition in PARTITIONS)
         used = pool.map(partial(_fill_partition, config, asleep), PARTITIONS, parts)
         totals = sum(used, Counter[str]())
-    return {name: total / len(numbers) for name, total in totals.items() if numbers}
+    return {name: total / len(numbers) for name, total in totals.items()}
 
 
 def _by_partition(numbers: range) -> list[list[int]]:

@@ -18,7 +18,7 @@ import psutil
 
 from benchmarks.child import checkout_environment, run_side
 from benchmarks.cluster import Cluster
-from benchmarks.year_fill import PARTITIONS, fill, name_of, pass_events
+from benchmarks.year_fill import PARTITIONS, fill, name_of
 from headwater.config import Config
 from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import LocalKafka
@@ -111,8 +111,6 @@ class Installation:
         """Add old agents, and check them. Returns figures for each agent."""
         figures = fill(self.config, range(self.size, size), asleep=asleep)
         self.size = size
-        if not size:
-            return {}
         sample = [name_of(n) for n in range(size - 1, -1, -max(size // _VERIFIED, 1))]
         with closing(Recovery(self.config, DEFAULT_PARTITIONS)) as recovery:
             found = list(verify(recovery, sample))
@@ -158,7 +156,7 @@ class Installation:
     def wait_until(
         self, what: str, is_done: Callable[[], object], timeout_s: float = PATIENCE_S
     ) -> None:
-        """Ask less often the longer it takes, since answers cost CPU time. An error has the logs."""
+        """Ask less often the longer it takes, since answers cost CPU time. Errors have the logs."""
         began_s = time.monotonic()
         try:
             while not is_done():
@@ -191,5 +189,4 @@ def installation() -> Iterator[Installation]:
     ):
         made = Installation(kafka, Path(scratch), children)
         connect_fleet(made.config)
-        pass_events(made.config)
         yield made

@@ -117,7 +117,7 @@ def retention_pass(params: dict[str, Any]) -> dict[str, Any]:
 
 
 def audit_round(params: dict[str, Any]) -> dict[str, Any]:
-    """The records of the index that rounds of the audit's sweep read to choose and verify agents."""
+    """The index records that rounds of the audit's sweep read to choose and verify agents."""
     from consumers.detectors.index_cursors import AGENTS_A_ROUND, IndexCursors
     from headwater.recovery import Recovery
     from headwater.recovery.verify import verify

@@ -50,7 +50,7 @@ def measure(agents: int, window_s: float) -> list[dict[str, float]]:
         fleets = [stack.enter_context(installation()) for stack in (others, others, largest)]
         say(f"{agents:,} sleeping: writing")
         sizes = zip(fleets, (0, agents // 10, agents), strict=True)
-        figures = [fleet.grow(size, asleep=True) for fleet, size in sizes]
+        figures = [fleet.grow(size, asleep=True) if size else {} for fleet, size in sizes]
         say(f"{agents:,} sleeping: services, retention's cache and the backup's copy")
         roots = [_start(fleet) for fleet in reversed(fleets)][::-1]  # the longest builds first
         for fleet, each in zip(fleets, roots, strict=True):
