@@ -441,6 +441,8 @@ class Ledger:
             return
         agent.prev = before.hash if change.kind == "CLAIM" else None
         self._agents[agent.key] = agent
+        if is_inbox(agent.key):  # each of its records may wake an agent
+            agent.refuse_next()
         patch = change.patch if change.kind in PATCHING else b""
         large = decode_large(patch, offset)
         if large is None and is_in_parts(patch):

@@ -89,7 +89,7 @@ def test_an_unreadable_entry_affects_no_other_agent(headwater_kafka: Kafka) -> N
         failed, found = sorted(hw.recover_many(), key=lambda each: each.agent_id)
         assert isinstance(failed, Failed) and "headwater repair a" in str(failed.error)
         assert isinstance(found, Recovered) and found.version == 1
-        assert list(hw.agents()) == ["b"]
+        assert list(hw.agents()) == ["a", "b"]
         verified = {each.agent_id: each for each in verify(hw._recovery)}
     whole, broken = verified["b"], verified["a"]
     assert isinstance(whole, Verified) and whole.ok

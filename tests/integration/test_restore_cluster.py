@@ -208,7 +208,7 @@ def test_a_restore_excludes_services(config, hw, grown, headwater_kafka, tmp_pat
         restored(new, url)
     assert f"restore-cluster --from {url}" in restore_advice(new, hw.partitions)
     with closing(Readers(new, 2)) as readers, closing(KafkaStore(new, 0, readers)) as suspended:
-        assert not suspended.take_over().entries
+        assert not suspended.take_over().records
         restored(new, url)
         suspended.begin()
         suspended.put_index(b"a-0", b"from the empty index")

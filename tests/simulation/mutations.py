@@ -431,7 +431,9 @@ _OF_LIVES = (
     Mutation(
         name="deletion-left-to-caller",
         module="headwater.client.deleting",
-        replace={"if stopped.belongings or parent_of(session._document) is not None:": "if False:"},
+        replace={
+            "while stopped.belongings or parent_of(session._document) is not None:": "while False:"
+        },
         seeds=100,
         only=("lives", "erasures", "crashes"),
         focus="delete.",

@@ -60,6 +60,10 @@ class MovingHead:
         """The head's version."""
         return self._head.version + self._moved
 
+    def refuse_next(self) -> None:
+        """Have :meth:`extend` leave the next record to :meth:`take`."""
+        self._settle(self.head, None)
+
     def extend(self, value: bytes) -> bytes | None:
         """Admit ``value`` if it is the same owner's next CHANGE, and return its patch.
 
@@ -103,8 +107,7 @@ class MovingHead:
         """Admit any record, or say why not. ``change`` is the decoded ``value``."""
         admission = admit(self.head, change)
         if admission is Admission.ADMITTED:
-            is_owners = change.kind == "CHANGE" and change.nonce is not None
-            prefix = _prefix_of(value, change) if is_owners else None
+            prefix = _prefix_of(value, change) if change.kind == "CHANGE" else None
             self._settle(advance(self.head, change), prefix)
         return admission
 
