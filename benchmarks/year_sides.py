@@ -22,7 +22,7 @@ from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.topics import DEFAULT_PARTITIONS
 
-_PASSES = 5
+_PASSES = 21
 _AUDITED_PARTITIONS = 3
 _read: Counter[str | None] = Counter()
 """Records by topic."""
