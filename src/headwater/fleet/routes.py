@@ -20,6 +20,7 @@ from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import connect_fleet
+from headwater.wire import codec
 
 LABELS = "!labels/"
 """A route with this before an agent's id is none: its ``reason`` holds the labels, in JSON."""
@@ -32,6 +33,8 @@ FINISHED_KEPT = 4096
 """How many routes of finished agents a process keeps that follows the topic for long."""
 
 _POLL_S = 0.25
+_TEXTS_BEFORE_EPOCH, _ONE_BYTE = 5, 0x7F
+_DONE = 2 * list(RouteStatus).index(RouteStatus.DONE)
 _LABELS_KEY, _SET_ASIDE_KEY = LABELS.encode(), SET_ASIDE.encode()
 _KEPT_S = 3600.0
 
@@ -41,6 +44,19 @@ def labels_in(record: Route | None) -> dict[str, str]:
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(record.reason, type=dict[str, str]) if record else {}
     return {}
+
+
+def _says_done(value: bytes) -> bool:
+    """Reads only the status of an encoded route with short fields; False for any other value."""
+    header = codec("Route").header
+    at = len(header)
+    with suppress(IndexError):
+        for _ in range(_TEXTS_BEFORE_EPOCH):
+            if value[at] > _ONE_BYTE:
+                return False
+            at += 1 + (value[at] >> 1)
+        return value[at] <= _ONE_BYTE and value[at + 1] == _DONE and value.startswith(header)
+    return False
 
 
 class RouteTable:
@@ -117,10 +133,15 @@ class RouteTable:
         return route
 
     def ignores(self, message: Message) -> bool:
-        """Whether a message need not be decoded."""
+        """Whether a message need not be decoded: labels that were not asked for, or one more
+        finished agent that the table has never had.
+        """
         key = message.key() or b""
-        is_labels = key.startswith(_LABELS_KEY) and not key.startswith(_SET_ASIDE_KEY)
-        return is_labels and not self._with_labels
+        if key.startswith(_LABELS_KEY):
+            return not (self._with_labels or key.startswith(_SET_ASIDE_KEY))
+        is_full = len(self._finished) >= self._most_finished
+        is_new = is_full and key.decode(errors="replace") not in self._routes
+        return is_new and _says_done(message.value() or b"")
 
     def take_message(self, message: Message) -> Route | None:
         """Apply a message of the topic; returns its route, even if a newer one is known."""
