@@ -119,6 +119,8 @@ def start(
             lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
             options,
         )
+    # A start changes the kind only of an agent that does not run.
+    kinds |= {agent_id: route.kind for agent_id, route in routes.items() if route.is_asleep}
     arguments = {"timeout_s": options["timeout"].total_seconds()} | (
         {"force": True} if force else {}
     )
@@ -233,6 +235,11 @@ def _send_to_owners(
     if asleep and not (unplaced or options["dry_run"]):
         from headwater.fleet.following import place_sleepers
 
+        live = [node.process for node in read_nodes(config).values() if node.is_live]
+        if lacking := {r.kind for r in asleep}.difference(*(each.kinds for each in live if each)):
+            raise HeadwaterError(
+                f"no running node has the class {min(lacking)!r}; nothing was done"
+            )
         routes |= place_sleepers(config, asleep, options["timeout"].total_seconds())
         unplaced = [route.agent_id for route in routes.values() if route.is_asleep]
     if unplaced:
@@ -271,14 +278,14 @@ def _without_nodes(
 
 def _routes(config: Config, agent_ids: Iterable[str]) -> dict[str, Route]:
     """The routes of those agents that a node ever ran."""
-    from headwater.client.selecting import resting
+    from headwater.client.selecting import route_by_log
     from headwater.fleet.routes import read_routes
 
     table = read_routes(config)
     routes = {agent_id: table.get(agent_id) for agent_id in agent_ids}
     if missing := [agent_id for agent_id, route in routes.items() if route is None]:
         with reading(config) as recovery:
-            routes |= {agent_id: resting(recovery, agent_id) for agent_id in missing}
+            routes |= {agent_id: route_by_log(recovery, agent_id) for agent_id in missing}
     return {agent_id: route for agent_id, route in routes.items() if route is not None}
 
 

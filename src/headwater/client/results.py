@@ -158,7 +158,7 @@ def describe_wait(wait: StoredWait) -> str:
 
 def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:
     if route is None and wait is not None:
-        return describe_wait(wait)
+        return f"{describe_wait(wait)}; it has no node, and only a running compactor wakes it"
     if route is None or route.status is RouteStatus.DONE:
         return "it is not started"
     if route.needed_version:

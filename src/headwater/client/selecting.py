@@ -14,7 +14,7 @@ from typing import Self, TypeVar
 
 from msgspec.structs import replace
 
-from headwater.fleet.deriving import resting_route
+from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
 from headwater.log.fold import Head, genesis
@@ -95,7 +95,7 @@ class AgentFinder:
 
     def route(self, agent_id: str) -> Route | None:
         """An agent's route, also if it has finished or sleeps."""
-        return self._directory.route(agent_id) or resting(self._recovery, agent_id)
+        return self._directory.route(agent_id) or route_by_log(self._recovery, agent_id)
 
     def resting_routes(self) -> Iterator[Route]:
         """The routes of all agents that have finished or sleep, sorted by id."""
@@ -215,6 +215,13 @@ def directory_of(recovery: Recovery) -> AgentDirectory:
 def resting(recovery: Recovery, agent_id: str) -> Route | None:
     """In place of the route of an agent that has finished or sleeps; None for any other."""
     return resting_route(*noted_agent(recovery, agent_id))
+
+
+def route_by_log(recovery: Recovery, agent_id: str) -> Route | None:
+    """:func:`resting`, or the route without a node that the compactor is about to write."""
+    head, life = noted_agent(recovery, agent_id)
+    derived = derived_routes(agent_id, life.awake(), head.epoch)[agent_id] if head.exists else None
+    return resting_route(head, life) or derived
 
 
 def in_batches(items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]]:

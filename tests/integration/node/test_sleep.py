@@ -128,6 +128,12 @@ def test_a_sleeping_agent_is_paused_resumed_stopped_and_woken_by_kind(hw):
 
     hw.start("ordered", kind=Echo)
     falls_asleep(hw, "ordered")
+    with hw.agent("ordered"):
+        assert hw.locate("ordered").kind == "Echo"
+    falls_asleep(hw, "ordered")
+    command(hw.config, "start", "ordered", "--kind", "Search", "--yes")
+    falls_asleep(hw, "ordered")
+    assert hw.locate("ordered").kind == "Echo"
     order("pause")
     soon(lambda: hw.status("ordered") is LifeStatus.PAUSED, "it is paused")
     order("resume")
