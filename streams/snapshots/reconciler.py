@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import timedelta
 from itertools import groupby, islice
 from operator import itemgetter
 
@@ -45,6 +46,8 @@ _LONGEST_GRACE_S = 10.0
 _TICK_S = 0.25
 _ROUTES_S = 3.0
 """How often ``routes`` is read while no entry changes."""
+_READ_TIMEOUT = timedelta(seconds=5)
+"""A read of ``routes`` waits for all of it if that topic has just been deleted."""
 _LONGEST_BACK_OFF_S = 60.0
 _WORKERS, _IN_FLIGHT = 4, 256
 _IDLE_CLIENT_S = 60.0
@@ -77,7 +80,8 @@ class Reconciler:
         self._partitions = partitions
         self._get_ledgers = ledgers
         self._ledgers: Mapping[int, Ledger] = {}
-        self._readers = ReaderPool(config, clients.SCANS)
+        patience = min(config.read_timeout, _READ_TIMEOUT)
+        self._readers = ReaderPool(config.with_(read_timeout=patience), clients.SCANS)
         self._readers.kept = 1
         self._topic = RoutesTopic(config)
         self._cursors: list[RoutesCursor] = []

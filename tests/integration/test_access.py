@@ -32,6 +32,7 @@ from headwater.errors import ConfigError
 from headwater.fleet.feed import Feed
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR, DETECTOR, ROLES, missing_rights
+from headwater.kafka.topics import connect_topics
 from headwater.local import LocalKafka
 from headwater.local.ports import choose_nodes
 from tests.support.nodes import nodes_on
@@ -236,6 +237,10 @@ def prunes(company: Company) -> bool:
 @pytest.mark.long
 def test_doctor_names_missing_rights_and_hanging_transactions(company: Company) -> None:
     """With the commands that grant and abort them."""
+    config = company.config("compactor")
+    for partition in range(connect_topics(config)):  # a killed compactor may have left one open
+        name = COMPACTOR.transactional_id(config, partition)
+        clients.producer(config, transactional_id=name).init_transactions(20)
     found = json.loads(company.run("doctor", "--json").stdout)["findings"]
     levels = {each["check"]: each["level"] for each in found}
     assert (levels["rights"], levels["topics"], levels["transactions"]) == ("ok", "ok", "ok")
@@ -255,7 +260,6 @@ def test_doctor_names_missing_rights_and_hanging_transactions(company: Company) 
         headwater.connect(company.config(NEWCOMER)).open()
     assert any(f"User:{NEWCOMER} is Denied" in line for line in company.denied())
 
-    config = company.config("compactor")
     hanging = clients.producer(config, transactional_id=COMPACTOR.transactional_id(config, 9))
     hanging.init_transactions(20)
     hanging.begin_transaction()

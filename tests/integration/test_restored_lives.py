@@ -273,10 +273,11 @@ def test_a_repair_repeats_the_reports_of_the_changes_that_it_leaves_out(headwate
         with compacting(config):
             await_compacted(config, 1)
             sound = {each.snapshot_id for each in hw.snapshots(family.id)}
-            with hw.agent(family.id) as agent, agent.change() as state:
-                state.step += 1
-            lost_until = hw._recovery.events_range(0)[1]
-            assert family.take() == ["A"]
+        with hw.agent(family.id) as agent, agent.change() as state:
+            state.step += 1
+        lost_until = hw._recovery.events_range(0)[1]
+        assert family.take() == ["A"]
+        with compacting(config):  # one commit, which replaces no snapshot of these changes
             await_compacted(config, 1)
         later = {each.snapshot_id for each in hw.snapshots(family.id)} - sound
     delete_events(config, 0, lost_until)
