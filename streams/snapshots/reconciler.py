@@ -152,7 +152,7 @@ class Reconciler:
             self._nudged.clear()
             try:
                 self._route_woken()
-            except HeadwaterError as error:  # they are suspects, too
+            except Exception as error:  # noqa: BLE001 - they are suspects, too
                 self._report("woken agents get their routes later", error)
             if time.monotonic() >= until_s:
                 break
