@@ -194,6 +194,6 @@ def a_successor_has_to_wait_until_the_abort_is_complete(kafka: Kafka) -> Any:
     topic = kafka.topic()
     send(begun(kafka, topic), topic, "open")
     new = kafka.producer(transactional_id=topic)
-    return outcome(lambda: new.init_transactions(0.01)), outcome(
-        lambda: new.init_transactions(PATIENCE_S)
-    )
+    # The error's name depends on whether the coordinator has answered within the timeout.
+    _, *flags = outcome(lambda: new.init_transactions(0.01))
+    return flags, outcome(lambda: new.init_transactions(PATIENCE_S))
