@@ -119,6 +119,10 @@ def problems(path: str, source: str) -> Iterator[str]:
     tree = ast.parse(source, path)
     for line, problem in (*long_functions(tree), *second_ways(path, tree)):
         yield f"{path}:{line}: {problem}"
+    if path.startswith(("streams/", "consumers/")) and path.endswith("/__main__.py"):
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+                yield f"{path}:{node.lineno}: defines a function: use process/services.py"
     banned = [
         name
         for folder, names in FORBIDDEN.items()

@@ -11,7 +11,6 @@ round is followed by a pause in proportion to its CPU time. New snapshots are ch
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -36,6 +35,7 @@ from headwater.fleet.records import FailureEvent, FailureType, Route
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.log.snapshots import PROOF_ERRORS, Pointer, prove_chain
+from headwater.loops import LoopThreads
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import owned_heads
 from headwater.recovery.replay import strict_snapshots
@@ -95,7 +95,8 @@ class StateAuditor:
         self._first_s = first.total_seconds()
         self._route = route
         self._recovery = Recovery(config, agents_partitions)
-        self._stop = threading.Event()
+        self._loops = LoopThreads()
+        self._stop = self._loops.stopping
         self._found: dict[Topic, Finding] = {}
         # The ids of failures that a check found to be over. Not times: clocks differ, and are set.
         self._over: dict[Topic, set[str]] = {}
@@ -104,16 +105,14 @@ class StateAuditor:
         self._short_since: dict[int, float] = {}
         self._cursors = IndexCursors(self._recovery)
         self._mine: frozenset[int] = frozenset()
-        self._thread = threading.Thread(target=self._run, name="headwater-auditor", daemon=True)
 
     def start(self) -> None:
         """Start the thread."""
-        self._thread.start()
+        self._loops.start("auditor", lambda _: self._run())
 
     def close(self) -> None:
         """Stop the thread."""
-        self._stop.set()
-        self._thread.join()
+        self._loops.stop(None)
         self._recovery.close()
 
     def findings(self, of: FailureType) -> list[Finding]:

@@ -1,27 +1,11 @@
 """``python -m consumers.retention``: runs retention. Needs only the base installation."""
 
-from __future__ import annotations
-
 import sys
+from functools import partial
 
-from headwater.config import Config
-from headwater.config.command_line import ServiceParser
-from headwater.config.services import RETENTION
-from headwater.process.program import run_program
+from headwater.process.services import run_module
 
-from .app import run
-
-
-def _work() -> None:
-    parser = ServiceParser("consumers.retention", "Run retention.", RETENTION)
-    environ, options = parser.read()
-    run(Config.load(environ), **options)
-
-
-def main() -> int:
-    """Parse the command line, and run until SIGTERM or SIGINT."""
-    return run_program("retention", _work)
-
+main = partial(run_module, "retention")
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -6,7 +6,6 @@ A condition that cannot be observed has not ended.
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 from collections import deque
@@ -14,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import HeadwaterError
 from headwater.fleet.alerts import (
     condition_name,
     escalation_of,
@@ -31,8 +29,6 @@ from headwater.recovery.partition_states import partition_states
 
 from .escalation import Escalator
 from .fleet_view import FleetView
-
-log = logging.getLogger("headwater.strategies")
 
 ConditionKey = tuple[str, str]
 """The name of an alert, and a component."""
@@ -74,12 +70,7 @@ class AlertWatch:
     def run(self, stop: threading.Event) -> None:
         """Watch until ``stop`` is set."""
         while not stop.wait(_LOOK_S):
-            try:
-                self.tend(suspended_clock())
-            except HeadwaterError as error:
-                log.warning("alerts were not updated, retrying: %s", error)
-            except Exception:
-                log.exception("alerts were not updated, retrying")
+            self.tend(suspended_clock())
 
     def tend(self, now_s: float) -> None:
         """Observe once, and write the changes that have been due for long enough."""

@@ -11,6 +11,7 @@ from headwater.config import Config
 from headwater.fleet.alerts import escalation_of, resolved
 from headwater.fleet.conditions import Condition
 from headwater.fleet.records import Escalation
+from headwater.loops import LoopThreads
 
 from .delivery import REPEAT_S, DeliveryQueue
 from .notifiers import Notifier
@@ -45,17 +46,17 @@ class LocalAlarm:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Observe from a thread of its own, within the block."""
-        stop = threading.Event()
+        loops = LoopThreads()
 
-        def run() -> None:
+        def run(stop: threading.Event) -> None:
             while not stop.wait(_LOOK_S):
                 self.tend(suspended_clock())
 
-        threading.Thread(target=run, name="alarm", daemon=True).start()
+        loops.start("alarm", run)
         try:
             yield
         finally:
-            stop.set()
+            loops.stop(0.0)
             for queue in self._queues:
                 queue.close()
 

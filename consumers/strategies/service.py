@@ -36,6 +36,7 @@ from headwater.kafka.errors import is_retryable, to_headwater
 from headwater.kafka.membership import GroupMember
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet
+from headwater.loops import LoopThreads
 from headwater.process.endpoint import MetricFamily, gauge, loop_problem
 
 from ..detectors.detector import Finding
@@ -131,7 +132,7 @@ class RecoveryService:
         self._commit_at = 0.0
         self.ready = threading.Event()
         self._ran_s: float | None = None
-        self._ended = threading.Event()
+        self._loops = LoopThreads()
 
     def problem(self) -> str:
         """Why it handles no failures; empty if it does."""
@@ -188,7 +189,7 @@ class RecoveryService:
             self._warm_up()
             self._fleet.start()
             alerts = AlertWatch(self._config, self._fleet, escalator, self._is_mine)
-            threading.Thread(target=alerts.run, args=(self._ended,), daemon=True).start()
+            self._loops.start("alerts", alerts.run)
             log.info(
                 "strategies %s started: %s",
                 self._config.node_id, ", ".join(each.name for each in self._strategies),
@@ -379,7 +380,7 @@ class RecoveryService:
 
     def _shut_down(self) -> None:
         self._ran_s = None
-        self._ended.set()
+        self._loops.stop(0.0)
         self._commit(asynchronous=False)
         self._drop(list(self._live), _END_S)
         self._member.close()

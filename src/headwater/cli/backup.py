@@ -29,6 +29,7 @@ from headwater.cli.output import (
     say,
     size,
 )
+from headwater.cli.services import bind
 from headwater.config import services
 from headwater.errors import ConfigError, CorruptData, HeadwaterError
 
@@ -61,14 +62,12 @@ def backup() -> None:
 
 @backup.command()
 @service_options(services.BACKUP)
-def run(to: str | None, replica: str | None, **options: Any) -> None:
+def run(**options: Any) -> None:
     """Back up continuously.
 
     Any number of instances share the partitions. SIGTERM and Ctrl-C stop it after a last copy.
     """
-    config = load_config()
-    app = apps.backup_app
-    app.run(config, _location(config, to), replica=replica or config.replica, **options)
+    bind("backup", options)()
 
 
 @backup.command()

@@ -46,6 +46,7 @@ from headwater.console.access import DEFAULT_ADDRESS
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.components import SERVICES
 from headwater.fleet.records import ProcessRole
+from headwater.process.signals import handling
 from headwater.text import install_hint, printable
 
 if TYPE_CHECKING:
@@ -314,24 +315,16 @@ def stop_signals(status: Exit = Exit.OK) -> Iterator[None]:
     def leave(number: int, frame: FrameType | None) -> None:
         raise SystemExit(status)
 
-    before = {
-        number: signal.getsignal(number)
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    }
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, leave)
-    if before[signal.SIGHUP] is not signal.SIG_IGN:  # else nohup has started this process
-        signal.signal(signal.SIGHUP, leave)
+    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    leaving = [signal.SIGTERM] if is_nohup else [signal.SIGTERM, signal.SIGHUP]
     try:
-        yield
+        with handling([signal.SIGINT], signal.default_int_handler), handling(leaving, leave):
+            yield
     except SystemError as error:
         # The signal came while a Kafka client was freed, whose destructor leaves the exception set.
         if isinstance(error.__cause__, KeyboardInterrupt | SystemExit):
             raise error.__cause__ from None
         raise
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def _ignore_signals() -> None:

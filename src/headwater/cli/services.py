@@ -4,6 +4,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -22,7 +24,7 @@ from headwater.cli.options import (
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say, size
 from headwater.clock import wall_ms
 from headwater.config import services
-from headwater.errors import ConfigError
+from headwater.process.services import SERVICES, WrongOptions
 
 
 @click.command()
@@ -34,27 +36,34 @@ def compact(**options: Any) -> None:
     of instances share the partitions. SIGTERM and Ctrl-C stop an instance after a last commit, and
     the others take over its partitions.
     """
-    chosen = _take_strategy(options)
-    apps.snapshots_app.run(load_config(), **chosen, **options)
+    bind("compactor", options)()
 
 
-def _take_strategy(options: dict[str, Any]) -> dict[str, Any]:
+def bind(name: str, options: dict[str, Any], **variables: str) -> Callable[..., None]:
+    """What runs a service with these options; ``variables`` are added to the environment."""
     try:
-        return services.take_strategy(options)
-    except ConfigError as error:
+        return SERVICES[name].bind(environment() | variables, options)
+    except WrongOptions as error:
         raise click.UsageError(str(error)) from None
+
+
+def default_options(name: str) -> dict[str, Any]:
+    """The options of a service that is given no flags: its variables, else the defaults."""
+    command = service_options(SERVICES[name].options)(click.Command(name))
+    return dict(command.make_context(name, [], parent=click.get_current_context()).params)
 
 
 def check_strategy() -> None:
     """Raise an error if the environment has a snapshot strategy that `compact` would refuse."""
-    options = compact.make_context("compact", [], parent=click.get_current_context()).params
-    chosen = _take_strategy(options)
-    apps.snapshots_strategy.make_strategy(chosen.pop("strategy"), **chosen)
+    # The defaults need no check, which imports the compactor.
+    if any(each.variable in os.environ for each in services.COMPACTOR.options if each.variable):
+        chosen = services.take_strategy(default_options("compactor"))
+        apps.snapshots_strategy.make_strategy(chosen.pop("strategy"), **chosen)
 
 
 def check_webhooks() -> None:
     """Raise an error if the environment has options that `heal` would refuse."""
-    options = heal.make_context("heal", [], parent=click.get_current_context()).params
+    options = default_options("strategies")
     for url in (*options["webhooks"], *options["slack_webhooks"]):
         apps.strategies_notifiers.WebhookNotifier(url)
 
@@ -68,7 +77,7 @@ def retain(**options: Any) -> None:
     cluster; of several, one is active at a time. It can be stopped at any moment: the next pass
     completes an interrupted one.
     """
-    apps.retention_app.run(load_config(), **options)
+    bind("retention", options)()
 
 
 @click.command()
@@ -206,7 +215,7 @@ def detect(**options: Any) -> None:
     failure is reported once, and if a detector stops, the others take over. It sends one alert
     itself: that `headwater heal`, which sends all others, has died.
     """
-    apps.detectors_app.run(load_config(), **options)
+    bind("detector", options)()
 
 
 @click.command()
@@ -218,7 +227,7 @@ def heal(**options: Any) -> None:
     repair. Any number of instances share the work; if one stops during a recovery, another one
     completes it.
     """
-    apps.strategies_app.run(load_config(), **options)
+    bind("strategies", options)()
 
 
 @click.command()
@@ -231,8 +240,4 @@ def insights(**options: Any) -> None:
     is slower than usual. One instance is active; if it stops, another one with the same windows
     takes over.
     """
-    try:
-        windows = apps.insights_board.Windows.from_options(**options)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
-    apps.insights_supervisor.run(load_config(), environment(), windows)
+    bind("insights", options)()

@@ -28,6 +28,7 @@ from headwater.kafka.errors import mapped
 from headwater.kafka.layout import read_layout
 from headwater.kafka.topics import connect_topics
 from headwater.log.lists import LifeStage
+from headwater.loops import LoopThreads
 from headwater.recovery import Recovery
 from headwater.text import error_text
 
@@ -77,26 +78,24 @@ class FollowedCluster:
         self.resting_kinds: set[str] | None = None
         """Read once: any later kind appears in the routes."""
         self.counted = threading.Event()
-        self._closed = threading.Event()
         stack.callback(self.tables.close)
         self.tables.follow(config, {name: _start(name) for name in topics})
         # In a thread of its own, so that one partition without a leader delays no incident.
-        self._counter = threading.Thread(target=self._count, name="headwater-agents", daemon=True)
-        self._counter.start()
-        stack.callback(self._counter.join)
-        stack.callback(self._closed.set)
+        self._counter = LoopThreads(on_failure=lambda *_: None)  # read() then connects again
+        self._counter.start("agents", self._count)
+        stack.callback(self._counter.stop, None)
 
     def read(self, seconds: float) -> None:
         """Update the tables for so long."""
-        if not self._counter.is_alive():
+        if not self._counter.running:
             raise Unavailable("the topics have changed; reading them again")
         self.tables.wait_for(lambda: False, seconds)
 
-    def _count(self) -> None:
+    def _count(self, stop: threading.Event) -> None:
         """Until it is closed, or the log has become shorter, as after a restore."""
         recovery, finder = self.reads.recovery, self.statuses.finder
         ends = [0] * recovery.partitions
-        while not self._closed.is_set():
+        while not stop.is_set():
             began_s = time.thread_time()
             try:
                 before, ends = ends, list(map(recovery.events_end, range(recovery.partitions)))
@@ -110,7 +109,7 @@ class FollowedCluster:
             except HeadwaterError as error:
                 self.uncounted = str(error)
             self.counted.set()
-            self._closed.wait(max(_ROUND_S, REST_FACTOR * (time.thread_time() - began_s)))
+            stop.wait(max(_ROUND_S, REST_FACTOR * (time.thread_time() - began_s)))
 
 
 def _start(topic: str) -> FeedStart:

@@ -1,4 +1,4 @@
-"""Background threads of a node: a pool for blocking tasks, and threads for permanent loops."""
+"""Background threads of a node: pools for tasks that may block."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
+from functools import partial
 
 from headwater.clock import suspended_clock
 from headwater.errors import RetryableError
@@ -15,25 +16,93 @@ log = logging.getLogger("headwater.node")
 
 Task = Callable[[], object]
 
-Loop = Callable[[threading.Event], None]
-"""Runs until the event is set."""
-
 _RETRY_S = 0.5
 _RETRIES = 120
 
 
-class TaskPool:
-    """Runs tasks that may block, on up to ``limit`` daemon threads: a task that hangs does not keep
-    the process alive.
+class DueTasks:
+    """Runs tasks when they are due, on up to ``limit`` daemon threads, which are created as needed.
+    Tasks must not raise. One that returns False ends its thread; see :meth:`replace_thread`.
     """
 
-    def __init__(self, limit: int = 8) -> None:
+    def __init__(self, limit: int, name: str) -> None:
+        self.lock = threading.Condition()
+        """Reentrant; while it is held, no task begins or is cancelled."""
         self._limit = limit
-        self._lock = threading.Condition()
-        self._due: list[tuple[float, int, int, Task]] = []
+        self._name = name
+        self._due: list[tuple[float, int]] = []
+        self._tasks: dict[int, Callable[[], bool]] = {}
         self._numbers = itertools.count()
-        self._threads = self._busy = 0
+        self._idle = self._threads = 0
         self._stopped = False
+
+    def schedule(self, due_s: float, task: Callable[[], bool]) -> int:
+        """Run a task at a time of :func:`suspended_clock`; returns its number."""
+        with self.lock:
+            number = next(self._numbers)
+            self._tasks[number] = task
+            heapq.heappush(self._due, (due_s, number))
+            if len(self._due) > 2 * len(self._tasks) + 100:  # of cancelled tasks
+                self._due = sorted(each for each in self._due if each[1] in self._tasks)
+            self._call_thread()
+            return number
+
+    def cancel(self, number: int) -> None:
+        """Release a task that has not begun."""
+        with self.lock:
+            self._tasks.pop(number, None)
+
+    def replace_thread(self) -> None:
+        """Stop counting a thread whose task hangs; that task must return False."""
+        with self.lock:
+            self._threads -= 1
+            self._call_thread()
+
+    def stop(self) -> None:
+        """Start no more tasks."""
+        with self.lock:
+            self._stopped = True
+            self.lock.notify_all()
+
+    def _call_thread(self) -> None:
+        """Have a thread wait for the next task, if there is one."""
+        if not self._tasks or self._stopped:
+            return
+        if self._idle:
+            self.lock.notify()
+        elif self._threads < self._limit:
+            threading.Thread(target=self._run, name=self._name, daemon=True).start()
+            self._threads += 1
+
+    def _run(self) -> None:
+        while self._run_next():
+            pass
+
+    def _run_next(self) -> bool:
+        # A function of its own, so that a thread that waits does not hold the last task.
+        task = self._take()
+        return task is not None and task()
+
+    def _take(self) -> Callable[[], bool] | None:
+        with self.lock:
+            while not self._stopped:
+                now_s = suspended_clock()
+                if self._due and self._due[0][0] <= now_s:
+                    if (task := self._tasks.pop(heapq.heappop(self._due)[1], None)) is None:
+                        continue
+                    self._call_thread()  # also for a later task: this one may take longer
+                    return task
+                self._idle += 1
+                self.lock.wait(self._due[0][0] - now_s if self._due else None)
+                self._idle -= 1
+            return None
+
+
+class TaskPool(DueTasks):
+    """Runs tasks that may block or fail: a task that hangs does not keep the process alive."""
+
+    def __init__(self, limit: int = 8) -> None:
+        super().__init__(limit, "headwater-tasks")
 
     def submit(self, task: Task) -> None:
         """Run a task soon. After a retryable error it runs again, half a second later."""
@@ -57,81 +126,17 @@ class TaskPool:
         deadline = suspended_clock() + timeout_s
         return all(ended.acquire(timeout=max(0.0, deadline - suspended_clock())) for _ in tasks)
 
-    def stop(self) -> None:
-        """Start no more tasks."""
-        with self._lock:
-            self._stopped = True
-            self._lock.notify_all()
-
     def _schedule(self, due_s: float, retries: int, task: Task) -> None:
-        with self._lock:
-            heapq.heappush(self._due, (due_s, next(self._numbers), retries, task))
-            if self._threads - self._busy < len(self._due) and self._threads < self._limit:
-                self._threads += 1
-                threading.Thread(target=self._run, name="headwater-tasks", daemon=True).start()
-            self._lock.notify()
+        self.schedule(due_s, partial(self._attempt, retries, task))
 
-    def _run(self) -> None:
-        while (taken := self._take()) is not None:
-            retries, task = taken
-            try:
-                task()
-            except RetryableError as error:
-                if retries > 0:
-                    self._schedule(suspended_clock() + _RETRY_S, retries - 1, task)
-                log.warning("background task failed%s: %s",
-                            ", will be retried" if retries > 0 else "", error)  # fmt: skip
-            except BaseException:  # the thread has other tasks to run
-                log.exception("background task failed unexpectedly")
-            with self._lock:
-                self._busy -= 1
-                self._lock.notify_all()
-
-    def _take(self) -> tuple[int, Task] | None:
-        with self._lock:
-            while not self._stopped:
-                now_s = suspended_clock()
-                if self._due and self._due[0][0] <= now_s:
-                    _, _, retries, task = heapq.heappop(self._due)
-                    self._busy += 1
-                    return retries, task
-                self._lock.wait(self._due[0][0] - now_s if self._due else None)
-            return None
-
-
-class LoopThreads:
-    """Threads for loops that run as long as the node. A loop starts again after a retryable error;
-    ``on_failure`` is called for one that any other error ended.
-    """
-
-    def __init__(self, on_failure: Callable[[str, BaseException], None]) -> None:
-        self._on_failure = on_failure
-        self._stop = threading.Event()
-        self._threads: list[threading.Thread] = []
-
-    def start(self, name: str, loop: Loop) -> None:
-        """Run a loop on its own thread."""
-        thread = threading.Thread(
-            target=self._run, args=(name, loop), name=f"headwater-{name}", daemon=True
-        )
-        self._threads.append(thread)
-        thread.start()
-
-    def stop(self, timeout_s: float = 5.0) -> None:
-        """Stop all loops and wait for their threads."""
-        self._stop.set()
-        for thread in self._threads:
-            thread.join(timeout_s)
-
-    def _run(self, name: str, loop: Loop) -> None:
-        while not self._stop.is_set():
-            try:
-                loop(self._stop)
-                return
-            except RetryableError as error:
-                log.warning("%s thread failed, retrying: %s", name, error)
-                self._stop.wait(_RETRY_S)
-            except BaseException as error:
-                log.exception("%s thread failed", name)
-                self._on_failure(name, error)
-                return
+    def _attempt(self, retries: int, task: Task) -> bool:
+        try:
+            task()
+        except RetryableError as error:
+            if retries > 0:
+                self._schedule(suspended_clock() + _RETRY_S, retries - 1, task)
+            log.warning("background task failed%s: %s",
+                        ", will be retried" if retries > 0 else "", error)  # fmt: skip
+        except BaseException:  # the thread has other tasks to run
+            log.exception("background task failed unexpectedly")
+        return True

@@ -21,9 +21,10 @@ from headwater.errors import RetryableError, SessionClosed
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command
 from headwater.kafka.topics import connect_fleet
+from headwater.loops import LoopThreads
 from headwater.node import SHUTDOWN_S
 from headwater.node.agent_slot import AgentSlot
-from headwater.node.background import LoopThreads, TaskPool
+from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue
 from headwater.node.commands import CommandExecutor
 from headwater.node.fencing import LeaseGuard, remove_erased

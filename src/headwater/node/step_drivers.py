@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import heapq
-import itertools
 import logging
 import os
 import sys
@@ -25,6 +23,7 @@ from weakref import WeakKeyDictionary
 from headwater.agent.receiving import on_node_loop
 from headwater.clock import suspended_clock
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot
+from headwater.node.background import DueTasks
 from headwater.process.program import end_forked_process
 from headwater.threads import ElasticThreads, complete
 from headwater.tracing import span
@@ -301,14 +300,9 @@ class ThreadStepDriver:
 
     def __init__(self, on_end: OnStepEnd, limit: int) -> None:
         self._on_end = on_end
-        self._limit = limit
-        self._lock = threading.Condition()
-        self._due: list[tuple[float, int]] = []
-        self._entries: dict[int, tuple[AgentSlot, AgentRun]] = {}
-        self._numbers = itertools.count()
-        self._idle = self._threads = 0
+        self._pool = DueTasks(limit, "headwater-step")
+        self._lock = self._pool.lock
         self._stuck: set[AgentRun] = set()
-        self._stopped = False
         self._pid = os.getpid()
 
     @property
@@ -326,65 +320,22 @@ class ThreadStepDriver:
             for run in runs:
                 if run.task is not None:  # else its step has just ended
                     self._stuck.add(run)
-                    self._threads -= 1
-                    self._lock.notify()
-                    self._grow()
+                    self._pool.replace_thread()
 
     def forget(self, *runs: AgentRun) -> None:
         """These runs begin no more steps: release their states, whenever the next was due."""
         with self._lock:
             for run in runs:
-                self._entries.pop(run.timer, None)
+                self._pool.cancel(run.timer)
 
     def stop(self) -> None:
         """Begin no more steps."""
-        with self._lock:
-            self._stopped = True
-            self._lock.notify_all()
+        self._pool.stop()
 
     def _schedule(self, due_s: float, slot: AgentSlot, run: AgentRun) -> None:
         with self._lock:
-            # Of several entries for a run, only the last one counts.
-            self._entries.pop(run.timer, None)
-            run.timer = number = next(self._numbers)
-            self._entries[number] = slot, run
-            heapq.heappush(self._due, (due_s, number))
-            if len(self._due) > 2 * len(self._entries) + 100:  # of waits that messages ended
-                self._due = sorted(each for each in self._due if each[1] in self._entries)
-            self._lock.notify()
-            self._grow()
-
-    def _grow(self) -> None:
-        if self._due and not self._idle and self._threads < self._limit and not self._stopped:
-            self._threads += 1
-            threading.Thread(target=self._run, name="headwater-step", daemon=True).start()
-
-    def _run(self) -> None:
-        while self._run_next():
-            pass
-
-    def _run_next(self) -> bool:
-        # A function of its own, so that a thread that waits does not hold the last agent's state.
-        taken = self._take()
-        return taken is not None and self._step(*taken)
-
-    def _take(self) -> tuple[AgentSlot, AgentRun] | None:
-        with self._lock:
-            while not self._stopped:
-                now_s = suspended_clock()
-                if self._due and self._due[0][0] <= now_s:
-                    entry = self._entries.pop(heapq.heappop(self._due)[1], None)
-                    if entry is None:
-                        continue
-                    if self._due and self._due[0][0] <= now_s:
-                        self._lock.notify()
-                        self._grow()
-                    return entry
-                self._idle += 1
-                self._lock.wait(self._due[0][0] - now_s if self._due else None)
-                self._idle -= 1
-            self._threads -= 1
-            return None
+            self._pool.cancel(run.timer)  # of several entries for a run, only the last one counts
+            run.timer = self._pool.schedule(due_s, partial(self._step, slot, run))
 
     def _step(self, slot: AgentSlot, run: AgentRun) -> bool:
         """Run a step if one is due; False if its thread was replaced meanwhile."""

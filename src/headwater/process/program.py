@@ -5,12 +5,10 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
 
 from headwater.agent.lease import Heartbeats
 from headwater.config import Config
@@ -19,6 +17,7 @@ from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
 from headwater.kafka.topics import connect_topics
 from headwater.process.endpoint import Monitor
+from headwater.process.signals import STOPS, handling
 from headwater.text import error_text, log_to_stderr
 
 log = logging.getLogger("headwater")
@@ -94,17 +93,8 @@ def settled() -> Iterator[None]:
 def stop_on_signal() -> Iterator[threading.Event]:
     """Within the block, SIGTERM and SIGINT set the event that it yields. Main thread only."""
     stop = threading.Event()
-
-    def end(number: int, frame: FrameType | None) -> None:
-        stop.set()
-
-    before = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGINT)}
-    try:
-        with settled():
-            yield stop
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+    with handling(STOPS, lambda *_: stop.set()), settled():
+        yield stop
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from headwater.clock import back_off
 from headwater.config import Config
 from headwater.config.sources import EMPTY
 from headwater.local.process import Child, Watchdog, spawn
+from headwater.process.signals import STOPS, handling
 
 _ALIVE_FD = "HEADWATER_ALIVE_FD"
 _KILLED_BY = "HEADWATER_KILLED_BY"
@@ -347,7 +348,8 @@ def run_supervised(
     this process, which is passed on; its exit code. Any other end is followed by a new process, but
     for that of a first one that never gave a sign of life.
     """
-    with _signals() as told, Supervisor(report) as supervisor:
+    told: list[int] = []
+    with handling(STOPS, lambda number, _: told.append(number)), Supervisor(report) as supervisor:
         worker = supervisor.add(name, command, environment, patience)
         passed_on, until_s = 0, math.inf
         while True:
@@ -365,21 +367,6 @@ def run_supervised(
             if time.monotonic() > until_s:
                 worker.tell(signal.SIGKILL)
             time.sleep(_LOOK_S)
-
-
-@contextlib.contextmanager
-def _signals() -> Iterator[list[int]]:
-    """The SIGTERMs and SIGINTs that come within the block."""
-    told: list[int] = []
-    before = {
-        number: signal.signal(number, lambda number, _: told.append(number))
-        for number in (signal.SIGTERM, signal.SIGINT)
-    }
-    try:
-        yield told
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def connect_to_supervisor() -> Callable[[], None] | None:

@@ -36,15 +36,22 @@ def main_of(command):
     return import_module(f"{APPS[command]}.__main__")
 
 
+def app_of(command):
+    return import_module(f"{APPS[command]}.{'supervisor' if command == 'insights' else 'app'}")
+
+
 def by_module(command, words):
     main = main_of(command)
-    with mock.patch.object(main, "run") as run, mock.patch("sys.argv", ["", *words.split()]):
+    with (
+        mock.patch.object(app_of(command), "run") as run,
+        mock.patch("sys.argv", ["", *words.split()]),
+    ):
         assert main.main() == 0
     return run.call_args
 
 
 def by_command(command, words, code=0):
-    with mock.patch(f"{main_of(command).run.__module__}.run") as run:
+    with mock.patch.object(app_of(command), "run") as run:
         result = CliRunner().invoke(cli, f"{command} {words}")
     assert result.exit_code == code, result.output
     return run.call_args
@@ -53,12 +60,12 @@ def by_command(command, words, code=0):
 def by_both(command, words=""):
     call = by_module(command, words)
     assert call == by_command(command, words)
-    return inspect.signature(main_of(command).run).bind(*call.args, **call.kwargs).arguments
+    return inspect.signature(app_of(command).run).bind(*call.args, **call.kwargs).arguments
 
 
 @pytest.mark.parametrize("command", APPS)
 def test_defaults_are_those_of_the_service(command):
-    parameters = inspect.signature(main_of(command).run).parameters
+    parameters = inspect.signature(app_of(command).run).parameters
     defaults = {name: each.default for name, each in parameters.items()}
     defaults |= {"grace": RetentionPolicy().grace, "windows": Windows()}
     given = by_both(command)
@@ -117,7 +124,7 @@ def test_a_module_only_warns_of_a_value_out_of_range(caplog):
 
 
 def test_modules_need_no_click():
-    modules = ", ".join(f"{app}.__main__" for app in APPS.values())
+    modules = ", ".join(f"{main_of(c).__name__}, {app_of(c).__name__}" for c in APPS)
     code = f"import sys, {modules}; sys.exit('click' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[3], check=False)
     assert done.returncode == 0

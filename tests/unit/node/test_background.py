@@ -7,7 +7,8 @@ import threading
 import pytest
 
 from headwater.errors import Unavailable
-from headwater.node.background import LoopThreads, TaskPool
+from headwater.loops import LoopThreads
+from headwater.node.background import TaskPool
 from tests.support.processes import eventually
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from headwater.clock import suspended_clock
 from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.background import DueTasks
 from headwater.node.hosted import HostedAgent, kind_of
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.node.watchdog import find_blocker
@@ -209,6 +210,18 @@ def test_a_thread_that_hangs_is_replaced() -> None:
     eventually(lambda: driver.stuck == 0, 10, "the thread ends")
     assert len(log.ended) == 1
     driver.stop()
+
+
+def test_a_long_step_does_not_delay_one_that_is_due_later() -> None:
+    """Both wait for their time while the only thread is idle."""
+    pool, first, second = DueTasks(2, "test-due"), threading.Event(), threading.Event()
+    pool.schedule(0.0, lambda: first.set() or True)
+    eventually(lambda: first.is_set() and pool._idle == 1, 10, "a thread is idle")
+    with pool.lock:
+        pool.schedule(0.0, lambda: second.wait(60))
+        pool.schedule(suspended_clock() + 0.2, lambda: second.set() or True)
+    assert second.wait(20)
+    pool.stop()
 
 
 def test_a_plain_step_that_raises_systemexit_has_failed() -> None:
