@@ -29,6 +29,7 @@ def run(
     replica: str | None = None,
     hold: timedelta = HOLD,
     json_stats: bool = False,
+    stop: threading.Event | None = None,
 ) -> None:
     """Back up to the tier at ``to`` until SIGTERM or SIGINT; finish the current copy first.
 
@@ -36,7 +37,8 @@ def run(
     snapshot to the tier at ``replica``, if given. With ``json_stats`` the last line on stdout is a
     JSON object with statistics. Raises Headwater's errors that no retry can resolve.
     """
-    yield_to_others()
+    if stop is None:  # a thread of low priority would hold up others with the interpreter's lock
+        yield_to_others()
     check_hold(hold)
     monitor = Monitor(config, ProcessRole.BACKUP)
 
@@ -75,4 +77,4 @@ def run(
         if json_stats:
             sys.stdout.write(json.dumps(to_json(backup.stats())) + "\n")
 
-    serve(config, ProcessRole.BACKUP, work, monitor)
+    serve(config, ProcessRole.BACKUP, work, monitor, stop)

@@ -27,6 +27,7 @@ def run(
     webhooks: Sequence[str] = (),
     slack_webhooks: Sequence[str] = (),
     commands: Sequence[str] = (),
+    stop: threading.Event | None = None,
 ) -> None:
     """Detect failures until SIGTERM or SIGINT; the first audit of the agents' states starts after
     ``audit_after``. Raises terminal errors.
@@ -47,4 +48,4 @@ def run(
         return strategies_down(running[0].open_failures) if running else None
 
     with LocalAlarm(config, notifiers, observe).running():
-        serve(config, ProcessRole.DETECTOR, work, monitor)
+        serve(config, ProcessRole.DETECTOR, work, monitor, stop)

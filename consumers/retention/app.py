@@ -37,6 +37,7 @@ def run(
     policy: RetentionPolicy | None = None,
     interval: timedelta = INTERVAL,
     grace: timedelta | None = None,
+    stop: threading.Event | None = None,
 ) -> None:
     """Make a pass now and after each ``interval``, until SIGTERM or SIGINT.
 
@@ -60,7 +61,7 @@ def run(
         finally:
             retention.close()
 
-    serve(config, ProcessRole.RETENTION, work, monitor)
+    serve(config, ProcessRole.RETENTION, work, monitor, stop)
 
 
 def follow(

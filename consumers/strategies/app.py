@@ -57,6 +57,7 @@ def run(
     attempts: int = RetryPolicy().attempts,
     quarantine_after: int = LIMIT,
     partition_patience: timedelta = PATIENCE,
+    stop: threading.Event | None = None,
 ) -> None:
     """Recover from failures until SIGTERM or SIGINT; other instances continue the recoveries in
     progress.
@@ -85,7 +86,7 @@ def run(
         return None if monitor.reaches_kafka else Condition("BrokersUnreachable", "kafka", message)
 
     with LocalAlarm(config, settings.notifiers, outage, partial(_audit_outage, config)).running():
-        serve(config, ProcessRole.STRATEGIES, work, monitor)
+        serve(config, ProcessRole.STRATEGIES, work, monitor, stop)
 
 
 def _audit_outage(config: Config, over: Escalation) -> None:

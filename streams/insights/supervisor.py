@@ -31,7 +31,10 @@ _PATIENCE = Patience(first_s=90.0, silence_s=15.0, orderly_s=8.0)
 
 
 def run(
-    config: Config, environ: Mapping[str, str] | None = None, windows: Windows | None = None
+    config: Config,
+    environ: Mapping[str, str] | None = None,
+    windows: Windows | None = None,
+    stop: threading.Event | None = None,
 ) -> None:
     """Run insights until SIGTERM or SIGINT. The worker reads its settings from ``environ``.
 
@@ -42,8 +45,8 @@ def run(
         raise ConfigError(f"insights needs Faust: {install_hint('streams')}")
     environment = _environment(config, environ or os.environ)
     monitor = Monitor(config, ProcessRole.INSIGHTS)
-    with stop_on_signal() as stop, monitor.serving():
-        outlast(partial(_supervise, config, monitor, environment, windows or Windows()), stop)
+    with stop_on_signal(stop) as stopping, monitor.serving():
+        outlast(partial(_supervise, config, monitor, environment, windows or Windows()), stopping)
 
 
 def _supervise(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import sys
+import threading
 from collections.abc import Mapping
 from types import MappingProxyType
 
@@ -34,6 +35,7 @@ def run(
     rto_ms: float | None = None,
     chain: Mapping[str, float | None] = MappingProxyType({}),
     json_stats: bool = False,
+    stop: threading.Event | None = None,
 ) -> None:
     """Run a compactor until SIGTERM or SIGINT; then commit pending changes and return.
 
@@ -47,7 +49,7 @@ def run(
     timing = Timing(commit_s=commit_interval_ms / 1000)
     compactor = Compactor(config, strategy=chosen, timing=timing)
     try:
-        serve(config, ProcessRole.COMPACTOR, compactor.run, monitor_of(compactor, config))
+        serve(config, ProcessRole.COMPACTOR, compactor.run, monitor_of(compactor, config), stop)
     finally:
         if json_stats:
             sys.stdout.write(json.dumps(to_json(compactor.stats())) + "\n")

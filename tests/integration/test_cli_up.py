@@ -46,9 +46,9 @@ class Up:
         return list(psutil.Process(self.process.pid).children(recursive=True))
 
     def compactor(self) -> psutil.Process | None:
-        """The compactor's process, if it is running."""
+        """The process of the compactor and the other services, if it is running."""
         for each in self.children:
-            if "compact" in each.cmdline():
+            if "compactor" in each.cmdline():
                 return each
         return None
 
@@ -114,8 +114,9 @@ def test_up_restarts_services_and_ctrl_c_stops_them(up: Up) -> None:
     first = up.compactor()
     assert first is not None
     first.kill()
-    eventually(lambda: "compactor 1: killed by SIGKILL" in up.log.read_text(), "not noticed")
+    eventually(lambda: "services: killed by SIGKILL" in up.log.read_text(), "not noticed")
     eventually(lambda: (found := up.compactor()) and found.pid != first.pid, "not started again")
+    eventually(lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text, "no console again")
     children = up.children
     assert len(children) >= 4  # broker, compactor, and a watchdog for each
     up.process.send_signal(signal.SIGINT)
@@ -128,7 +129,7 @@ def test_up_restarts_services_and_ctrl_c_stops_them(up: Up) -> None:
 def test_a_lost_state_is_recovered_from_the_backup_of_up(up: Up) -> None:
     """`up` runs the whole system, and other processes find its backup without a setting."""
     command = [sys.executable, "-m", "headwater", "recover", "a", "--json"]
-    for name in ("retain", "detect", "heal", "backup", "insights"):
+    for name in ("retention", "detector", "strategies", "backup", "insights"):
         assert any(name in each.cmdline() for each in up.children), name
     publish(up.config)
     partition = partition_of(b"a", 2)

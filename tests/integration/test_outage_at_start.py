@@ -34,7 +34,7 @@ def test_a_backup_reports_the_outage_of_its_tier(config, monkeypatch):
     def down(*_):
         raise Unavailable("the store is down")
 
-    def serve(config, role, work, monitor):
+    def serve(config, role, work, monitor, stop):
         for _ in range(2):
             with pytest.raises(Unavailable):
                 work(threading.Event())

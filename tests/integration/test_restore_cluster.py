@@ -250,7 +250,9 @@ def test_up_and_doctor_name_a_backup_of_other_topics(
 ):
     once(config, str(tmp_path))
     new, started = fresh_config(headwater_kafka, partitions=1), []
-    monkeypatch.setattr("headwater.cli.local._add_service", lambda *given: started.append(given[2]))
+    monkeypatch.setattr(
+        "headwater.cli.local._add_services", lambda *given: started.extend(given[2])
+    )
     monkeypatch.setattr("headwater.cli.local._supervise", lambda *_: None)
     monkeypatch.setattr("headwater.cli.local._ignore_signals", lambda: None)
     for command in ("up", "doctor"):

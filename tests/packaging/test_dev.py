@@ -77,6 +77,7 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
         ("consumers/x.py", "Feed(config, 'outcomes')", "use TopicTables"),
         ("consumers/x.py", "import headwater.fleet.records\nreply.results", "use AgentReplies"),
         ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),
+        ("consumers/x/__main__.py", "def main(): ...\n", "use process/services.py"),
     ],
 )
 def test_layout_check_finds(path: str, source: str, problem: str) -> None:

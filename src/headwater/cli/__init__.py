@@ -85,6 +85,7 @@ SECTIONS = {
         "replay": ("recovery", "Test new code on recorded events."),
         "topics": ("topics", "Show what Kafka's administrators have to set up."),
         "kafka": ("local", "Start, stop or inspect a local Kafka."),
+        "services": ("hosting", "Run several services in one process."),
         "compact": ("services", "Run the compactor, which writes snapshots."),
         "retain": ("services", "Run retention, which prunes regularly."),
         "detect": ("services", "Run a detector, which reports failures."),

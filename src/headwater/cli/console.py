@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import selectors
 import socket
+import threading
+from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import click
 
-from headwater.cli.connection import child_command, load_config, silence_client_logs
+from headwater.cli.connection import load_config, silence_client_logs
 from headwater.cli.output import echo, say
 from headwater.console.access import DEFAULT_ADDRESS, TOKEN_VARIABLE, listen, url_of
 from headwater.errors import ConfigError
@@ -17,9 +20,9 @@ from headwater.text import install_hint
 
 if TYPE_CHECKING:
     from headwater.config import Config
-    from headwater.process.supervise import Supervisor
 
 LISTEN_VARIABLE = "HEADWATER_CONSOLE_LISTEN"
+_LOOK_S = 0.5
 
 
 @click.command()
@@ -50,17 +53,37 @@ def console(address: str | None, socket_fd: int | None) -> None:
             serve(config, listening, stop, token=_token(), program=_program(config))
 
 
-def add_console(supervisor: Supervisor, address: str | None, environ: dict[str, str]) -> None:
-    """Start a supervised console and print its address, or why it cannot run."""
+def console_socket(address: str | None) -> socket.socket | None:
+    """Listen for a console until the command ends; print its address, or why it cannot run."""
     try:
-        # This process keeps the socket, so that the address holds across restarts.
         listening = click.get_current_context().with_resource(_listen(address))
     except ConfigError as error:
         say(f"Not running: console; {error}")
-        return
-    command = child_command("console", f"--socket-fd={listening.fileno()}")
-    supervisor.add("console", command, environ, pass_fds=[listening.fileno()])
+        return None
     say(f"The console is at {url_of(listening)}")
+    return listening
+
+
+def hosted_console(config: Config, given: socket.socket | None) -> Callable[..., None]:
+    """What runs a console beside other services. Its server is loaded at the first request."""
+    listening = given or _listen(os.environ.get(LISTEN_VARIABLE))
+    click.get_current_context().with_resource(listening)
+    if given is None:
+        say(f"The console is at {url_of(listening)}")
+    program = _program(config)
+
+    def run(stop: threading.Event) -> None:
+        with selectors.DefaultSelector() as selector:
+            selector.register(listening, selectors.EVENT_READ)
+            while not selector.select(_LOOK_S):
+                if stop.is_set():
+                    return
+        from headwater.console.server import serve
+
+        with listening.dup() as own:  # the server closes it
+            serve(config, own, stop, token=_token(), program=program)
+
+    return run
 
 
 def _listen(address: str | None) -> socket.socket:

@@ -551,7 +551,6 @@ def run(
     nodes, and it exits with 0, at most 22 s after --grace. A second signal stops it immediately.
     """
     from headwater.node import SHUTDOWN_S
-    from headwater.process.program import settled
     from headwater.process.supervise import connect_to_supervisor
 
     alive = connect_to_supervisor()
@@ -563,6 +562,7 @@ def run(
         from headwater.node.node import NodeSettings, connect_node
         from headwater.node.node import run as run_node
         from headwater.process.endpoint import Monitor
+        from headwater.process.program import settled
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] == "headwater":
             raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import socket
 import sys
 import textwrap
 import time
@@ -27,7 +28,7 @@ from headwater.cli.connection import (
     load_config,
     silence_client_logs,
 )
-from headwater.cli.console import LISTEN_VARIABLE, add_console
+from headwater.cli.console import LISTEN_VARIABLE, console_socket
 from headwater.cli.errors import Exit
 from headwater.cli.options import json_option
 from headwater.cli.output import (
@@ -44,8 +45,7 @@ from headwater.config import Config, named_servers, without_password
 from headwater.config.sources import EMPTY
 from headwater.console.access import DEFAULT_ADDRESS
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.fleet.components import SERVICES
-from headwater.fleet.records import ProcessRole
+from headwater.process.services import SERVICES
 from headwater.process.signals import handling
 from headwater.text import install_hint, printable
 
@@ -58,10 +58,9 @@ if TYPE_CHECKING:
 
 _BROKERS = click.Choice(["1", "3"])
 _CHECK_INTERVAL_S = 0.2
-_SERVICES = {
-    role.lower(): command for role, command in SERVICES.items() if role is not ProcessRole.COMPACTOR
-}
-"""The services beside the compactors, one process each, with their commands."""
+_SERVICES = [name for name in SERVICES if name != "compactor"]
+_SILENCE_S = 60.0
+"""The services' process is killed if its main thread cannot run for this long."""
 _PACKAGES = {"backup": ("fsspec", "tiers"), "insights": ("faust", "streams")}
 """The package that a service needs, and the extra that installs it."""
 
@@ -79,7 +78,7 @@ _PACKAGES = {"backup": ("fsspec", "tiers"), "insights": ("faust", "streams")}
     "--compactors",
     type=click.IntRange(0, 16),
     default=1,
-    help="Compactor processes; 0 starts no services at all.",
+    help="Compactors; several get a process each. 0 starts no services at all.",
 )
 @click.option(
     "--backup",
@@ -134,13 +133,15 @@ def up(
         if "backup" not in missing and (why := apps.backup.location_conflict(config, partitions)):
             missing["backup"] = f"change --backup or HEADWATER_BACKUP; {why}"
         with Supervisor(say) as supervisor:
-            for number in range(1, compactors + 1):
-                _add_service(supervisor, config, f"compactor {number}", "compact")
-            for name, command in _SERVICES.items():
-                if name not in missing:
-                    _add_service(supervisor, config, name, command)
-            if (compactors or console) and (console or "").lower() != "off":
-                add_console(supervisor, console, _service_environment(config, "console"))
+            names = [name for name in _SERVICES if name not in missing]
+            if compactors == 1:
+                names.insert(0, "compactor")
+            else:
+                _add_compactors(supervisor, config, compactors)
+            wants_console = (compactors or console) and (console or "").lower() != "off"
+            # This process keeps the socket, so that the address holds across restarts.
+            listening = console_socket(console) if wants_console else None
+            _add_services(supervisor, config, names, listening)
             _announce(config, compactors, missing)
             try:
                 _supervise(supervisor, kafka.started)
@@ -253,15 +254,34 @@ def _add_missing_settings(config: Config) -> None:
         say(f"Topic settings were not updated: {error}")
 
 
-def _add_service(supervisor: Supervisor, config: Config, name: str, command: str) -> None:
-    supervisor.add(name, child_command(*command.split()), _service_environment(config, name))
+def _add_compactors(supervisor: Supervisor, config: Config, count: int) -> None:
+    for number in range(1, count + 1):
+        # Node ids must be unique among processes.
+        environ = _service_environment(config, f"{config.node_id}-compactor-{number}")
+        supervisor.add(f"compactor {number}", child_command("compact"), environ)
 
 
-def _service_environment(config: Config, name: str) -> dict[str, str]:
+def _add_services(
+    supervisor: Supervisor, config: Config, names: list[str], console: socket.socket | None
+) -> None:
+    """One process for all, apart from this one: its crash must not end the brokers."""
+    from headwater.process.supervise import Patience
+
+    words = names if console is None else [*names, "console", f"--socket-fd={console.fileno()}"]
+    if words:
+        supervisor.add(
+            "services",
+            child_command("services", *words),
+            _service_environment(config, config.node_id),
+            Patience(silence_s=_SILENCE_S),
+            [] if console is None else [console.fileno()],
+        )
+
+
+def _service_environment(config: Config, node_id: str) -> dict[str, str]:
     environ = environment() | {
         "HEADWATER_BOOTSTRAP_SERVERS": config.bootstrap_servers,
-        # Node ids must be unique among processes.
-        "HEADWATER_NODE_ID": f"{config.node_id}-{name.replace(' ', '-')}",
+        "HEADWATER_NODE_ID": node_id,
     }
     if config.backup is not None:
         environ["HEADWATER_BACKUP"] = config.backup

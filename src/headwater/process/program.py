@@ -90,8 +90,13 @@ def settled() -> Iterator[None]:
 
 
 @contextmanager
-def stop_on_signal() -> Iterator[threading.Event]:
-    """Within the block, SIGTERM and SIGINT set the event that it yields. Main thread only."""
+def stop_on_signal(given: threading.Event | None = None) -> Iterator[threading.Event]:
+    """Within the block, SIGTERM and SIGINT set the event that it yields. Main thread only, unless
+    the event is ``given``: signals are then its owner's task.
+    """
+    if given is not None:
+        yield given
+        return
     stop = threading.Event()
     with handling(STOPS, lambda *_: stop.set()), settled():
         yield stop
@@ -127,9 +132,11 @@ def serve(
     role: ProcessRole,
     work: Callable[[threading.Event], object],
     monitor: Monitor | None = None,
+    stop: threading.Event | None = None,
 ) -> None:
     """Run a service with heartbeats and metrics until SIGTERM or SIGINT, which set the event that
-    ``work`` receives. It outlasts an outage at its start; see :func:`outlast`.
+    ``work`` receives; or until ``stop`` is set, if it shares the process with others. It outlasts
+    an outage at its start; see :func:`outlast`.
     """
     monitor = monitor or Monitor(config, role)
 
@@ -137,8 +144,8 @@ def serve(
         with heartbeats_of(config, role, monitor):
             outlast(work, stop)
 
-    with stop_on_signal() as stop, monitor.serving():
-        outlast(beating, stop)
+    with stop_on_signal(stop) as stopping, monitor.serving():
+        outlast(beating, stopping)
 
 
 def outlast(work: Callable[[threading.Event], object], stop: threading.Event) -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater import ConfigError
-from headwater.cli.console import add_console
+from headwater.cli.console import console_socket
 from headwater.console import access
 from headwater.console.chat import chat_of
 from headwater.console.markup import command_line
@@ -199,14 +199,14 @@ def test_only_the_default_port_is_replaced_if_it_is_taken(monkeypatch, capsys):
         monkeypatch.setattr(access, "DEFAULT_ADDRESS", taken)
         with access.listen(None, "") as second:
             assert access.url_of(second) != access.url_of(first)
-        add_console(None, taken, {})
+        assert console_socket(taken) is None
     assert f"Not running: console; the console cannot listen at {taken}" in capsys.readouterr().err
 
 
 def test_up_continues_without_the_extra(monkeypatch, capsys):
     monkeypatch.setattr("headwater.cli.console.find_spec", lambda _: None)
     with click.Context(click.Command("up")):
-        add_console(None, None, {})
+        assert console_socket(None) is None
     assert "pip install '.[console]'" in capsys.readouterr().err
 
 

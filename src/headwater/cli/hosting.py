@@ -1,0 +1,55 @@
+"""``headwater services``: the services of a small installation in one process."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+
+import click
+
+from headwater.cli.connection import load_config
+from headwater.cli.console import hosted_console
+from headwater.cli.local import missing_services
+from headwater.cli.output import say
+from headwater.cli.services import bind, check_strategy, check_webhooks, default_options
+from headwater.process.services import SERVICES
+
+_ALIVE_S = 1.0
+_STOP_S = 30.0
+
+
+@click.command()
+@click.argument("names", metavar="[NAME]...", nargs=-1, type=click.Choice([*SERVICES, "console"]))
+@click.option("--socket-fd", type=int, hidden=True)
+def services(names: tuple[str, ...], socket_fd: int | None) -> None:
+    """Run several services in one process.
+
+    NAME is compactor, retention, detector, strategies, backup, insights or console; by default all
+    but the console. They read their options from the environment. A service that fails is started
+    again, while the others continue. SIGTERM and Ctrl-C stop all of them.
+    """
+    from headwater.process.hosting import hosting
+    from headwater.process.program import exit_after, stop_on_signal
+    from headwater.process.supervise import connect_to_supervisor
+
+    alive = connect_to_supervisor() or (lambda: None)
+    check_strategy()
+    check_webhooks()
+    config = load_config()
+    if not names:
+        missing = missing_services(config)
+        names = tuple(name for name in SERVICES if name not in missing)
+        for name, remedy in missing.items():
+            say(f"Not running: {name}. To add it: {remedy}")
+    runs: dict[str, Callable[..., None]] = {}
+    for name in dict.fromkeys(names):
+        if name == "console":
+            given = None if socket_fd is None else socket.socket(fileno=socket_fd)
+            runs[name] = hosted_console(config, given)
+        else:  # node ids must be unique among senders of heartbeats
+            node_id = f"{config.node_id}-{name}"
+            runs[name] = bind(name, default_options(name), HEADWATER_NODE_ID=node_id)
+    with stop_on_signal() as stop, hosting(runs):
+        while not stop.wait(_ALIVE_S):
+            alive()
+        exit_after(_STOP_S)
