@@ -18,7 +18,7 @@ BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph"),
-    *("messages", "year"),
+    *("messages", "year", "lives"),
 )
 
 
@@ -47,11 +47,18 @@ def _two_sizes(text: str) -> tuple[int, int]:
     multiple=True,
     help="year: leave a part out. Retention and backup are parts of finished.",
 )
+@click.option(
+    "--engine",
+    type=click.Choice(["headwater", "dbos", "restate", "temporal"]),
+    multiple=True,
+    help="lives: run only this engine; may be repeated.",
+)
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure."""
     given = {option: value for option, value in options.items() if value}
-    if given and name != "year":
-        raise click.UsageError(f"only year has --{next(iter(given))}")
+    for option in given:
+        if name != (owner := "lives" if option == "engine" else "year"):
+            raise click.UsageError(f"only {owner} has --{option}")
     # Brokers and compactors end with their blocks, so blocks have to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if profile:

@@ -1,0 +1,194 @@
+"""Whole lives of agents beside DBOS, Restate and Temporal, with every process counted."""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import psutil
+from rich.table import Table
+
+from benchmarks.child import SideFailed, run_side
+from benchmarks.engines import ENGINES, POSTGRES, ROLES, Engine, running
+from benchmarks.lives_load import PATIENCE_S, TURNS
+from benchmarks.peers.servers import PeerUnavailable
+from benchmarks.report import Report, Target, say
+
+TARGETS = {
+    "cpu_vs_dbos": Target(at_most=0.6),
+    "cpu_vs_restate": Target(at_most=2.5),
+    "rate_vs_dbos": Target(at_least=2),
+    "life_vs_dbos": Target(at_most=0.7),
+    "first_step_vs_dbos": Target(at_most=1.5),
+    "idle_cpu_share": Target(at_most=0.08),
+    "idle_pss_mb": Target(at_most=450),
+    "ready_s": Target(at_most=6),
+}
+_RATIOS = {
+    "cpu_vs_dbos": ("cpu_ms", "dbos"),
+    "cpu_vs_restate": ("cpu_ms", "restate"),
+    "rate_vs_dbos": ("lives_per_s", "dbos"),
+    "life_vs_dbos": ("life_ms", "dbos"),
+    "first_step_vs_dbos": ("first_step_ms", "dbos"),
+}
+_APPS = {
+    "headwater": "benchmarks.lives_agents",
+    "dbos": "benchmarks.peers.dbos_lives",
+    "restate": "benchmarks.peers.restate_lives",
+    "temporal": "benchmarks.peers.temporal_lives",
+}
+_OPTIONAL = ("restate", "temporal")
+_FULL = {"warm": 50, "idle_s": 5, "single": 20, "lives": 1000, "at_once": 50, "limit_s": 45}
+_QUICK = _FULL | {"idle_s": 3, "single": 10, "lives": 300, "limit_s": 6}
+_SETTLE_S = 2
+
+
+def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
+    """Alternating rounds, each on new installations. ``engine``: only these."""
+    if sys.platform != "linux":
+        raise SystemExit("bench: lives needs Linux, where it reads /proc")
+    sizes = _QUICK if quick else _FULL
+    report = Report(
+        name="lives",
+        question="what does an agent's whole life cost, and an idle installation?",
+        quick=quick,
+        targets=TARGETS,
+        setup={**sizes, "turns": TURNS, "postgres": POSTGRES},
+        notes=["ratios are Headwater's figure over the peer's; no engine waits for the disk"],
+    )
+    names = [name for name in _APPS if name in engine or not engine]
+    if quick and not engine:
+        names.remove("temporal")
+        _skip(report, "temporal", "too slow for --quick")
+    pythons = _install(report, names)
+    for number, order in enumerate(schedule(list(pythons), 1 if quick else 3), start=1):
+        results = {}
+        for name in filter(pythons.__contains__, order):
+            say(f"round {number}: {name}")
+            try:
+                side = "benchmarks.lives:measure"
+                results[name] = run_side(side, name=name, app_python=pythons[name], **sizes)
+                report.add_side(name, results[name])
+            except SideFailed as error:
+                if name not in _OPTIONAL:
+                    raise
+                del pythons[name]
+                _skip(report, name, f"failed in round {number}: {error}")
+        report.add(**figures(results))
+    report.tables.append(_table(report.sides))
+    return report
+
+
+def schedule(names: Sequence[str], rounds: int) -> list[list[str]]:
+    """The order of each round, reversed from one to the next. Temporal, which is in no ratio, runs
+    only in the first.
+    """
+    later = [name for name in names if name != "temporal"]
+    return [list(names), *(later[:: -1 if number % 2 else 1] for number in range(1, rounds))]
+
+
+def figures(results: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
+    """The top-level fields that one round's engines give."""
+    if (ours := results.get("headwater")) is None:
+        return {}
+    ratios = {
+        field: ours[figure] / results[peer][figure]
+        for field, (figure, peer) in _RATIOS.items()
+        if peer in results
+    }
+    return ratios | {field: ours[field] for field in TARGETS if field not in _RATIOS}
+
+
+def measure(params: dict[str, Any]) -> dict[str, Any]:
+    """The side: one round of one engine."""
+    name, folder = params["name"], Path(params["scratch"])
+    with running(name, _APPS[name], params["app_python"], folder) as engine:
+        began_s = time.monotonic()
+        engine.start_server()
+        engine.start_worker()
+        engine.start_client()
+        engine.ask("lives", "first", 1, 1, PATIENCE_S)
+        ready_s = time.monotonic() - began_s
+
+        engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
+        time.sleep(_SETTLE_S)
+        idle = _idle(engine, params["idle_s"])
+        single = engine.ask("lives", "single", params["single"], 1, PATIENCE_S)
+        time.sleep(1)
+        load = _load(engine, params["lives"], params["at_once"], params["limit_s"])
+    latencies = {key: value for key, value in single.items() if key.endswith("_ms")}
+    return load | latencies | idle | {"ready_s": ready_s}
+
+
+def _idle(engine: Engine, seconds: float) -> dict[str, float]:
+    """The totals are of the installation, to which the client does not belong."""
+    before, began_s = engine.cpu_s(), time.monotonic()
+    time.sleep(seconds)
+    used, took_s = engine.cpu_s() - before, time.monotonic() - began_s
+    return {
+        **by_role("idle_cpu_share", used, 1 / took_s, without="client"),
+        **by_role("idle_pss_mb", engine.pss_mb(), 1, without="client"),
+        "idle_processes": engine.processes().total() - 1,
+    }
+
+
+def _load(engine: Engine, count: int, at_once: int, limit_s: float) -> dict[str, float]:
+    before, sent = engine.cpu_s(), _loopback_bytes()
+    load = engine.ask("lives", "load", count, at_once, limit_s)
+    pss_mb = engine.pss_mb().total()
+    time.sleep(_SETTLE_S)  # work that is left to the background counts, too
+    used, lives = engine.cpu_s() - before, load["lives"]
+    wire = {"wire_kb": (_loopback_bytes() - sent) / 1000 / lives} if engine.isolated else {}
+    return {
+        **by_role("cpu_ms", used, 1000 / lives),
+        "lives_per_s": lives / load["seconds"],
+        "lives": lives,
+        "repeated_calls": load["repeated_calls"],
+        "load_pss_mb": pss_mb,
+        **wire,
+    }
+
+
+def by_role(name: str, amounts: Counter[str], scale: float, without: str = "") -> dict[str, float]:
+    """The total as ``name``, and each role's part as ``name_ROLE``."""
+    parts = {f"{name}_{role}": amounts[role] * scale for role in ROLES}
+    return {name: (amounts.total() - amounts[without]) * scale, **parts}
+
+
+def _loopback_bytes() -> int:
+    return int(psutil.net_io_counters(pernic=True)["lo"].bytes_sent)
+
+
+def _install(report: Report, names: Sequence[str]) -> dict[str, str]:
+    """The Python of each engine that can run here."""
+    pythons = {}
+    for name in names:
+        try:
+            pythons[name], versions = ENGINES[name].install(_APPS[name])
+        except PeerUnavailable as error:
+            if name not in _OPTIONAL:
+                raise
+            _skip(report, name, str(error))
+        else:
+            report.peer_versions |= versions
+    return pythons
+
+
+def _skip(report: Report, name: str, reason: str) -> None:
+    report.notes.append(f"{name} is skipped: {reason}")
+    say(report.notes[-1])
+
+
+def _table(sides: Mapping[str, Sequence[Mapping[str, float]]]) -> Table:
+    table = Table("median", title="each engine", title_justify="left")
+    for name in sides:
+        table.add_column(name, justify="right")
+    for figure in dict.fromkeys(figure for rounds in sides.values() for figure in rounds[0]):
+        medians = (statistics.median(each[figure] for each in rounds) for rounds in sides.values())
+        table.add_row(figure, *(f"{value:.4g}" for value in medians))
+    return table

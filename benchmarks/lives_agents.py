@@ -1,0 +1,53 @@
+"""Headwater in the benchmark `lives`: the agent for ``headwater node run``, and the client."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import headwater
+from benchmarks.lives_load import call_model, digest, drive
+
+
+class FiveTurns(headwater.HostedAgent):
+    """Calls the model in each turn, and then waits for a message."""
+
+    async def step(self, agent: headwater.AsyncSession) -> None:
+        """One turn, or the end."""
+        task, turn = agent.state.task, agent.state.step
+        if turn < task["turns"]:
+            # Idempotent is what the peers promise, too: the call is made at least once.
+            async with agent.effect("model", idempotent=True) as effect:
+                reply = await effect.run(call_model, agent.agent_id, turn)
+            async with agent.change() as state:
+                state.messages.append(reply)
+                state.step += 1
+                if state.step == task["turns"]:
+                    state.then(headwater.Wait(topics=["user"]))
+            return
+        async with agent.change() as state:
+            (message,) = state.inbox.take("user", limit=1)
+            state.then(headwater.Done(digest(task["text"], state.messages, message.payload)))
+
+
+class _HeadwaterLives:
+    def __init__(self, hw: headwater.AsyncClient) -> None:
+        self._hw = hw
+
+    async def start(self, agent_id: str, task: dict[str, Any], label: str) -> None:
+        await self._hw.start(agent_id, kind=FiveTurns, task=task, labels={"user": label})
+
+    async def send(self, agent_id: str, message: str) -> None:
+        await self._hw.send(agent_id, message, topic="user")
+
+    async def result(self, agent_id: str) -> Any:
+        return await self._hw.result(agent_id)
+
+
+async def _client() -> None:
+    async with headwater.connect() as hw:
+        await drive(_HeadwaterLives(hw))
+
+
+if __name__ == "__main__":
+    asyncio.run(_client())

@@ -1,0 +1,169 @@
+import asyncio
+import socket
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+
+from benchmarks import lives
+from benchmarks.child import SideFailed, run_side
+from benchmarks.engines import Engine, RestateEngine, running
+from benchmarks.lives_load import LivesDriver, digest, reply_of
+from benchmarks.peers import servers
+
+linux = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
+
+OURS = {"cpu_ms": 40, "lives_per_s": 60, "life_ms": 30, "first_step_ms": 9}
+OURS |= {"idle_cpu_share": 0.05, "idle_pss_mb": 400, "ready_s": 5}
+DBOS = dict.fromkeys(OURS, 1) | {"cpu_ms": 80, "lives_per_s": 20, "life_ms": 120}
+
+
+def test_fields_are_our_own_figures_and_ratios_over_the_peers_that_ran():
+    found = lives.figures({"headwater": OURS, "dbos": DBOS, "restate": {"cpu_ms": 20}})
+    assert found == {
+        "cpu_vs_dbos": 0.5,
+        "cpu_vs_restate": 2,
+        "rate_vs_dbos": 3,
+        "life_vs_dbos": 0.25,
+        "first_step_vs_dbos": 9,
+        "idle_cpu_share": 0.05,
+        "idle_pss_mb": 400,
+        "ready_s": 5,
+    }
+    assert set(found) == set(lives.TARGETS)
+    assert "cpu_vs_restate" not in lives.figures({"headwater": OURS, "dbos": DBOS})
+    assert lives.figures({"dbos": DBOS}) == {}
+
+
+def test_rounds_alternate_and_temporal_runs_once():
+    assert lives.schedule(["headwater", "dbos", "temporal"], 3) == [
+        ["headwater", "dbos", "temporal"],
+        ["dbos", "headwater"],
+        ["headwater", "dbos"],
+    ]
+
+
+def test_a_total_can_leave_out_a_role_that_is_still_shown():
+    found = lives.by_role("x", Counter(broker=3, worker=2, client=1), 10, without="client")
+    assert found == {"x": 50, "x_broker": 30, "x_services": 0, "x_worker": 20, "x_client": 10}
+
+
+class AgentsInMemory:
+    def __init__(self, turns):
+        self.turns, self.texts, self.messages = turns, {}, {}
+        self.driver = LivesDriver(self)
+
+    async def start(self, agent_id, task, label):
+        self.texts[agent_id] = task["text"]
+        for turn in self.turns:
+            self.driver.datagram_received(f"{agent_id} {turn} 0".encode(), None)
+
+    async def send(self, agent_id, message):
+        self.messages[agent_id] = message
+
+    async def result(self, agent_id):
+        replies = [reply_of(agent_id, turn) for turn in sorted(set(self.turns))]
+        return digest(self.texts[agent_id], replies, self.messages[agent_id])
+
+
+def test_the_driver_counts_lives_and_repeated_calls_and_starts_none_after_the_limit():
+    agents = AgentsInMemory([0, 1, 1, 2, 3, 4])
+    found = asyncio.run(agents.driver.lives("all", 7, 3, 3600))
+    assert (found["lives"], found["repeated_calls"]) == (7, 7)
+    assert asyncio.run(agents.driver.lives("late", 7, 3, -1))["lives"] == 3
+
+
+def test_a_lost_turn_fails_the_run():
+    with pytest.raises(RuntimeError, match="wrong result"):
+        asyncio.run(AgentsInMemory([0, 1, 3, 4]).driver.lives("a", 1, 1, 3600))
+
+
+@pytest.fixture
+def sides(monkeypatch):
+    """What each engine's round gives, or raises."""
+    results = dict.fromkeys(lives.ENGINES, OURS)
+
+    def run(side, name, **params):
+        if isinstance(results[name], Exception):
+            raise results[name]
+        return results[name]
+
+    monkeypatch.setattr(lives, "run_side", run)
+    monkeypatch.setattr(Engine, "install", lambda app: ("python", {}))
+    return results
+
+
+@linux
+def test_an_optional_peer_is_skipped_with_its_reason(sides, monkeypatch):
+    def unavailable(app):
+        raise servers.PeerUnavailable("no npm")
+
+    monkeypatch.setattr(RestateEngine, "install", unavailable)
+    sides["temporal"] = SideFailed("crashed")
+    found = lives.run(quick=False).to_json()
+    assert found["notes"][1:] == [
+        "restate is skipped: no npm",
+        "temporal is skipped: failed in round 1: crashed",
+    ]
+    assert found["cpu_vs_restate"] is None
+    assert found["spread"]["cpu_vs_dbos"]["rounds"] == [1, 1, 1]
+
+
+@linux
+def test_there_is_no_report_without_dbos(sides):
+    sides["dbos"] = SideFailed("crashed")
+    with pytest.raises(SideFailed):
+        lives.run(quick=True)
+
+
+def test_restate_does_not_start_in_the_machines_network(tmp_path, monkeypatch):
+    monkeypatch.setattr(servers, "restate_server", lambda: pytest.fail("it would have started"))
+    with ExitStack() as stack, pytest.raises(servers.PeerUnavailable, match="namespace"):
+        RestateEngine("app", "python", tmp_path, stack, isolated=False).start_server()
+
+
+def test_a_server_whose_installer_is_missing_is_unavailable(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(servers.PeerUnavailable, match="npm, which is not on PATH"):
+        servers.restate_server()
+
+
+WORKER = """
+import os, time
+def burn():
+    while time.process_time() < 0.2: pass
+if not os.fork():  # leaves an orphan, which has ended by the time that it is counted
+    if not os.fork(): burn()
+    os._exit(0)
+os.wait()
+burn()
+print("worker is ready", flush=True)
+time.sleep(600)
+"""
+
+
+def count_a_worker(params):
+    Path("busy.py").write_text(WORKER)
+    with running("dbos", "busy", sys.executable, Path(params["scratch"])) as engine:
+        engine.start_worker()
+        engine._wait_for("the orphan", lambda: engine.cpu_s()["broker"] >= 0.15)
+        found = {"cpu_s": engine.cpu_s(), "processes": engine.processes()}
+    with socket.socket() as probe:
+        reached = probe.connect_ex(("127.0.0.1", params["port"])) == 0
+    left = len(psutil.Process().children(recursive=True))
+    return found | {"left": left, "reached": reached, "isolated": engine.isolated}
+
+
+@linux
+def test_every_process_of_an_engine_is_counted_isolated_and_ended():
+    with socket.create_server(("127.0.0.1", 0)) as outside:
+        side = "tests.unit.benchmarks.test_lives:count_a_worker"
+        found = run_side(side, port=outside.getsockname()[1])
+    assert found["cpu_s"]["worker"] >= 0.15
+    assert found["processes"] == {"worker": 1, "broker": 1}
+    assert found["left"] == 0
+    assert found["reached"] != found["isolated"]
