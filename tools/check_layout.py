@@ -67,6 +67,9 @@ STREAM_READERS = (
 )
 """They alone construct a `Feed`; outside of `fleet`, for commands, operations and metrics."""
 
+REPLAY = "src/headwater/recovery/replay.py"
+"""It alone calls `begin_replays`."""
+
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and full name of each absolute import, wherever in the module it stands."""
@@ -108,6 +111,8 @@ def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, "constructs a Command: use new_command"
             if name == "Feed" and not path.startswith(STREAM_READERS):
                 yield node.lineno, "constructs a Feed: use TopicTables"
+            if name == "begin_replays" and path != REPLAY:
+                yield node.lineno, "begins a replay: use PartitionReplay"
             if name == "sleep" and path in UNCLAIMED_WRITERS:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
 

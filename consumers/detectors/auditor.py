@@ -38,7 +38,7 @@ from headwater.log.snapshots import PROOF_ERRORS, Pointer, prove_chain
 from headwater.loops import LoopThreads
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import owned_heads
-from headwater.recovery.replay import strict_snapshots
+from headwater.recovery.replay import ReplayStep, strict_snapshots
 from headwater.recovery.verify import Verified, is_undecided, verify
 from headwater.text import Throttle
 
@@ -178,8 +178,10 @@ class StateAuditor:
     def _round(self, number: int, ids: Sequence[str], verifier: CopyVerifier) -> None:
         if not ids:
             return
-        self._suspects |= dict.fromkeys(self._wrong(number, ids), time.monotonic() + _SUSPECT_S)
-        self._check_transitions(number, ids)
+        began_ms, replayed = wall_ms(), dict[str, ReplayResult]()
+        wrong = self._wrong(number, ids, replayed)
+        self._suspects |= dict.fromkeys(wrong, time.monotonic() + _SUSPECT_S)
+        self._check_transitions(number, ids, replayed, began_ms)
         self._report_copies(verifier.verify_next(number, ids, self.scope))
         if self._log_due.allow() is not None:
             counts, self._verified = self._verified, Counter()
@@ -188,12 +190,19 @@ class StateAuditor:
                 counts["agents"], counts["replayed"], counts["unreplayed"],
             )  # fmt: skip
 
-    def _wrong(self, number: int, ids: Sequence[str]) -> list[str]:
-        """The agents that fail the verification."""
-        wrong = []
+    def _wrong(
+        self, number: int, ids: Sequence[str], replayed: dict[str, ReplayResult]
+    ) -> list[str]:
+        """The agents that fail the verification. Adds those that pass it to ``replayed``."""
+        wrong, seen = [], {agent_id: ReplayResult() for agent_id in ids}
+
+        def observe(step: ReplayStep) -> None:
+            seen[(step.event.key() or b"").decode()].take(step)
+
         try:
-            for each in verify(self._recovery, ids):
+            for each in verify(self._recovery, ids, on_step=observe):
                 if isinstance(each, Verified) and each.ok:
+                    replayed[each.agent_id] = seen[each.agent_id]
                     self._verified.update(
                         agents=1, replayed=each.replayed, unreplayed=each.unreplayed
                     )
@@ -300,20 +309,21 @@ class StateAuditor:
             return ()
         return str(entry.snapshots[0].offset), entry.snapshot_hash.hex()
 
-    def _check_transitions(self, number: int, ids: Sequence[str]) -> None:
-        """Check changes of status against the transitions that were declared at their time."""
+    def _check_transitions(
+        self, number: int, ids: Sequence[str], replayed: dict[str, ReplayResult], at_ms: int
+    ) -> None:
+        """Check changes of status against the transitions that were declared at their time.
+        Replays the agents that ``replayed`` lacks.
+        """
         reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
         if not (reported or self.transitions.kinds):
             return
         kinds = self._kinds(number, ids)
-        wanted: dict[str, set[int]] = {
-            a: set() for a in ids if a in reported or kinds[a] in self.transitions.kinds
-        }
-        if not wanted:
-            return
-        began_ms = wall_ms()
-        for agent_id, found in replay(self._recovery, number, wanted).items():
-            self._report_transitions(agent_id, kinds[agent_id], found, began_ms)
+        wanted = [a for a in ids if a in reported or kinds[a] in self.transitions.kinds]
+        if others := {a: set[int]() for a in wanted if a not in replayed}:
+            replayed |= replay(self._recovery, number, others)
+        for agent_id in wanted:
+            self._report_transitions(agent_id, kinds[agent_id], replayed[agent_id], at_ms)
 
     def _kinds(self, number: int, ids: Sequence[str]) -> dict[str, str]:
         """Finished and sleeping agents have no route; their life entries have the kind."""

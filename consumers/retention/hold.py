@@ -17,13 +17,7 @@ from headwater.log.checkpoints import (
 )
 from headwater.log.fold import Agent
 from headwater.log.sealing import Sealed, seal
-from headwater.log.snapshots import (
-    Pointer,
-    Snapshot,
-    extend_partly,
-    fold_chain,
-    full_snapshot,
-)
+from headwater.log.snapshots import Pointer, Snapshot, fold_to_version, full_snapshot
 from headwater.recovery import Recovery
 from headwater.recovery.travel import at
 from headwater.wire import codec
@@ -105,10 +99,7 @@ class Holder:
             reader.read(r.agent_id, Pointer(r.offset, r.from_version, r.to_version, 0))
             for r in hold.path
         ]
-        last = path.pop() if path[-1].to_version > checkpoint.version else None
-        *_, (agent, snapshot) = fold_chain(path)
-        if last is not None:
-            extend_partly(agent, last, checkpoint.version)
+        agent, snapshot = fold_to_version(path, checkpoint.version)
         return agent, snapshot.events_offset
 
     def _write(self, partition: int, checkpoint: Checkpoint, sealed: Sealed) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -188,10 +189,25 @@ def test_a_log_that_ends_early_is_damage_only_if_that_lasts(stage, monkeypatch):
     producer.flush(30)
     audit = auditor.StateAuditor(stage.config, 1, lambda _: None)
     with closing(audit._recovery):
-        for check in (partial(audit._wrong, 0, ["idle"]), partial(audit._judge, "idle")):
+        for check in (partial(audit._wrong, 0, ["idle"], {}), partial(audit._judge, "idle")):
             with pytest.raises(LogEndsEarlier):
                 check()
         monkeypatch.setattr(auditor, "_SHORT_S", 0)
-        assert audit._wrong(0, ["idle"]) == ["idle"]
+        assert audit._wrong(0, ["idle"], {}) == ["idle"]
         audit._judge("idle")
     assert len(audit.findings(FailureType.STATE_CORRUPTION)) == 1
+
+
+def test_the_audit_checks_states_and_transitions_in_one_replay(stage, monkeypatch):
+    audit, replayed = auditor.StateAuditor(stage.config, 1, lambda _: None), {}
+    audit.transitions = Mock(kinds={""}, forbids=lambda kind, change: change.after == "busy")
+    with closing(audit._recovery):
+        assert not audit._wrong(0, ["idle"], replayed)
+        assert (
+            replayed["idle"].statuses
+            == replay(audit._recovery, 0, {"idle": set()})["idle"].statuses
+        )
+        monkeypatch.delattr(auditor, "replay")
+        audit._check_transitions(0, ["idle"], replayed, 0)
+    (finding,) = audit.findings(FailureType.STATE_CORRUPTION)
+    assert "busy" in finding.description

@@ -74,6 +74,7 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
         ("consumers/x.py", "def f():\n" + "    x = 1\n" * 70, "f has 71 lines"),
         ("src/headwater/client/x.py", "log = AgentLog(recovery)\n", "use FollowedAgent"),
         ("consumers/x.py", "from headwater.fleet.records import Command\nCommand()", "new_command"),
+        ("consumers/x.py", "begin_replays(recovery)", "use PartitionReplay"),
         ("consumers/x.py", "Feed(config, 'outcomes')", "use TopicTables"),
         ("consumers/x.py", "import headwater.fleet.records\nreply.results", "use AgentReplies"),
         ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),

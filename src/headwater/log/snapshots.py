@@ -266,6 +266,17 @@ def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[Agent, Snapshot]]:
         yield agent, snapshot
 
 
+def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[Agent, Snapshot]:
+    """The agent at a version of a chain's last snapshot, and the last snapshot that it includes
+    whole. See :func:`extend_partly` for its head. Raises one of ``PROOF_ERRORS``.
+    """
+    is_inside = version < chain[-1].to_version
+    *_, (agent, last) = fold_chain(chain[:-1] if is_inside else chain)
+    if is_inside:
+        extend_partly(agent, chain[-1], version)
+    return agent, last
+
+
 def _begin_chain(snapshot: Snapshot) -> Agent:
     if snapshot.kind == INCREMENTAL:
         raise InvalidState(f"snapshot {snapshot.snapshot_id!r} begins no chain", "chain")

@@ -201,20 +201,22 @@ class _Run:
     def _take(self, event: Message) -> None:
         replay, offset = self._replay, event.offset() or 0
         if replay is None:
-            change = parse(event.key(), event.value(), self._recovery.skips)
-            if change.kind in OUTSIDE:
+            first = parse(event.key(), event.value(), self._recovery.skips)
+            if first.kind in OUTSIDE:
                 return
-            replay = self._begin(change)
-        if offset < replay.offset:
-            return
+            replay = self._begin(first)
         agent = replay.agent
         before = agent.head.version
         try:
-            change, _ = replay.fold(self._recovery, event)
+            change = replay.fold(self._recovery, event).change
         except Unprovable:  # parts of a large change were deleted: begin behind it
             self._replay, self._first = None, offset + 1
             return
-        if agent.head.version == before or agent.head.version < self._erased_below:
+        if (
+            change is None
+            or agent.head.version == before
+            or agent.head.version < self._erased_below
+        ):
             return
         self._events += 1
         if change.kind != "CHANGE":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -29,19 +29,22 @@ from headwater.log.snapshots import (
     PROOF_ERRORS,
     IndexEntry,
     check_head,
-    extend_partly,
     fold_chain,
+    fold_to_version,
 )
 from headwater.recovery.chains import SnapshotChain, SnapshotReader, walk_back
 from headwater.recovery.layers import head_before
 from headwater.recovery.past import Missing
-from headwater.recovery.recover import Recovery
+from headwater.recovery.recover import OnProgress, Recovery
 from headwater.state.describe import describe
 from headwater.state.patch import decode_patch
 
 NOT_APPLICABLE = "not applicable"
 UNDECODABLE = "undecodable"
 UNKNOWN = "unknown"
+BEGINS = "begins"
+BEGINS_AGAIN = "begins again"
+FAILS = "fails"
 
 # Each refused record may begin a run.
 _MOST_RUNS = 64
@@ -53,26 +56,120 @@ class Replay:
 
     ``offset`` is that of the first event that ``agent`` does not include. With ``at_head`` the
     replay began at the indexed head, because events after the last snapshot were deleted.
+    ``error`` is why it could not begin or continue.
     """
 
     agent: Agent
     offset: int = 0
     at_head: bool = False
+    error: HeadwaterError | None = None
 
-    def fold(self, recovery: Recovery, event: Message) -> tuple[StateChange, str]:
-        """Fold an event; returns it with its outcome, see :class:`Entry`.
+    def fold(self, recovery: Recovery, event: Message) -> ReplayStep:
+        """Fold an event, unless it precedes the replay or the replay has failed.
 
-        Raises :class:`UndecodableRecord`, and :class:`Unprovable` if parts of a large change were
-        deleted. Then begin again behind that event: it may be the oldest one that retention kept,
-        and snapshots include what it changed.
+        Raises :class:`Unprovable` if parts of a large change were deleted. Then begin again behind
+        it: it may be the oldest event that retention kept, and snapshots include what it changed.
         """
+        if (event.offset() or 0) < self.offset or self.error is not None:
+            return ReplayStep(self, event, UNKNOWN)
         inapplicable = self.agent.inapplicable
-        change, admission = recovery.fold(self.agent, event)
+        try:
+            change, admission = recovery.fold(self.agent, event)
+        except UndecodableRecord as error:
+            return ReplayStep(self, event, UNDECODABLE, problem=str(error))
         if change.kind in RESETTING:
             inapplicable = 0
         if admission is Admission.ADMITTED and self.agent.inapplicable > inapplicable:
-            return change, NOT_APPLICABLE
-        return change, admission.value
+            return ReplayStep(self, event, NOT_APPLICABLE, change)
+        return ReplayStep(self, event, admission.value, change)
+
+
+@dataclass(slots=True)
+class ReplayStep:
+    """A replay after an event, with the ``change`` if it was folded, or the ``problem`` if it is
+    undecodable. ``outcome`` is as in :class:`Entry`, or one of the following.
+
+    - ``BEGINS``: the replay is at its start, and the agent's first event is yielded again.
+    - ``BEGINS_AGAIN``: parts of the event were deleted; this is a new replay that starts after it.
+    - ``FAILS``: the event could not be folded, because of the replay's ``error``.
+    """
+
+    replay: Replay
+    event: Message
+    outcome: str
+    change: StateChange | None = None
+    problem: str = ""
+
+
+class PartitionReplay:
+    """Replays agents of a partition, whose oldest event is at offset ``first``.
+
+    Those with ``keys`` begin at their oldest provable states, others empty. ``index`` has the
+    entries and the compactor's position, if the caller has read them.
+    """
+
+    def __init__(
+        self,
+        recovery: Recovery,
+        partition: int,
+        keys: Collection[bytes],
+        first: int,
+        index: tuple[Mapping[bytes, IndexEntry], int] | None = None,
+    ) -> None:
+        self._recovery, self._partition, self._first = recovery, partition, first
+        self._index = index
+        self._replays: dict[bytes, Replay] = {}
+        if first:
+            self._begin(keys, first)
+
+    def of(self, key: bytes) -> Replay:
+        """An agent's present replay."""
+        if key not in self._replays:
+            self._replays[key] = Replay(new_agent(key.decode(errors="replace")))
+        return self._replays[key]
+
+    def steps(
+        self,
+        keys: Collection[bytes] | None,
+        until: int,
+        on_progress: OnProgress | None = None,
+        accept: Callable[[Message], bool] = lambda event: True,
+    ) -> Iterator[ReplayStep]:
+        """Fold the events of some agents (None: of all) before offset ``until``."""
+        recovery, begun = self._recovery, set()
+        for event in recovery.events(self._partition, keys, self._first, until, on_progress):
+            if accept(event):
+                if (key := event.key() or b"") not in begun:
+                    begun.add(key)
+                    yield ReplayStep(self.of(key), event, BEGINS)
+                yield self._fold(key, event)
+
+    def _fold(self, key: bytes, event: Message) -> ReplayStep:
+        replay = self._replays[key]
+        try:
+            return replay.fold(self._recovery, event)
+        except Unprovable:
+            del self._replays[key]
+            self._begin([key], (event.offset() or 0) + 1)
+            return ReplayStep(self.of(key), event, BEGINS_AGAIN)
+        except HeadwaterError as error:
+            replay.error = error
+            return ReplayStep(replay, event, FAILS)
+
+    def _begin(self, keys: Collection[bytes], first: int) -> None:
+        known, position = self._index or self._read_index(keys)
+        entries = {key: known[key] for key in keys if key in known}
+        self._replays |= begin_replays(self._recovery, self._partition, entries, first, position)
+
+    def _read_index(self, keys: Collection[bytes]) -> tuple[dict[bytes, IndexEntry], int]:
+        index, entries = self._recovery.index_of(self._partition, keys), {}
+        for key in keys:
+            try:
+                if (entry := index.entry(key)) is not None:
+                    entries[key] = entry
+            except UndecodableRecord as error:
+                self.of(key).error = error
+        return entries, index.next_offset
 
 
 def strict_snapshots(
@@ -94,39 +191,24 @@ def strict_snapshots(
     return SnapshotReader(partition, fetch, values=values)
 
 
-def begin_replay(recovery: Recovery, partition: int, agent_id: str, *, first: int) -> Replay:
-    """:func:`begin_replays` for one agent. Raises one of ``PROOF_ERRORS``."""
-    key = agent_id.encode()
-    entry, position = recovery.lookup(partition, key) if first else (None, 0)
-    if entry is None:
-        return Replay(new_agent(agent_id))
-    found = begin_replays(recovery, partition, {key: entry}, first=first, position=position)[key]
-    if isinstance(found, HeadwaterError):
-        raise found
-    return found
-
-
 def begin_replays(
     recovery: Recovery,
     partition: int,
     entries: Mapping[bytes, IndexEntry],
-    *,
     first: int,
     position: int,
-) -> dict[bytes, Replay | HeadwaterError]:
+) -> dict[bytes, Replay]:
     """For each agent a replay from its oldest event that applies to a provable state, or why there
     is no such state. The partition's oldest event is at offset ``first``, and ``entries`` include
     those below ``position``. Reads the events before the agents' oldest usable snapshots.
     """
-    if first == 0:
-        return {key: Replay(new_agent(entry.head.agent_id)) for key, entry in entries.items()}
-    found: dict[bytes, Replay | HeadwaterError] = {}
+    found: dict[bytes, Replay] = {}
     anchors: dict[bytes, _Anchor] = {}
     for key, entry in entries.items():
         try:
             anchors[key] = _anchor(strict_snapshots(recovery, partition), entry, first, position)
         except PROOF_ERRORS as error:
-            found[key] = error
+            found[key] = Replay(new_agent(key.decode(errors="replace")), error=error)
     until = max((each.replay.offset for each in anchors.values()), default=first)
     for event in recovery.events(partition, anchors, first, until):
         anchor, offset = anchors[event.key() or b""], event.offset() or 0
@@ -204,11 +286,8 @@ class _Anchor:
         chain = next((each for each in self.chains if each.first <= version <= each.last), None)
         if chain is None:
             raise Missing(f"no snapshot has version {version}")
-        before = [pointer for pointer in chain.pointers if pointer.to_version <= version]
-        *_, (agent, _) = fold_chain(reader.read(agent_id, pointer) for pointer in before)
-        if agent.head.version < version:
-            extend_partly(agent, reader.read(agent_id, chain.pointers[len(before)]), version)
-        return agent
+        needed = [p for p in chain.pointers if p.from_version < version or p.to_version == version]
+        return fold_to_version([reader.read(agent_id, p) for p in needed], version)[0]
 
 
 def _anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position: int) -> _Anchor:
@@ -266,31 +345,31 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
 
     Yields nothing for an agent that is not in the log, and no erased events.
     """
-    partition = recovery.partition_of(agent_id)
+    key, partition = agent_id.encode(), recovery.partition_of(agent_id)
     first, end = recovery.events_range(partition)
-    replay = begin_replay(recovery, partition, agent_id, first=first)
+    replays = PartitionReplay(recovery, partition, {key}, first)
+    if (failure := replays.of(key).error) is not None:
+        raise failure
     erasure = recovery.deletions.last(agent_id, erasing=True)
-    for event in recovery.events(partition, {agent_id.encode()}, first, end):
-        offset = event.offset() or 0
-        change: StateChange | None
-        try:
-            if offset >= replay.offset:
-                change, outcome = replay.fold(recovery, event)
-            else:
-                change, outcome = parse(event.key(), event.value(), recovery.skips), UNKNOWN
-        except UndecodableRecord as error:
-            change, outcome, problem = None, UNDECODABLE, str(error)
-        except Unprovable:
-            change, outcome = parse(event.key(), event.value(), recovery.skips), UNKNOWN
-            replay = begin_replay(recovery, partition, agent_id, first=offset + 1)
+    for step in replays.steps({key}, end):
+        event, change, outcome, problem = step.event, step.change, step.outcome, step.problem
+        if step.replay.error is not None:
+            raise step.replay.error
+        if outcome == BEGINS:
+            continue
+        if outcome in (UNKNOWN, BEGINS_AGAIN):
+            try:
+                change, outcome = parse(key, event.value(), recovery.skips), UNKNOWN
+            except UndecodableRecord as error:
+                outcome, problem = UNDECODABLE, str(error)
         if erasure is not None and change is not None and erasure.covers(change):
             continue
         yield Entry(
-            offset=offset,
+            offset=event.offset() or 0,
             change=change,
             outcome=outcome,
-            version=replay.agent.head.version,
-            sequence=replay.agent.head.sequence,
+            version=step.replay.agent.head.version,
+            sequence=step.replay.agent.head.sequence,
             size_bytes=len(event.value() or b""),
             description=problem if change is None else _description(change),
         )

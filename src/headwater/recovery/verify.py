@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,23 +11,21 @@ from functools import partial
 from confluent_kafka import Message
 
 from headwater.backup.source import is_answer
-from headwater.errors import (
-    HeadwaterError,
-    InvalidState,
-    UndecodableRecord,
-    Unprovable,
-    UnsupportedFormat,
-)
+from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.reader import LogEndsEarlier
-from headwater.log.fold import Admission, Agent, Head, admit, new_agent
+from headwater.log.fold import Admission, Agent, Head, admit
 from headwater.log.records import parse
 from headwater.log.snapshots import PROOF_ERRORS, IndexEntry, Snapshot, prove_chain
 from headwater.recovery.bulk import read_chains, recover_partition
 from headwater.recovery.recover import Failed, OnProgress, Recovered, Recovery
 from headwater.recovery.replay import (
-    UNDECODABLE,
+    BEGINS,
+    BEGINS_AGAIN,
+    FAILS,
+    UNKNOWN,
+    PartitionReplay,
     Replay,
-    begin_replays,
+    ReplayStep,
     strict_snapshots,
 )
 from headwater.state.model import state_hash
@@ -98,7 +96,6 @@ class _Check:
 
     replay: Replay
     from_version: int = 0
-    broken: bool = False
     snapshots: int = 0
     events: int = 0
     unreadable: UnsupportedFormat | None = None
@@ -119,34 +116,29 @@ class _Check:
             if found.state_hash not in (None, state_hash(agent.head.agent_id, agent.document)):
                 self.problems.append(f"{found.name} has a different state than the replay")
 
-    def take(self, recovery: Recovery, event: Message) -> None:
-        """Fold one event. Raises :class:`Unprovable` if parts of it were deleted."""
-        offset = event.offset() or 0
+    def take(self, recovery: Recovery, step: ReplayStep) -> None:
+        """Count one event, and compare the agent after it."""
+        offset, error = step.event.offset() or 0, step.replay.error
         self.events += 1
-        if self.broken:
-            return
-        if offset < self.replay.offset:
-            self._check_indexed(recovery, event, offset)
+        if step.outcome == UNKNOWN:
+            self._check_indexed(recovery, step.event, offset)
             return
         while self.milestones and _passed(self.milestones[0], offset):
             self.problems.append(_not_reached(self.milestones.pop(0)))
-        try:
-            _, outcome = self.replay.fold(recovery, event)
-        except UndecodableRecord:
-            self.outcomes[UNDECODABLE] += 1
-            return
-        except UnsupportedFormat as error:
+        if step.outcome == FAILS and error is not None:
+            if not isinstance(error, UnsupportedFormat):
+                raise error
             self.unreadable = UnsupportedFormat(f"offset {offset}: {error}")
-            self.broken = True
-            return
-        self.outcomes[outcome] += 1
-        self.compare()
+        elif step.outcome != BEGINS_AGAIN:
+            self.outcomes[step.outcome] += 1
+        if step.change is not None:
+            self.compare()
 
     def _check_indexed(self, recovery: Recovery, event: Message, offset: int) -> None:
         """Report an event below the compactor's position that extends the indexed head: the index
         entry should include it.
         """
-        if not self.replay.at_head:
+        if not self.replay.at_head or self.replay.error is not None:
             return
         try:
             change = parse(event.key(), event.value(), recovery.skips)
@@ -168,49 +160,42 @@ def verify(
     recovery: Recovery,
     agent_ids: Iterable[str] | None = None,
     on_progress: OnProgress = lambda partition, records: None,
+    on_step: Callable[[ReplayStep], None] = lambda step: None,
 ) -> Iterator[Verified | Failed]:
     """Verify ``agent_ids`` (None: all that exist), partition by partition.
 
     Reads each partition of events, and these agents' index entries and snapshots, up to twice.
     Holds the states of one partition's agents in memory. Yields a :class:`Failed` for an agent that
     is not in the log, or that cannot be judged now: a source does not answer, or has data of a
-    newer format.
+    newer format. ``on_step`` observes the replay, which is repeated if retention overtakes it.
     """
+
+    def check(number: int, keys: set[bytes] | None, first: int) -> list[Verified | Failed]:
+        return list(_PartitionCheck(recovery, number, keys, first).verify(on_progress, on_step))
+
     for number, keys in recovery.by_partition(agent_ids):
-        check = partial(_verify_partition, recovery, number, keys, on_progress)
-        yield from recovery.from_oldest_event(number, check)
-
-
-def _verify_partition(
-    recovery: Recovery, number: int, keys: set[bytes] | None, on_progress: OnProgress, first: int
-) -> list[Verified | Failed]:
-    return list(_PartitionCheck(recovery, number, keys, on_progress, first).verify())
+        yield from recovery.from_oldest_event(number, partial(check, number, keys))
 
 
 class _PartitionCheck:
     """The verification of one partition, whose oldest event is at offset ``first``."""
 
     def __init__(
-        self,
-        recovery: Recovery,
-        number: int,
-        wanted: set[bytes] | None,
-        on_progress: OnProgress,
-        first: int,
+        self, recovery: Recovery, number: int, wanted: set[bytes] | None, first: int
     ) -> None:
         self._recovery = recovery
         self._number = number
         self._wanted = wanted
-        self._on_progress = on_progress
         self._first = first
         self._position = 0
         self._entries: dict[bytes, IndexEntry] = {}
         self._milestones: dict[bytes, list[_Milestone]] = {}
         self._problems: dict[bytes, list[str]] = {}
         self._checks: dict[bytes, _Check] = {}
-        self._replays: dict[bytes, Replay | HeadwaterError] = {}
 
-    def verify(self) -> Iterator[Verified | Failed]:
+    def verify(
+        self, on_progress: OnProgress, on_step: Callable[[ReplayStep], None]
+    ) -> Iterator[Verified | Failed]:
         """The agents of this partition, in the order of their ids."""
         # In this order: everything that the index lists is below the end that is read next, and
         # recoveries read at least up to that end.
@@ -221,8 +206,9 @@ class _PartitionCheck:
             each.agent_id.encode(): _without_state(each)
             for each in recover_partition(self._recovery, self._number, self._wanted)
         }
-        self._find_starts(self._entries, self._first)
-        self._replay(recoveries, max(end, self._position))
+        for step in self._replay(recoveries, max(end, self._position), on_progress):
+            self._take(step)
+            on_step(step)
         for key in sorted(self._checks.keys() | recoveries.keys()):
             yield from self._result(key, recoveries.get(key))
 
@@ -252,7 +238,12 @@ class _PartitionCheck:
         except PROOF_ERRORS as error:
             self._problems.setdefault(key, []).append(str(error))
 
-    def _replay(self, recoveries: dict[bytes, _Recovery | Failed], end: int) -> None:
+    def _replay(
+        self, recoveries: dict[bytes, _Recovery | Failed], end: int, on_progress: OnProgress
+    ) -> Iterator[ReplayStep]:
+        """Replay each agent as far as its recovery has read."""
+        index = self._entries, self._position
+        replays = PartitionReplay(self._recovery, self._number, self._entries, self._first, index)
         ends = {
             key: found.next_offset
             for key, found in recoveries.items()
@@ -260,46 +251,31 @@ class _PartitionCheck:
         }
         if min(ends.values(), default=end) < self._position:
             raise LogEndsEarlier(f"partition {self._number} of the index went back between reads")
-        recovery, number = self._recovery, self._number
-        until = max(end, *ends.values(), 0)
-        if until:
-            # From the offset that the checks assume: if events are deleted there, this fails.
-            events = recovery.events(number, self._wanted, self._first, until, self._on_progress)
-            for event in events:
-                key = event.key() or b""
-                if (event.offset() or 0) < ends.get(key, end):
-                    self._take(key, event)
-        for key in ends:
-            self._check_of(key)
 
-    def _take(self, key: bytes, event: Message) -> None:
-        check = self._check_of(key)
-        try:
-            check.take(self._recovery, event)
-        except Unprovable:
-            entries = {key: self._entries[key]} if key in self._entries else {}
-            self._find_starts(entries, (event.offset() or 0) + 1)
-            again = self._begin(key)
+        def accept(event: Message) -> bool:
+            return (event.offset() or 0) < ends.get(event.key() or b"", end)
+
+        if until := max(end, *ends.values(), 0):
+            # From the offset that the checks assume: if events are deleted there, this fails.
+            yield from replays.steps(self._wanted, until, on_progress, accept)
+        for key in ends.keys() - self._checks.keys():
+            self._checks[key] = self._begin(key, replays.of(key))
+
+    def _take(self, step: ReplayStep) -> None:
+        key = step.event.key() or b""
+        if step.outcome == BEGINS:
+            self._checks[key] = self._begin(key, step.replay)
+            return
+        check = self._checks[key]
+        check.take(self._recovery, step)
+        if step.outcome == BEGINS_AGAIN:
+            again = self._checks[key] = self._begin(key, step.replay)
             again.events = check.events
             again.problems = list(dict.fromkeys([*check.problems, *again.problems]))
-            self._checks[key] = again
 
-    def _check_of(self, key: bytes) -> _Check:
-        check = self._checks.get(key)
-        if check is None:
-            check = self._checks[key] = self._begin(key)
-        return check
-
-    def _find_starts(self, entries: Mapping[bytes, IndexEntry], first: int) -> None:
-        self._replays |= begin_replays(
-            self._recovery, self._number, entries, first=first, position=self._position
-        )
-
-    def _begin(self, key: bytes) -> _Check:
-        from_birth = Replay(new_agent(key.decode(errors="replace")))
-        replay = self._replays.pop(key, from_birth)
-        if isinstance(replay, HeadwaterError):
-            return _Check(from_birth, broken=True, problems=[str(replay)])
+    def _begin(self, key: bytes, replay: Replay) -> _Check:
+        if replay.error is not None:
+            return _Check(replay, problems=[str(replay.error)])
         head = replay.agent.head
         # No event leads to older ones; that they lead here is proved with their chain.
         ahead = [
