@@ -30,7 +30,7 @@ log = logging.getLogger("headwater.compactor")
 def run(
     config: Config,
     *,
-    commit_interval_ms: int = 250,
+    commit_interval_ms: int | None = None,
     strategy: str = "outweigh",
     rto_ms: float | None = None,
     chain: Mapping[str, float | None] = MappingProxyType({}),
@@ -46,7 +46,7 @@ def run(
     chosen = make_strategy(strategy, rto_ms=rto_ms, chain=chain)
     if rto_ms is not None:
         chosen = make_strategy(strategy, rto_ms=rto_ms, rates=measured_rates(config))
-    timing = Timing(commit_s=commit_interval_ms / 1000)
+    timing = Timing(commit_s=None if commit_interval_ms is None else commit_interval_ms / 1000)
     compactor = Compactor(config, strategy=chosen, timing=timing)
     try:
         serve(config, ProcessRole.COMPACTOR, compactor.run, monitor_of(compactor, config), stop)

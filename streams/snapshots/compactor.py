@@ -7,6 +7,7 @@ pool, and partitions do not wait for each other.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import defaultdict
@@ -29,7 +30,7 @@ from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.membership import GroupMember
-from headwater.kafka.offsets import EARLIEST, told_offsets
+from headwater.kafka.offsets import EARLIEST, LATEST, told_offsets
 from headwater.kafka.reader import MISSING
 from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
@@ -37,10 +38,11 @@ from headwater.recovery.chains import SnapshotCache
 from headwater.text import Throttle
 
 from .commit import CommitSettings, Counts
+from .idle import QUIET_S, EventWatch
 from .isolation import IsolatedNodes
 from .lag import Lag
 from .ledger import Ledger
-from .partition import Bounds, Partition, Timing
+from .partition import LONG_S, Bounds, Partition, Timing
 from .planner import Limits
 from .reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
@@ -53,8 +55,10 @@ _AT_ONCE = 400
 _FULL_S = 0.5
 _FULL_LOOK_S = 0.002
 _REPORT_S = 30.0
-_LAG_S = 1.0
+_LAG_S, _RESTING_LAG_S = 1.0, 3.0
+_POLL_S = 0.2
 _FIRST_S = 0.5
+_ENDS_S = 1.0
 _AGAIN_S = 0.5
 """How long to wait before reading a partition again whose leader lacks the next event."""
 # Less read-ahead for each partition than a reader of a single one has. A shorter backoff would cost
@@ -62,6 +66,8 @@ _AGAIN_S = 0.5
 _TUNING = clients.SCANS | {
     "queued.max.messages.kbytes": 16 * 1024,
     "fetch.queue.backoff.ms": 50,
+    # Brokers answer for many records at once. The wait delays wakes and takeovers.
+    "fetch.min.bytes": 32 << 10,
     "fetch.wait.max.ms": 50,
 }
 
@@ -128,10 +134,12 @@ class Compactor:
         self._seek: set[int] = set()
         self._stopped: dict[int, float] = {}
         self._full_since: dict[int, float] = {}
+        self._active_s = 0.0
+        """When records last came, or the reading of a partition began."""
         self._closed_counts = Counts()
         self._lag = Lag()
         self._report = Throttle(_REPORT_S)
-        self._lag_due = Throttle(_LAG_S)
+        self._lag_s = -math.inf
         self._shown_offsets: dict[int, int | None] = {}
         self._show_again = Throttle(_REPORT_S)
         self._read_errors = Throttle(_REPORT_S)
@@ -156,15 +164,17 @@ class Compactor:
         self._pool = ThreadPoolExecutor(2 * self._partitions + 4, "compactor")
         # The first request connects the client, so that later ones are fast.
         self._admin = clients.admin(self._config)
+        self._stranded = clients.stranded_check(self._config)
         self._start_places(range(self._partitions))
         self._member = self._join()
-        self._lag.ask = self._end_of
+        self._watch = EventWatch(self._config)
+        self._lag.ask = self._ends_of
         log.info(
-            "compactor %s started: %d partitions, commits every %g ms",
-            self._config.node_id, self._partitions, self._timing.commit_s * 1000,
+            "compactor %s started: %d partitions, commits within %g ms",
+            self._config.node_id, self._partitions, (self._timing.commit_s or LONG_S) * 1000,
         )  # fmt: skip
         self._isolated.start()
-        self.reconciler = Reconciler(self._config, self._partitions, self._ledgers)
+        self.reconciler = Reconciler(self._config, self._partitions, self._ledgers, self._told_ends)
         self.reconciler.start()
         try:
             while not stop.is_set():
@@ -212,22 +222,29 @@ class Compactor:
     def _open_store(self, partition: int) -> SnapshotStore:
         return KafkaStore(self._config, partition, self._readers)
 
-    def _range_of(self, number: int) -> tuple[int, int]:
+    def _told_ends(self, topic: str, numbers: Iterable[int]) -> dict[int, int]:
         # Not by the group's consumer, for which this request was seen to take two minutes, whatever
         # the timeout.
-        with self._readers.points.lend() as reader:
-            return reader.range(self._topic, number)
+        return told_offsets(self._admin, topic, numbers, LATEST, _ENDS_S, committed=True)
 
-    def _end_of(self, number: int) -> int:
-        return self._range_of(number)[1]
+    def _ends_of(self, numbers: Iterable[int]) -> dict[int, int]:
+        ends = self._told_ends(self._topic, numbers)
+        if not ends and self._stranded.finds(self._admin):
+            self._admin = clients.admin(self._config)
+        return ends
 
     def _poll(self) -> list[Message]:
         now = time.monotonic()
         if self._full_since:
             time.sleep(_FULL_LOOK_S)
             return []
-        idle = min((p.idle_s(now) for p in self._live.values()), default=0.1)
-        return self._member.read(min(idle, 0.1), _AT_ONCE)
+        timeout_s = min([_POLL_S, *(p.idle_s(now) for p in self._live.values())])
+        is_idle = bool(self._watch.ends)
+        has_grown = is_idle and self._watch.wait(timeout_s)
+        messages = self._member.read(0 if is_idle else timeout_s, _AT_ONCE)
+        if messages or has_grown:
+            self._active_s = time.monotonic()
+        return messages
 
     def _dispatch(self, messages: Iterable[Message]) -> None:
         by_partition: defaultdict[int | None, list[Message]] = defaultdict(list)
@@ -292,12 +309,35 @@ class Compactor:
                     self._seek.add(number)
             elif number in self._reading and not self._commits_soon(partition, now):
                 self._pause(number)
+        self._switch_consumers(now)
         for number in tuple(self._seek):
             self._start_reading(number)
-        if self._live and self._lag_due.allow() is not None:
+        if self._live and self._is_lag_due(now):
+            self._lag_s = now
             self._update_lag()
         if self._live and self._report.allow() is not None:
             self._log_progress()
+
+    def _switch_consumers(self, now: float) -> None:
+        """While there is nothing to read, the watch fetches in place of the group's consumer."""
+        ends = self._idle_ends() if now - self._active_s > QUIET_S else {}
+        if ends == self._watch.ends:
+            return
+        if self._watch.ends:
+            self._watch.watch({})
+            self._seek |= self._reading
+            self._active_s = now
+        else:
+            self._consumer.pause([self._place(number) for number in ends])
+            self._watch.watch(ends)
+
+    def _idle_ends(self) -> dict[int, int]:
+        """The next offsets, if all partitions are read and at their ends; else none."""
+        if self._seek or self._reading != self._live.keys():
+            return {}
+        offsets = {number: each.next_offset or 0 for number, each in self._live.items()}
+        is_behind = any(offset < self._lag.ends.get(n, 0) for n, offset in offsets.items())
+        return {} if is_behind else offsets
 
     def _commits_soon(self, partition: Partition, now: float) -> bool:
         """Whether to wait for the partition's commit instead of pausing it, because a pause
@@ -338,6 +378,7 @@ class Compactor:
         self._live[number].check_next()
         self._seek.discard(number)
         self._reading.add(number)
+        self._active_s = time.monotonic()
 
     def _on_assign(self, consumer: Consumer, assigned: list[TopicPartition]) -> None:
         # Paused until the takeover has read the partition's position. The offset must be absolute:
@@ -408,6 +449,15 @@ class Compactor:
     def _await(self, endings: list[Future[None]]) -> None:
         wait(endings, timeout=self._timing.close_s)
 
+    def _is_lag_due(self, now: float) -> bool:
+        if not _LAG_S <= now - self._lag_s < _RESTING_LAG_S:
+            return now - self._lag_s >= _LAG_S
+        ends, shown = self._lag.ends, self._shown_offsets
+        return not all(
+            n in ends and ends[n] == each.next_offset == shown.get(n)
+            for n, each in self._live.items()
+        )
+
     def _update_lag(self) -> None:
         offsets = {n: p.committed_offset for n, p in self._live.items()}
         # Only for tools that show the lag. The compactor's own position is in the index.
@@ -444,6 +494,7 @@ class Compactor:
         self._await([partition.close() for partition in gone])
         self._retire(gone)
         self._member.close()
+        self._watch.close()
         self._isolated.close()
         if self.reconciler is not None:
             self.reconciler.close()

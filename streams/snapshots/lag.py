@@ -15,9 +15,11 @@ _PATIENCE = 10  # calls; during a large backlog a partition may have to wait for
 
 
 class Lag:
-    """``ends`` are the last known end offsets. ``ask`` returns a partition's; it may block."""
+    """``ends`` are the last known end offsets. ``ask`` returns those of some partitions, as far
+    as their leaders answer; it may block.
+    """
 
-    def __init__(self, ask: Callable[[int], int] | None = None) -> None:
+    def __init__(self, ask: Callable[[Iterable[int]], Mapping[int, int]] | None = None) -> None:
         self.ends: dict[int, int] = {}
         self.ask = ask
         self._looking: Future[None] | None = None
@@ -30,9 +32,8 @@ class Lag:
 
     def _ask(self, numbers: Iterable[int]) -> None:
         try:
-            for number in numbers:
-                if self.ask is not None:
-                    self.ends[number] = self.ask(number)
+            if self.ask is not None:
+                self.ends.update(self.ask(numbers))
         except HeadwaterError as error:
             log.debug("end offsets of events not updated: %s", error)
 

@@ -79,6 +79,7 @@ class _Pending:
     events: int = 0
     refused: int = 0
     size_bytes: int = 0
+    is_awaited: bool = False
 
 
 class Ledger:
@@ -126,6 +127,9 @@ class Ledger:
             else self.listed(UNMARKED if by_time else WITH_POLICY)
         )
         self._swept_ms = 0
+        self._is_swept = False
+        self.has_more_due = True
+        """Whether :meth:`remind` has left work for its next call."""
 
     def listed(self, prefix: bytes) -> Iterator[bytes]:
         """The agents with a row of this prefix, as of the last commits. Any thread may ask."""
@@ -143,6 +147,20 @@ class Ledger:
     def pending_bytes(self) -> int:
         """Bytes of the records since the last harvest."""
         return self._pending.size_bytes
+
+    @property
+    def pending_events(self) -> int:
+        """The number of records since the last harvest."""
+        return self._pending.events
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether something takes effect only with the next commit: a checkpoint, a deletion, a
+        due time, a dead letter, complete lists, or the position of a parked partition.
+        """
+        pending = self._pending
+        is_completed = self.is_complete != self._was_complete
+        return bool(pending.is_awaited or pending.dead_letters or is_completed or self.parked)
 
     @property
     def has_pending(self) -> bool:
@@ -228,11 +246,13 @@ class Ledger:
         if self.index.older is not None:
             self.index.older.check()
         self.lives.adopt_proposed(self.next_offset)
-        self.lives.wake_due(now_ms)
-        if now_ms - self._swept_ms >= _SWEEP_MS:
+        has_more = self.lives.wake_due(now_ms)
+        if not self._is_swept and now_ms - self._swept_ms >= _SWEEP_MS:
             self._swept_ms = now_ms
             self._sweep(now_ms)
-        self.index.load(due := list(islice(self._schedule.due(now_ms), _DUE_AT_ONCE)))
+        if due := list(islice(self._schedule.due(now_ms), _DUE_AT_ONCE)):
+            self.index.load(due)
+        self.has_more_due = has_more or not self._is_swept or len(due) == _DUE_AT_ONCE
         for key in due:
             agent = self._agents.get(key) or self._load(key)
             if agent is not None and agent.head.exists:
@@ -246,7 +266,9 @@ class Ledger:
         """Schedule checkpoints for agents that changed before this instance took over. Looks at a
         few at a time, because there may be a million.
         """
-        keys = [key for key in islice(self._unswept, _SWEEP) if key not in self._agents]
+        unswept = list(islice(self._unswept, _SWEEP))
+        self._is_swept = not unswept
+        keys = [key for key in unswept if key not in self._agents]
         own = self.index.peek(POLICY_KEY, keys)
         for key, value, policy in zip(keys, self.index.peek(b"", keys), own, strict=True):
             try:
@@ -362,7 +384,8 @@ class Ledger:
             elif change.agent_id != READERS:
                 headers = _headers(message)
                 if note := dict(headers).get(LIFE_HEADER):
-                    self.lives.take_note(self._agent(change).head, change, note)
+                    has_timer = self.lives.take_note(self._agent(change).head, change, note)
+                    self._pending.is_awaited |= has_timer
         except UndecodableRecord as error:
             self._add_dead_letter(message, offset, str(error), headers=headers)
         except UnsupportedFormat as error:
@@ -450,6 +473,7 @@ class Ledger:
         self.lives.take(before, agent.head, change, patch if large is None else large.summary)
         if change.kind in RESETTING:
             agent.begin_anew(offset, patch)
+            self._pending.is_awaited = True
             if (deletion := deletion_mark(agent.head, change)) is not None:
                 agent.mark(deletion)
         elif patch:
@@ -471,6 +495,7 @@ class Ledger:
             return
         self._watching |= self._schedule.override(agent.key, own).looks_at_changes
         self.index.put(POLICY_KEY, agent.key, own)
+        self._pending.is_awaited = True
         if agent.head.exists:
             self._set_dirty(agent)  # the next harvest schedules it again
 
@@ -484,6 +509,7 @@ class Ledger:
             agent.mark(gone)
         else:
             agent.mark(mark(head, note.id, note.type, **noted(note), **made))
+        self._pending.is_awaited = True
         self._set_dirty(agent)
 
     def _refuse(self, admission: Admission, change: StateChange, offset: int) -> None:

@@ -93,11 +93,13 @@ class LifeTable:
             if change.kind == "DELETE":
                 self._owe_inbox(key, head, erases=change.patch == ERASES)
 
-    def take_note(self, head: Head, change: StateChange, header: bytes) -> None:
-        """Fold a note. Raises :class:`UndecodableRecord`."""
+    def take_note(self, head: Head, change: StateChange, header: bytes) -> bool:
+        """Fold a note; whether it has a due time, which counts once the lists have it. Raises
+        :class:`UndecodableRecord`.
+        """
         note, key = decode_life_note(header), change.agent_id.encode()
         if is_inbox(key):
-            return
+            return False
         self._change(key, lambda life: after_note(life, note, head, change.incarnation))
         if note.sleep is not None and (sleep := self.get(key).sleep) is not None:
             name = inbox_id(head.agent_id, self._partitions)
@@ -105,6 +107,7 @@ class LifeTable:
             inbox = self._head_of(name.encode()) or genesis(name)
             if inbox.version != sleep.inbox_version or self._is_due(sleep):
                 self._wake(key)
+        return note.sleep is not None and note.sleep.due_at is not None
 
     def _owe_inbox(self, key: bytes, head: Head, *, erases: bool) -> None:
         name = inbox_id(head.agent_id, self._partitions)
@@ -134,11 +137,11 @@ class LifeTable:
     def _is_due(self, sleep: SleepNote) -> bool:
         return sleep.due_at is not None and due_prefix(sleep.due_at) < self._woken_below
 
-    def wake_due(self, now_ms: int) -> None:
-        """Wake some of the agents that are due soon."""
+    def wake_due(self, now_ms: int) -> bool:
+        """Wake some of the agents that are due soon; whether there may be more."""
         below = self._woken_below = max(self._woken_below, due_prefix(now_ms + WAKE_AHEAD_MS))
         if self._index.older is None or self._next_due is None or self._next_due >= below:
-            return
+            return False
         rows = self._index.older.rows(DUE, self._next_due, _WAKES_AT_ONCE + 1)
         due = [key_in(row) for row in rows[:_WAKES_AT_ONCE] if row < below]
         self._index.load(due)
@@ -146,6 +149,7 @@ class LifeTable:
             if (sleep := self.get(key).sleep) is not None and self._is_due(sleep):
                 self._wake(key)
         self._next_due = rows[len(due)] if len(due) < len(rows) else None
+        return len(due) == _WAKES_AT_ONCE
 
     def committed(self, rows: Iterable[bytes]) -> None:
         """A commit has changed these rows of the lists."""

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, wait
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 
@@ -29,7 +28,12 @@ log = logging.getLogger("headwater.compactor")
 _PARKED_REMINDER_S = 30.0
 _LOOK_AGAIN_S = 0.01
 _IDLE_S = 0.5
+_BUSY_S = 0.1
 _FIRST_COMMIT_S = 0.05
+SHORT_S, LONG_S = 0.25, 2.0
+"""The time between commits, unless one is set: short for a long tail, or if it is awaited."""
+_TAIL_EVENTS, _TAIL_BYTES = 500, 256 << 10
+"""From here on, a tail is long."""
 _BACKLOG = 1000
 """A partition is behind with more records than this. While agents write, there are always some."""
 _PENDING_BYTES = 96 << 20
@@ -52,14 +56,14 @@ class Timing:
     """Seconds.
 
     ``commit_s``: the longest time between commits, to which ``backlog_s`` is added while a
-    partition is behind the end of its log: fewer commits then write fewer snapshots. ``retry_s``:
-    the time until a partition is taken over again after an error, doubled each time up to
-    ``longest_retry_s``. ``fenced_s``: the same after another instance took it over while it is
-    still assigned to this one. ``parked_s``: between commits of a parked partition. ``close_s``:
-    the limit for the last commit.
+    partition is behind the end of its log: fewer commits then write fewer snapshots. If None, it
+    is `SHORT_S` or `LONG_S`, by what is pending. ``retry_s``: the time until a partition is taken
+    over again after an error, doubled each time up to ``longest_retry_s``. ``fenced_s``: the same
+    after another instance took it over while it is still assigned to this one. ``parked_s``:
+    between commits of a parked partition. ``close_s``: the limit for the last commit.
     """
 
-    commit_s: float = 0.25
+    commit_s: float | None = None
     backlog_s: float = 4.75
     retry_s: float = 0.1
     longest_retry_s: float = 30.0
@@ -122,7 +126,10 @@ class Partition:
         self._ledger: Ledger | None = None
         self._loading: Future[tuple[SnapshotStore, Committed]] | None = None
         self._commit: Future[Counts] | None = None
+        self._commit_s = SHORT_S if timing.commit_s is None else timing.commit_s
         self._due = 0.0
+        self._slot: float | None = None
+        """When a short tail is committed; None while nothing is pending."""
         self._is_behind = False
         self._reminder = Throttle(_PARKED_REMINDER_S)
         self._load()
@@ -165,17 +172,11 @@ class Partition:
         if self.phase is not Phase.RUNNING or ledger is None:
             return True
         before = ledger.gap
-        with self._reading():
-            ledger.take(messages)
-        return ledger.gap == before
-
-    @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """For calls of the ledger that may look agents up."""
         try:
-            yield
+            ledger.take(messages)
         except HeadwaterError as error:
             self._wait(time.monotonic(), error)
+        return ledger.gap == before
 
     def end_at(self, offset: int) -> bool:
         """Note that the partition ends at ``offset`` for now. False as for :meth:`take`."""
@@ -200,9 +201,11 @@ class Partition:
         """The time until :meth:`tend` has something to do, unless records arrive."""
         if self.phase is Phase.LOADING or self._commit is not None:
             return _LOOK_AGAIN_S
-        if self.phase is Phase.RUNNING and not (self._ledger and self._ledger.has_pending):
-            return _IDLE_S
-        return min(max(self._commit_due - now, 0.0), _IDLE_S)
+        ledger = self._ledger
+        longest_s = _BUSY_S if ledger and ledger.has_more_due else _IDLE_S
+        if self.phase is Phase.RUNNING and not (ledger and ledger.has_pending):
+            return longest_s
+        return min(max(self._commit_due - now, 0.0), longest_s)
 
     def tend(self, now: float, end: int | None = None) -> bool:
         """Do what is due at ``now`` (monotonic seconds). ``end`` is where the log ended lately.
@@ -216,11 +219,13 @@ class Partition:
         elif self.phase is Phase.RUNNING:
             self._remind()
             self._is_behind = not self.parked and (self.next_offset or 0) + _BACKLOG < (end or 0)
-            with self._reading():
+            try:
                 if self._ledger is not None and self._ledger.parked is None:
                     self._ledger.remind(wall_ms(), self._writing.isolated)
                 if self._commit is None or self._end_commit(now):
                     self._start_commit(now)
+            except HeadwaterError as error:
+                self._wait(time.monotonic(), error)
         return False
 
     def close(self) -> Future[None]:
@@ -264,13 +269,27 @@ class Partition:
         self.phase = Phase.RUNNING
         self.committed_offset = committed.position.next_offset
         # Readers have had no new snapshots since the last owner ended.
-        self._due = now + min(self._timing.commit_s, _FIRST_COMMIT_S)
+        self._due = self._slot = now + min(self._commit_s, _FIRST_COMMIT_S)
         log.info("events[%d]: taken over at offset %d", self.number, self.committed_offset)
         return True
 
     @property
     def _commit_due(self) -> float:
-        return self._due + (self._timing.backlog_s if self._is_behind else 0.0)
+        if self._is_behind:
+            return self._due + self._timing.backlog_s
+        return max(self._due, self._slot or 0.0) if self._may_wait else self._due
+
+    @property
+    def _may_wait(self) -> bool:
+        """Whether the tail is cheap to read, and nothing waits for its commit."""
+        ledger = self._ledger
+        if self._timing.commit_s is not None or ledger is None or ledger.is_awaited:
+            return False
+        return ledger.pending_events < _TAIL_EVENTS and ledger.pending_bytes < _TAIL_BYTES
+
+    def _next_slot(self, now: float) -> float:
+        """Partitions take turns: commits side by side would slow each other down."""
+        return now + LONG_S - (now - LONG_S * self.number / self._partitions) % LONG_S
 
     def _start_commit(self, now: float) -> None:
         ledger, store = self._ledger, self._store
@@ -281,9 +300,11 @@ class Partition:
         empty = ledger.parked is not None and not ledger.has_pending
         if not (ledger.has_pending or empty):
             return
+        if self._slot is None:
+            self._slot = self._next_slot(now)
         if now < self._commit_due and ledger.pending_bytes < self._bounds.commit_bytes:
             return
-        self._due = now + (self._timing.parked_s if empty else self._timing.commit_s)
+        self._due, self._slot = now + (self._timing.parked_s if empty else self._commit_s), None
         self._committing = ledger.harvest(wall_ms())
         commit = Commit(self.number, store, self._writing, self._committing)
         self._commit = self._pool.submit(commit.run)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
@@ -46,6 +46,8 @@ _LONGEST_GRACE_S = 10.0
 _TICK_S = 0.25
 _ROUTES_S = 3.0
 """How often ``routes`` is read while no entry changes."""
+_SAME_ENDS_S = 30.0
+"""For so long, the same ends mean that it has nothing new. A new topic could have them, too."""
 _READ_TIMEOUT = timedelta(seconds=5)
 """A read of ``routes`` waits for all of it if that topic has just been deleted."""
 _LONGEST_BACK_OFF_S = 60.0
@@ -71,14 +73,23 @@ class _Suspect:
 
 
 class Reconciler:
-    """Works on the partitions whose ``ledgers`` this compactor has at the moment."""
+    """Works on the partitions whose ``ledgers`` this compactor has at the moment. ``ends_of``
+    returns the ends of a topic's partitions, as far as their leaders answer.
+    """
 
     def __init__(
-        self, config: Config, partitions: int, ledgers: Callable[[], Mapping[int, Ledger]]
+        self,
+        config: Config,
+        partitions: int,
+        ledgers: Callable[[], Mapping[int, Ledger]],
+        ends_of: Callable[[str, Iterable[int]], Mapping[int, int]],
     ) -> None:
         self._config = config
         self._partitions = partitions
         self._get_ledgers = ledgers
+        self._ends_of = ends_of
+        self._idle_ends: tuple[Mapping[int, int], float] = {}, 0.0
+        """The ends of ``routes`` before its last read, if no agent was a suspect; and when."""
         self._ledgers: Mapping[int, Ledger] = {}
         patience = min(config.read_timeout, _READ_TIMEOUT)
         self._readers = ReaderPool(config.with_(read_timeout=patience), clients.SCANS)
@@ -181,12 +192,13 @@ class Reconciler:
         self._collect(now_s)
         if not self._ledgers:
             return
-        has_due = any(each.due_s <= now_s for each in self._suspects.values())
-        if has_due or now_s - self._read_s >= _ROUTES_S:
-            self._read_routes(now_s)
+        if now_s - self._read_s >= _ROUTES_S or not self._clear_due(now_s):
+            if self._may_have_news(now_s):
+                self._read_routes(now_s)
+            self._read_s = now_s
             self._check_due(now_s)
-            self._complete_lists()
             self._spare.remove(self._ledgers, now_s)
+        self._complete_lists()
         if not self._working and now_s - self._used_s > _IDLE_CLIENT_S:
             self._disconnect()
 
@@ -195,7 +207,7 @@ class Reconciler:
         for number, ledger in self._ledgers.items():
             lives = ledger.lives
             if before.get(number) is not ledger:
-                self._cursors, lives.on_woken = [], self._nudged.set
+                self._cursors, self._unchecked, lives.on_woken = [], None, self._nudged.set
                 self._nudged.set()
             for key in [lives.changed.popleft() for _ in range(len(lives.changed))]:
                 self._suspect(key.decode(errors="replace"), number, now_s)
@@ -208,6 +220,23 @@ class Reconciler:
         else:
             suspect.due_s = min(suspect.due_s, now_s + GRACE_S)
 
+    def _may_have_news(self, now_s: float) -> bool:
+        """Whether to read ``routes``. Asking for its ends is cheaper."""
+        (known, since_s), self._idle_ends = self._idle_ends, ({}, now_s)
+        if self._suspects or not self._is_read or self._failing_since_s is not None:
+            return True
+        numbers = range(partitions_of("routes"))
+        ends = self._ends_of(self._config.topic("routes"), numbers)
+        is_same = len(ends) == len(numbers) and ends == known and now_s < since_s + _SAME_ENDS_S
+        self._idle_ends = ends, since_s if is_same else now_s
+        return not is_same
+
+    @property
+    def _is_read(self) -> bool:
+        """Whether all of ``routes``, and of the lists, was read for the present ledgers."""
+        is_doubted = any(each.is_doubted for each in self._cursors)
+        return self._unchecked is not None and not (self._unlisted or is_doubted)
+
     def _read_routes(self, now_s: float) -> None:
         if not self._cursors or any(each.is_void() for each in self._cursors):
             numbers = range(partitions_of("routes"))
@@ -218,7 +247,6 @@ class Reconciler:
         for cursor in self._cursors:
             for message in cursor.read():
                 self._take(message, now_s)
-        self._read_s = now_s
         if self._unchecked is None and not any(each.is_doubted for each in self._cursors):
             self._unchecked = {number: set() for number in self._ledgers}
             for agent_id in self._recorded.agents():
@@ -254,9 +282,8 @@ class Reconciler:
     def _checked(self, agent_id: str, partition: int) -> None:
         (self._unchecked or {}).get(partition, set()).discard(agent_id)
 
-    def _check_due(self, now_s: float) -> None:
-        if any(each.is_doubted for each in self._cursors):
-            return
+    def _due(self, now_s: float) -> Iterator[tuple[int, list[str]]]:
+        """The suspects to compare, in portions of one partition."""
         due = [
             (suspect.partition, agent_id)
             for agent_id, suspect in self._suspects.items()
@@ -264,10 +291,43 @@ class Reconciler:
         ]
         for number, found in groupby(sorted(due, key=itemgetter(0)), itemgetter(0)):
             while agent_ids := [agent_id for _, agent_id in islice(found, _AT_ONCE)]:
-                if self._stop.is_set() or len(self._working) >= _IN_FLIGHT:
-                    return
-                self._check(number, agent_ids, now_s)
-                self._route_woken()
+                yield number, agent_ids
+
+    def _clear_due(self, now_s: float) -> bool:
+        """Whether all due suspects agree with ``routes`` as it was last read. That suffices to
+        clear them, because any later record makes its agent a suspect again.
+        """
+        for number, agent_ids in self._due(now_s):
+            ledger = self._ledgers.get(number)
+            if not self._is_read or ledger is None or len(agent_ids) == _AT_ONCE:
+                return False
+            if self._differing(ledger, agent_ids, now_s):
+                return False
+        return True
+
+    def _check_due(self, now_s: float) -> None:
+        if any(each.is_doubted for each in self._cursors):
+            return
+        for number, agent_ids in self._due(now_s):
+            if self._stop.is_set() or len(self._working) >= _IN_FLIGHT:
+                return
+            self._check(number, agent_ids, now_s)
+            self._route_woken()
+
+    def _differing(
+        self, ledger: Ledger, agent_ids: list[str], now_s: float
+    ) -> dict[str, LifeEntry]:
+        """Clear the suspects that owe nothing and agree with ``routes``; returns the others."""
+        lives = ledger.lives.peek([agent_id.encode() for agent_id in agent_ids])
+        differing = {}
+        for agent_id, life in zip(agent_ids, lives, strict=True):
+            if life.owed or not self._recorded.settle(agent_id, life):
+                differing[agent_id] = life
+                continue
+            del self._suspects[agent_id]
+            self._checked(agent_id, ledger.partition)
+            self._spare.add(agent_id, self._recorded.spare(agent_id, life), ledger, now_s)
+        return differing
 
     def _check(self, number: int, agent_ids: list[str], now_s: float) -> None:
         if (ledger := self._ledgers.get(number)) is None:
@@ -275,14 +335,8 @@ class Reconciler:
                 del self._suspects[agent_id]
             return
         position, end = ledger.next_offset, None
-        lives = ledger.lives.peek([agent_id.encode() for agent_id in agent_ids])
-        for agent_id, life in zip(agent_ids, lives, strict=True):
+        for agent_id, life in self._differing(ledger, agent_ids, now_s).items():
             suspect = self._suspects[agent_id]
-            if not life.owed and self._recorded.settle(agent_id, life):
-                del self._suspects[agent_id]
-                self._checked(agent_id, number)
-                self._spare.add(agent_id, self._recorded.spare(agent_id, life), ledger, now_s)
-                continue
             if suspect.until is None:
                 suspect.until = end = end or self._end_of(number)
             if position >= suspect.until and len(self._working) < _IN_FLIGHT:

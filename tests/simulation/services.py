@@ -25,7 +25,7 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.records import ProcessRole
 from headwater.process.program import heartbeats_of
 from headwater.tiers import memory, open_tier
-from streams.snapshots import Compactor
+from streams.snapshots import Compactor, Timing
 from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
 
@@ -83,7 +83,9 @@ def beating(world: World, name: str, role: ProcessRole) -> AbstractContextManage
 def run_compactor(world: World, name: str) -> None:
     """A compactor with a supervisor."""
     while True:
-        compactor = Compactor(world.config(name))
+        # Most seeds have frequent commits, for faults to strike within them.
+        timing = Timing(commit_s=None if world.scenario.seed % 3 == 0 else 0.25)
+        compactor = Compactor(world.config(name), timing=timing)
         world.compactors[name] = compactor
         try:
             with beating(world, name, ProcessRole.COMPACTOR):

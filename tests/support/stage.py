@@ -19,7 +19,7 @@ from headwater.kafka.reader import Reader
 from headwater.kafka.topics import connect_topics
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import IndexEntry, decode_entry
-from streams.snapshots import Compactor
+from streams.snapshots import Compactor, Timing
 from streams.snapshots.store import decode_position
 from tests.support.compaction import Author, check_entry, check_previous, folded, skips_of
 from tests.support.processes import eventually
@@ -129,6 +129,7 @@ class Stage:
 @contextmanager
 def compacting(config: Config, **settings: Any) -> Iterator[Compactor]:
     """An instance in a thread of this process, stopped in order at the end."""
+    settings.setdefault("timing", Timing(commit_s=0.25))  # tests wait for commits
     compactor = Compactor(config.with_(node_id=f"c-{secrets.token_hex(2)}"), **settings)
     stop = threading.Event()
     failures: list[BaseException] = []

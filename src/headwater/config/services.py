@@ -79,8 +79,8 @@ COMPACTOR = OptionTable(
         ServiceOption(
             "--commit-interval-ms",
             _between(1, 60_000),
-            "Longest time between commits of a partition that has new events.",
-            default="250",
+            "Longest time between commits of a partition that has new events. By default 2000, and "
+            "250 if it has many.",
         ),
         ServiceOption(
             "--strategy",

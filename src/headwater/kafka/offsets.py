@@ -41,11 +41,19 @@ def list_offsets(
 
 
 def told_offsets(
-    admin: AdminClient, topic: str, partitions: Iterable[int], spec: OffsetSpec, timeout_s: float
+    admin: AdminClient,
+    topic: str,
+    partitions: Iterable[int],
+    spec: OffsetSpec,
+    timeout_s: float,
+    *,
+    committed: bool = False,
 ) -> dict[int, int]:
-    """The same of those partitions whose leaders tell in time."""
+    """The same of those partitions whose leaders tell in time. With ``committed``, the latest
+    offset is the last stable one.
+    """
     places = [TopicPartition(topic, p) for p in partitions]
-    found, _ = _of_leaders(admin, _listing(admin, spec), places, timeout_s)
+    found, _ = _of_leaders(admin, _listing(admin, spec, committed=committed), places, timeout_s)
     return {partition: answer.offset for partition, answer in found.items()}
 
 
@@ -64,11 +72,13 @@ def delete_before(
             raise error
 
 
-def _listing(admin: AdminClient, spec: OffsetSpec) -> _Ask:
+def _listing(admin: AdminClient, spec: OffsetSpec, *, committed: bool = False) -> _Ask:
+    level = IsolationLevel.READ_COMMITTED if committed else IsolationLevel.READ_UNCOMMITTED
+
     def ask(places: list[TopicPartition], left_s: float) -> _Answers:
         return admin.list_offsets(
             dict.fromkeys(places, spec),
-            isolation_level=IsolationLevel.READ_UNCOMMITTED,
+            isolation_level=level,
             request_timeout=left_s,
         )
 

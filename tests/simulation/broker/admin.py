@@ -9,7 +9,14 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    OFFSET_END,
+    IsolationLevel,
+    KafkaError,
+    KafkaException,
+    TopicPartition,
+)
 from confluent_kafka.admin import ConfigEntry
 
 from tests.simulation.broker.client import Client, failure
@@ -158,7 +165,9 @@ class AdminClient(Client):
         def look(place: TopicPartition, partition: Partition, node: int) -> SimpleNamespace:
             wanted, view = specs[place]._value, partition.view(node)
             assert view is not None
-            known = {OFFSET_BEGINNING: view.start, OFFSET_END: view.high}
+            is_stable = isolation_level is IsolationLevel.READ_COMMITTED
+            end = view.last_stable_offset if is_stable else view.high
+            known = {OFFSET_BEGINNING: view.start, OFFSET_END: end}
             offset = known[wanted] if wanted in known else partition.offset_since(wanted)
             return SimpleNamespace(offset=offset, timestamp=-1, leader_epoch=0)
 

@@ -67,6 +67,7 @@ _NOWHERE: Any = Position(Any, 0)  # type: ignore[arg-type]
 class Fetcher:
     """Fetches from one broker, one request after another. The broker holds a request until there is
     something to read, or for ``fetch.wait.max.ms``; what is assigned meanwhile waits for that.
+    With ``fetch.min.bytes`` it always waits so long, as if there were too little to read.
     """
 
     __slots__ = ("_busy", "_client", "_held_s", "_more", "_node", "_request", "_serial", "_since")
@@ -98,13 +99,14 @@ class Fetcher:
         """At the broker."""
         if serial != self._serial:
             return
-        if self._readable():
+        if self._readable() and not self._client.gathers:
             self._respond()
             return
         self._since = kernel.sim.now
         for position, _, _ in self._request:
             position.partition.fetches[self] = None
-        if self._more or any(each.end_reported != at for each, _, at in self._request):
+        has_ends = any(each.end_reported != at for each, _, at in self._request)
+        if self._more or has_ends or (self._client.gathers and self._readable()):
             kernel.sim.after(self._held_s, self._expire, serial)
 
     def _readable(self) -> bool:
@@ -135,7 +137,7 @@ class Fetcher:
         """A partition has changed."""
         broker = self._client.cluster.brokers[self._node]
         if not broker.frozen and self._readable():
-            self._respond()
+            (self._return_soon if self._client.gathers else self._respond)()
 
     def _respond(self) -> None:
         """At the broker: answer with what is there."""
@@ -197,6 +199,7 @@ class Consumer(Client):
         self.lock = threading.RLock()
         self.reads_committed = get("isolation.level") != "read_uncommitted"
         self.max_fetch = get("fetch.message.max.bytes", 1 << 20)
+        self.gathers = get("fetch.min.bytes", 1) > 1
         self._min_queued = get("queued.min.messages", 100_000)
         self._max_queued = get("queued.max.messages.kbytes", 1 << 16) * 1024
         self._reports_ends = bool(get("enable.partition.eof"))

@@ -1,0 +1,60 @@
+"""Waits for the next event while the compactor has nothing to read.
+
+The compactor's own consumer has short fetches, because a takeover waits for the one in flight. An
+idle installation would pay for them, so that consumer is paused, and this one waits in long ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from confluent_kafka import KafkaError, Message, TopicPartition
+
+from headwater.config import Config
+from headwater.kafka import clients
+from headwater.kafka.assigned import AssignedConsumer
+
+QUIET_S = 1.0
+"""The compactor is idle after so long without an event. The last long fetch has ended by then."""
+_TUNING = clients.FOLLOWING | {
+    "fetch.wait.max.ms": round(QUIET_S * 1000),
+    "fetch.message.max.bytes": 2048,
+    "queued.min.messages": 1,
+}
+
+
+class EventWatch:
+    """Notices that partitions of ``events`` have grown. It passes no record on. For one thread."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._topic = config.topic("events")
+        self._consumer: AssignedConsumer | None = None
+        self.ends: Mapping[int, int] = {}
+        """The partitions that it watches, each with its next offset."""
+
+    def watch(self, ends: Mapping[int, int]) -> None:
+        """Watch these partitions, and no others."""
+        if self._consumer is None:
+            self._consumer = AssignedConsumer(self._config, _TUNING, f"watching {self._topic}")
+            # A topic that is assigned before it was asked for is looked up only a second later.
+            clients.LeaderSearch(self._consumer.client).ask(self._topic)
+        self._consumer.assign([TopicPartition(self._topic, n, end) for n, end in ends.items()])
+        self.ends = ends
+
+    def wait(self, timeout_s: float) -> bool:
+        """Whether a partition has grown, or cannot be read."""
+        return self._consumer is not None and any(
+            map(self._is_news, self._consumer.read(timeout_s))
+        )
+
+    def _is_news(self, message: Message) -> bool:
+        error = message.error()
+        if error is None or error.code() != KafkaError._PARTITION_EOF:
+            return True
+        return message.offset() != self.ends.get(message.partition() or 0)
+
+    def close(self) -> None:
+        """Disconnect."""
+        if self._consumer is not None:
+            self._consumer.close()
