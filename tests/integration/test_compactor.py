@@ -14,7 +14,7 @@ import pytest
 from headwater.kafka import clients
 from headwater.log.chain import partition_of
 from headwater.wire import MARKER, codec
-from streams.snapshots import Bounds, ChainLength, Compactor, Outweigh
+from streams.snapshots import Bounds, ChainLength, Compactor, Outweigh, Timing
 from streams.snapshots.isolation import IsolatedNodes
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.compaction import Author
@@ -44,6 +44,19 @@ def test_everything_written_is_committed_and_proves_right(stage: Stage) -> None:
     stage.check()
     with compacting(stage.config):
         stage.await_end()
+    stage.check()
+
+
+def test_the_watch_of_an_idle_compactor_notices_the_next_event(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With the default pace, and without the ends of the log, which would also end its idleness."""
+    monkeypatch.setattr(Compactor, "_ends_of", lambda *_: {})
+    with compacting(stage.config, timing=Timing()) as compactor:
+        for text in "12":
+            eventually(lambda: compactor.joined and compactor._watch.ends, PATIENCE_S, "idleness")
+            stage.say("a", text)
+            stage.await_end()
     stage.check()
 
 

@@ -126,8 +126,7 @@ class LivesWorld(World):
             self._check_erased(hw)
             copy = self.scenario.has("backup") and self.sim.rng.choice(["disturbed"] * 3 + ["all"])
             if copy == "all":
-                self.sim.sleep(3 * services.BACKUP_INTERVAL.total_seconds())
-                services.keep_backup(copy)
+                self._keep_whole_backup(copy)
             self.model.check()
             self._check_rights()
             if not copy:
@@ -135,6 +134,15 @@ class LivesWorld(World):
         if copy:
             self._judge_restored(copy)
         self.sim.done = True
+
+    def _keep_whole_backup(self, copy):
+        """After a long wait for a deleted topic, a pass copies everything again."""
+        for _ in range(5):
+            self.sim.sleep(3 * services.BACKUP_INTERVAL.total_seconds())
+            services.keep_backup(copy)
+            with suppress(PointNotFound):
+                if not plan_restore(Archive(open_tier(f"memory:{copy}"))).contents().warnings:
+                    return
 
     def _judge_restored(self, copy):
         """The installation is lost, and restored into an empty cluster."""

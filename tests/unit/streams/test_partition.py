@@ -56,7 +56,9 @@ class Now(Executor):
 class Life:
     """A partition, its store, and a log."""
 
-    def __init__(self, store: MemoryStore | None = None, **bounds: int) -> None:
+    def __init__(
+        self, store: MemoryStore | None = None, commit_s: float | None = 0.25, **bounds: int
+    ) -> None:
         self.store = store or MemoryStore()
         self.pool = Now()
         self.partition = Partition(
@@ -70,7 +72,7 @@ class Life:
                 node_id="compactor-1",
             ),
             self.pool,
-            Timing(commit_s=0.25, retry_s=0.1, fenced_s=3.0),
+            Timing(commit_s=commit_s, retry_s=0.1, fenced_s=3.0),
             Bounds(**bounds) if bounds else Bounds.shared_by(1),
         )
         self.author = Author("a")
@@ -118,6 +120,41 @@ def test_commits_are_an_interval_apart(end: int | None) -> None:
         life.partition.tend(1.0 + tick / 100, end=end)
     assert life.partition.counts.commits == 4
     assert life.partition.idle_s(2.0) <= 0.25
+
+
+def commit_times(commit_s, records):
+    """When commits begin, in tenths of a second, if ``records`` come in each for five seconds."""
+    life, times = Life(commit_s=commit_s), []
+    life.partition.tend(0.0)
+    life.write(life.author.claim())
+    for tick in range(1, 51):
+        life.write(*records(life.author))
+        life.read()
+        before = len(life.store.commits)
+        life.partition.tend(tick / 10 + 0.001)
+        times += [tick] * (len(life.store.commits) - before)
+    return times
+
+
+def test_a_short_tail_is_committed_every_two_seconds() -> None:
+    """But soon after a takeover."""
+    assert commit_times(None, lambda author: [author.say("1")]) == [1, 20, 40]
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        lambda author: [author.say("1") for _ in range(170)],
+        lambda author: [author.say("x" * 90_000)],
+        lambda author: [author.say("1"), author.raw("DELETE"), author.claim()],
+        lambda author: [b"a dead letter"],
+    ],
+    ids=["events", "bytes", "deletion", "dead letter"],
+)
+def test_a_long_or_awaited_tail_is_committed_sooner(records) -> None:
+    """Unless an interval is set."""
+    assert commit_times(None, records) == list(range(1, 51, 3))
+    assert commit_times(2.95, records) == [1, 31]
 
 
 def test_commits_are_further_apart_during_a_backlog() -> None:

@@ -65,6 +65,12 @@ def rig():
     return ReleasedAgent()
 
 
+@pytest.mark.parametrize("due_at", [None, 2**42])
+def test_a_due_time_awaits_the_commit_that_lists_it(rig, due_at):
+    rig.note(status=RUNNING, sleep=SleepNote(version=1, epoch=1, inbox_version=1, due_at=due_at))
+    assert rig.ledger.is_awaited == (due_at is not None)
+
+
 @pytest.mark.parametrize(
     "event",
     [
