@@ -4,21 +4,24 @@ Samples go through a topic with one partition, so one instance aggregates all of
 input partitions it has; another instance takes over when it ends. A table stores the board's
 records. Offsets are committed once all earlier writes are acknowledged. Processing is idempotent:
 after a crash, boards ignore repeated samples, and repeated metrics have the same keys.
+
+Faust takes longer for an event than the agents for a record, so an event is a batch of records.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
 import faust
 import msgspec
-from faust.transport.drivers.aiokafka import Consumer
+from faust.transport.drivers.aiokafka import AIOKafkaConsumerThread, Consumer
 from yarl import URL
 
 from headwater.clock import wall_ms
@@ -30,19 +33,19 @@ from headwater.kafka.access import INSIGHTS
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 
-from .batching import SampleBatch
+from .batching import SampleBatch, take_samples
 from .board import Board, Windows
 from .cells import metric_key
 from .credentials import credentials
 from .samples import (
     Sample,
-    Tick,
     decode_sample,
     encode_sample,
     sample_beat,
     sample_commit,
     sample_outcome,
 )
+from .strategies import PERIODIC
 
 log = logging.getLogger("headwater.insights")
 
@@ -52,6 +55,10 @@ _FAILED = 70
 _SESSION_S = 6.0
 _COMMIT_S = 15.0
 _LINGER_MS = 50
+_FETCH_BYTES, _FETCH_WAIT_MS = 256 << 10, 1000
+_RECORDS_AN_EVENT, _BUFFERED_EVENTS = 64, 256
+_AFTER_SECOND_S = 0.005
+_decode_event = msgspec.msgpack.Decoder(list[tuple[int, bytes | None]]).decode
 _METRICS = partitions_of("metrics")
 
 
@@ -63,7 +70,52 @@ class ExitOnSendError(faust.Sensor):
         _die(f"a record could not be written: {exc!r}")
 
 
-class PausedSeekConsumer(Consumer):
+class BatchFetchingThread(AIOKafkaConsumerThread):
+    """Lets the broker collect records for the app's ``fetch_wait_ms``, which Faust cannot set."""
+
+    def _create_worker_consumer(self, transport: Any) -> Any:
+        app: Any = self.app
+        consumer = super()._create_worker_consumer(transport)
+        if app.fetch_wait_ms:
+            consumer._fetch_min_bytes, consumer._fetch_max_wait_ms = _FETCH_BYTES, app.fetch_wait_ms
+        return consumer
+
+
+class BatchConsumer(Consumer):
+    """Gives streams batches: an event's value lists the times and values of successive records, and
+    its offset is that of the last one. A stream must process its events in order.
+    """
+
+    def _new_consumer_thread(self) -> AIOKafkaConsumerThread:
+        return BatchFetchingThread(self, loop=self.loop, beacon=self.beacon)
+
+    async def _getmany(self, *args: Any, **options: Any) -> Any:
+        fetched = await super()._getmany(*args, **options)
+        return {
+            tp: records if self._is_changelog_tp(tp) else _as_events(records)
+            for tp, records in fetched.items()
+        }
+
+    async def _add_gap(self, tp: Any, offset_from: int, offset_to: int) -> None:
+        """The offsets between two events are those of the second one."""
+
+    def _new_offset(self, tp: Any) -> int | None:
+        last = max(self._acked[tp], default=None)
+        self._acked[tp].clear()
+        self._acked_index[tp].clear()
+        return None if last is None else last + 1
+
+
+def _as_events(records: list[Any]) -> list[Any]:
+    events = []
+    for start in range(0, len(records), _RECORDS_AN_EVENT):
+        batch = records[start : start + _RECORDS_AN_EVENT]
+        value = msgspec.msgpack.encode([(each.timestamp, each.value) for each in batch])
+        events.append(dataclasses.replace(batch[-1], value=value))
+    return events
+
+
+class PausedSeekConsumer(BatchConsumer):
     """Pauses streams until their start offsets are set.
 
     Faust resumes them earlier. It then marks a record that arrives in between as read, and drops
@@ -106,6 +158,8 @@ class Insights:
         self._batch = SampleBatch(windows)
         self._writing = asyncio.Lock()
         self.app.before_commit = self._write_batch
+        is_periodic = windows.strategy == PERIODIC  # the others publish samples at once
+        self.app.fetch_wait_ms = min(_FETCH_WAIT_MS, windows.pane_ms) if is_periodic else 0
         self._alive = alive
         self._board: Board | None = None
         self._counted_s = time.monotonic()
@@ -134,22 +188,22 @@ class Insights:
             topic = self._topic(config.topic(name), partitions)
             self.app.agent(topic, name=name)(self._reader(read))
         self.app.agent(self._samples, name="count")(self._count)
-        self.app.timer(TICK_S)(self._tick)
+        self.app.task(self._tick_each_second)
         self.app.on_partitions_revoked.connect(self._forget, weak=False)
 
     def _reader(self, read: Callable[[bytes, int], Sample | None]) -> Any:
         """An agent that converts a topic's records to samples."""
 
         async def forward(stream: Any) -> None:
-            async for event in stream.events():
-                at_ms = round(event.message.timestamp * 1000)
-                if (sample := _sample(read, event.value, at_ms)) is None:
-                    continue
+            async for event in stream:
                 # Metrics of older windows are not published, and their panes are deleted.
-                if sample.at_ms >= wall_ms() - self._windows.keep_ms:
-                    self._batch.add(sample)
-                    if self._batch.is_due(wall_ms()):
-                        await self._write_batch()
+                oldest_ms = wall_ms() - self._windows.keep_ms
+                for at_ms, value in _decode_event(event):
+                    sample = _sample(read, value, at_ms)
+                    if sample is not None and sample.at_ms >= oldest_ms:
+                        self._batch.add(sample)
+                if self._batch.is_due(wall_ms()):
+                    await self._write_batch()
 
         return self._guarded(forward)
 
@@ -159,8 +213,8 @@ class Insights:
 
     async def _write(self, batch: SampleBatch) -> None:
         async with self._writing:  # keeps their order, and a commit behind them
-            for sample in batch.take():
-                await self._samples.send(value=encode_sample(sample), partition=0)
+            records = [(None, encode_sample(sample), 0) for sample in batch.take()]
+            await self._send(self._samples.get_topic_name(), records)
 
     def _guarded(self, agent: Any) -> Any:
         """End the process if an agent fails: Faust's worker may then ignore even SIGTERM."""
@@ -173,6 +227,12 @@ class Insights:
                 _die("an agent failed")
 
         return guarded
+
+    async def _tick_each_second(self) -> None:
+        """At whole seconds, when panes end and windows close."""
+        while not self.app.should_stop:
+            await asyncio.sleep(TICK_S - time.time() % TICK_S + _AFTER_SECOND_S)
+            await self._tick()
 
     async def _tick(self) -> None:
         now_ms = wall_ms()
@@ -205,44 +265,37 @@ class Insights:
         await self._guarded(self._take_all)(stream)
 
     async def _take_all(self, stream: AsyncIterator[bytes]) -> None:
-        async for value in stream:
-            try:
-                sample = decode_sample(value)
-            except msgspec.MsgspecError:
-                log.warning("ignored a record of %d bytes in samples: not a sample", len(value))
-                continue
+        async for event in stream:
             board = self._loaded()
-            if isinstance(sample, Tick):
-                # An instance whose clock is ahead must not close windows that others still fill.
-                now_ms = min(sample.now_ms, wall_ms())
-                await self._publish(board.tick(now_ms))
-                writes = board.settle(now_ms)
+            taken = take_samples(board, _samples_in(event), wall_ms())
+            # Before any await: Faust acknowledges an event even if its agent is cancelled.
+            self._store(taken.writes)
+            await self._publish(taken.metrics)
+            if taken.has_tick:
                 self._counted_s = time.monotonic()
+            if board is self._board:
+                self._store(taken.once_published)
+
+    def _store(self, writes: dict[str, bytes | None]) -> None:
+        for key, record in writes.items():
+            if record is None:
+                self._table.pop(key.encode(), None)
             else:
-                writes = board.take(sample)
-            for key, record in writes:
-                if record is None:
-                    self._table.pop(key.encode(), None)
-                else:
-                    self._table[key.encode()] = record
-            await self._publish(board.preview(wall_ms()))
+                self._table[key.encode()] = record
 
     async def _publish(self, metrics: list[Metric]) -> None:
+        records = (
+            (metric_key(m).encode(), m.encode(), partition_of(m.component.encode(), _METRICS))
+            for m in metrics
+        )
+        await self._send(self._metrics, records)
+
+    async def _send(self, topic: str, records: Iterable[tuple[bytes | None, bytes, int]]) -> None:
+        """Write keys and values to their partitions, and wait for the acknowledgements."""
         # Directly by the producer: a third of the cost of the topic's own send.
         send = self.app.producer.send
-        sent = [
-            await send(
-                self._metrics,
-                metric_key(metric).encode(),
-                metric.encode(),
-                partition_of(metric.component.encode(), _METRICS),
-                None,
-                None,
-            )
-            for metric in metrics
-        ]
-        for each in sent:
-            await each
+        for sent in [await send(topic, *record, None, None) for record in records]:
+            await sent
 
 
 def _make_app(config: Config, directory: Path) -> Any:
@@ -263,6 +316,7 @@ def _make_app(config: Config, directory: Path) -> Any:
         else "gzip",
         producer_linger=_LINGER_MS / 1000,
         store=URL("rocksdb://"),
+        stream_buffer_maxsize=_BUFFERED_EVENTS,
         stream_wait_empty=False,
         # The topics exist. With another number of partitions, the metrics would be wrong.
         topic_allow_declare=False,
@@ -271,6 +325,14 @@ def _make_app(config: Config, directory: Path) -> Any:
     )
     app.transport.Consumer = PausedSeekConsumer
     return app
+
+
+def _samples_in(event: bytes) -> Iterator[Sample]:
+    for _, value in _decode_event(event):
+        try:
+            yield decode_sample(value or b"")
+        except msgspec.MsgspecError:
+            log.warning("ignored a record of %d bytes in samples: not a sample", len(value or b""))
 
 
 def _sample(read: Callable[[bytes, int], Sample | None], value: Any, at_ms: int) -> Any:

@@ -1,4 +1,4 @@
-"""When samples and ticks are written. Pure.
+"""When samples and ticks are written, and what a batch of them changes. Pure.
 
 The periodic strategy publishes nothing before a pane has ended, so its samples are held until then.
 Written together they compress to a fraction, and so do the changes that they make to the table.
@@ -6,7 +6,12 @@ Written together they compress to a fraction, and so do the changes that they ma
 
 from __future__ import annotations
 
-from .board import Windows
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from headwater.fleet.records import Metric
+
+from .board import Board, Windows
 from .samples import CommitSample, NodeSample, OutcomeSample, Sample, Tick
 from .strategies import PERIODIC
 
@@ -57,3 +62,35 @@ class SampleBatch:
         """Remove all, in the order in which they were added."""
         held, self._held, self._due_ms = self._held, [], None
         return held
+
+
+@dataclass(slots=True)
+class TakenSamples:
+    """What to do for a batch, in this order: store ``writes``, publish ``metrics``, and store
+    ``once_published``. Of the records of one key only the last is left; None deletes the key.
+    """
+
+    writes: dict[str, bytes | None] = field(default_factory=dict)
+    metrics: list[Metric] = field(default_factory=list)
+    once_published: dict[str, bytes | None] = field(default_factory=dict)
+    has_tick: bool = False
+
+
+def take_samples(board: Board, samples: Iterable[Sample], now_ms: int) -> TakenSamples:
+    """Apply samples and ticks to a board."""
+    taken = TakenSamples()
+    for sample in samples:
+        if isinstance(sample, Tick):
+            # An instance whose clock is ahead must not close windows that others still fill.
+            closed_ms = min(sample.now_ms, now_ms)
+            taken.metrics += board.tick(closed_ms)
+            taken.once_published.update(board.settle(closed_ms))
+            taken.has_tick = True
+            continue
+        for key, record in board.take(sample):
+            taken.once_published.pop(key, None)
+            # Moved to the end: a source's memory must be stored after its panes.
+            taken.writes.pop(key, None)
+            taken.writes[key] = record
+    taken.metrics += board.preview(now_ms)
+    return taken

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Producer, TopicPartition
 
 from headwater import Config
 from headwater.fleet.feed import Feed, decoded, partitions_of
@@ -26,6 +27,8 @@ from headwater.fleet.records import (
     Resources,
     Severity,
 )
+from headwater.kafka import clients
+from headwater.kafka.access import INSIGHTS
 from headwater.kafka.topics import connect_fleet
 from headwater.log.chain import partition_of
 from headwater.wire import codec
@@ -238,4 +241,10 @@ def test_a_killed_worker_changes_no_metric(
     assert found[f"fleet|states|4000|{first_ms + 9000}"].sum == 9
     running[0].end()
     running[1].end()
+    group = clients.consumer(undisturbed, {}, group_id=INSIGHTS.group_id(undisturbed))
+    commits = TopicPartition(undisturbed.topic("commits"), 0)
+    with closing(group):
+        assert (
+            group.committed([commits], 30)[0].offset == group.get_watermark_offsets(commits, 30)[1]
+        )
     assert "\x1b" not in running[0].log.read_text()

@@ -1,8 +1,14 @@
 """Samples and ticks are written together, and no window closes later for it."""
 
-from streams.insights.batching import SampleBatch
+import random
+
+import pytest
+
+from streams.insights.batching import SampleBatch, take_samples
 from streams.insights.board import Windows
+from streams.insights.cells import metric_key
 from streams.insights.samples import NodeSample, Tick
+from tests.support.insights import T0, Player, made_up
 
 START_MS = 6_000_000
 
@@ -41,3 +47,23 @@ def test_a_late_sample_is_not_held_nor_are_many():
         assert not batch.is_due(START_MS)
         batch.add(sample(START_MS))
     assert batch.is_due(START_MS)
+
+
+def take_batch(player, samples, dies_after=None):
+    taken = take_samples(player.board, samples, T0 + 3_600_000)
+    for step in [*taken.writes.items(), *taken.metrics, *taken.once_published.items()][:dies_after]:
+        if isinstance(step, tuple):
+            player._write([step])
+        else:
+            player.published[metric_key(step)] = step
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_batches_publish_what_single_samples_do_wherever_they_are_interrupted(seed):
+    log, choose, player = made_up(seed), random.Random(seed), Player()
+    size = choose.randrange(2, 25)
+    for start in range(0, len(log), size):
+        take_batch(player, log[start : start + size], dies_after=choose.randrange(12))
+        player.restart()
+        take_batch(player, log[start : start + size])
+    assert player.published == Player().play(log)
