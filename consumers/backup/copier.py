@@ -165,12 +165,12 @@ class Copier:
             self._pin()
         self._settled = True
 
-    def stay_idle(self, asked_s: float) -> bool:
+    def stay_idle(self, asked_s: float, ends: Offsets | None = None) -> bool:
         """If there was nothing to copy for a while, note that the backup is complete, without a
-        call to the tier. Returns whether that was so.
+        call to the tier. Returns whether that was so. ``ends`` were read after ``asked_s``.
         """
         due = asked_s < self._busy_until_s or self._clock() - self._published_ms > _PIN_AGAIN_MS
-        if due or not self._settled or self._source.ends(self.partition) != self._seen:
+        if due or not self._settled or (ends or self._source.ends(self.partition)) != self._seen:
             return False
         self.complete_at = asked_s
         return True

@@ -15,6 +15,7 @@ from typing import Any
 
 from headwater.backup.archive import SEGMENT_BYTES, Archive
 from headwater.backup.format import INDEX
+from headwater.backup.names import Offsets
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError
 from headwater.fleet.conditions import Condition
@@ -36,7 +37,7 @@ LEAST_HOLD = timedelta(days=1)
 _REPORT_S = 60.0
 # Retention deletes what older index entries list after some minutes.
 _FRESH_S = 60.0
-_POLL_S = 0.1
+_POLL_S = 0.2
 _NICE = 10
 # Object stores charge for listings: without new records, only one of so many passes lists.
 _IDLE_PASSES = 30
@@ -255,8 +256,11 @@ class Backup:
         asked_s = time.monotonic()
         self._passes += 1
         compare = self._passes % _IDLE_PASSES == 0
-        ends = {}
-        for copier in copiers:
+        # A partition without new records needs no request of its own.
+        upper = self._source.all_upper_ends([copier.partition for copier in copiers])
+        unchanged = {c.partition: c.seen for c in copiers if c.seen == upper.get(c.partition, ())}
+        ends = {number: seen.indexed for number, seen in unchanged.items() if seen}
+        for copier in (each for each in copiers if each.partition not in ends):
             with trying_again(f"partition {copier.partition}", self._errors):
                 ends[copier.partition] = self._source.end(INDEX, copier.partition)
         copied: dict[int, Copier] = {}
@@ -268,13 +272,14 @@ class Backup:
             if copier.partition in ends:
                 with trying_again(f"partition {copier.partition}", self._errors):
                     if time.monotonic() - asked_s > _FRESH_S:
-                        asked_s = time.monotonic()
+                        asked_s, unchanged = time.monotonic(), {}
                         ends[copier.partition] = self._source.end(INDEX, copier.partition)
-                    if compare or not copier.stay_idle(asked_s):
+                    known = unchanged.get(copier.partition)
+                    if compare or not copier.stay_idle(asked_s, known):
                         copier.copy(ends[copier.partition], asked_s)
                         grown.append(copier)
                     copied[copier.partition] = copier
-                    self._look_at_lag(copier)
+                    self._look_at_lag(copier, known)
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
             # One instance does it for all.
             noting = partial(trying_again, errors=self._errors)
@@ -289,8 +294,8 @@ class Backup:
                     copier.tidy()
                 copier.erase()
 
-    def _look_at_lag(self, copier: Copier) -> None:
-        ends, seen = self._source.ends(copier.partition), copier.seen
+    def _look_at_lag(self, copier: Copier, known: Offsets | None) -> None:
+        ends, seen = known or self._source.ends(copier.partition), copier.seen
         if seen is not None:
             lag = sum(max(0, end - at) for end, at in zip(ends, seen, strict=True))
             with self._lock:

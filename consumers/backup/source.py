@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
 from functools import cached_property
 
@@ -22,7 +22,7 @@ from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
-from headwater.kafka.offsets import LATEST, list_offsets
+from headwater.kafka.offsets import LATEST, list_offsets, told_offsets
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
@@ -37,6 +37,7 @@ log = logging.getLogger("headwater.backup")
 
 # Partitions are read one after the other, each only as far as it has grown.
 _TUNING = clients.SCANS | {"queued.max.messages.kbytes": 16 * 1024}
+_SOON_S = 0.25
 _COPIED = (POSITION_KEY, POLICY_KEY, LIFE_KEY)
 
 
@@ -57,7 +58,19 @@ class Source:
     def end_of(self, topic: str, partition: int) -> int:
         """The last stable offset of any topic, by its name."""
         with self._readers.lend() as reader:
-            return reader.range(self.config.topic(topic), partition)[1]
+            return reader.end(self.config.topic(topic), partition)
+
+    def upper_ends(self, topic: str, partitions: Iterable[int]) -> dict[int, int]:
+        """The ends of partitions, with open transactions, by one request to each leader; without
+        those whose leaders do not answer soon. Nothing can be read at or above them.
+        """
+        return told_offsets(self._admin, self.config.topic(topic), partitions, LATEST, _SOON_S)
+
+    def all_upper_ends(self, partitions: Collection[int]) -> dict[int, Offsets]:
+        """As :meth:`upper_ends`, for the three topics of each partition."""
+        found = [self.upper_ends(topic, partitions) for topic in TOPICS]
+        known = (p for p in partitions if all(p in ends for ends in found))
+        return {p: Offsets(*(ends[p] for ends in found)) for p in known}
 
     def ends(self, partition: int) -> Offsets:
         """The ends of the three topics of a partition. Reads the index's first, so that the others
