@@ -141,6 +141,13 @@ class CommandQueue:
         self._lock = threading.Lock()
         self._open: list[QueuedCommand] = []
         self._replies: dict[str, ReplyStream] = {}
+        self.on_open: Callable[[], None] = lambda: None
+        """Called with each new command: :meth:`flush` is needed from then on."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a command is not done yet."""
+        return bool(self._open)
 
     def restore(self, replies: Iterable[CommandReply]) -> None:
         """Remember the commands that the node's previous process finished."""
@@ -176,6 +183,7 @@ class CommandQueue:
             queued.blockers = len(blockers)
             for each in blockers:
                 each.dependents.append(queued)
+        self.on_open()
         if not blockers:
             self._tasks.submit(lambda: self._run(queued))
 
@@ -260,7 +268,7 @@ class CommandFeed:
 
     def read(self) -> None:
         """Add the commands that have arrived."""
-        for message in self._feed.read(0.25):
+        for message in self._feed.read(0.2):
             command = decoded(Command, message)
             if command is not None:
                 self._commands.add(command)

@@ -13,7 +13,8 @@ from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess, NodeTab
 from headwater.fleet.records import LEAVING, NodeMode, Route, RouteStatus
 from headwater.fleet.routes import Routes
 
-_READ_S = 0.05
+_READ_S = 0.2
+"""The client divides a longer wait into parts of this length."""
 _HISTORY_S = 5.0
 # After this silence a node is not probed any more.
 _FORGET_S = 60.0

@@ -149,6 +149,8 @@ class Node:
         ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
         restart = None if on_alive is None else self._restart
         self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
+        self.watchdog.is_needed = lambda: self.commands.is_busy
+        self.commands.on_open = self.watchdog.wake
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )

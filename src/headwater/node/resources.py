@@ -15,6 +15,8 @@ from headwater.fleet.records import Resources
 
 _DISK_STEPS = 100_000
 """Free space is rounded down to one of so many steps: a value that stays compresses well."""
+_LIMIT_KEPT_S = 2.0
+"""Finding the memory limit takes a dozen files."""
 _CGROUP = Path("/sys/fs/cgroup")
 
 
@@ -26,6 +28,7 @@ class ResourceMeter:
         self._disk = _existing(data_dir or Path.cwd())
         self._cgroup = cgroup
         self._cpu_limit = cpu_limit(cgroup)
+        self._memory_limit = 0, -math.inf
         self._last_s = suspended_clock()
         self._last_cpu_s = self._cpu_s()
 
@@ -39,7 +42,7 @@ class ResourceMeter:
             cpu=_rounded(cores),
             cpu_limit=self._cpu_limit,
             memory_bytes=self._process.memory_info().rss,
-            memory_limit_bytes=memory_limit(self._cgroup),
+            memory_limit_bytes=self._memory_limit_bytes(),
             disk_free_bytes=disk.free - disk.free % (disk.total // _DISK_STEPS + 1),
             disk_total_bytes=disk.total,
             open_files=self._process.num_fds(),
@@ -51,7 +54,12 @@ class ResourceMeter:
 
     def memory_used(self) -> float:
         """The share of its memory limit that the process uses."""
-        return float(self._process.memory_info().rss / max(1, memory_limit(self._cgroup)))
+        return float(self._process.memory_info().rss / max(1, self._memory_limit_bytes()))
+
+    def _memory_limit_bytes(self) -> int:
+        if (now_s := suspended_clock()) >= self._memory_limit[1]:
+            self._memory_limit = memory_limit(self._cgroup), now_s + _LIMIT_KEPT_S
+        return self._memory_limit[0]
 
     def _cpu_s(self) -> float:
         times = self._process.cpu_times()

@@ -32,7 +32,7 @@ log = logging.getLogger("headwater.node")
 
 T = TypeVar("T")
 
-_TICK_S = 0.05
+_TICK_S, _IDLE_TICK_S = 0.05, 0.5
 _BLOCKED_S = 0.25
 _THREADS_OF_RUN = 32
 _RUN: ContextVar[AgentRun | None] = ContextVar("headwater_run", default=None)
@@ -108,7 +108,8 @@ class StepLoop:
         self._loop.set_default_executor(threads)
         self._runs: WeakKeyDictionary[asyncio.Task[Any], AgentRun] = WeakKeyDictionary()
         """The run of each task, including tasks that a step has started."""
-        self._ticked_s = suspended_clock()
+        self._tick_due_s = suspended_clock() + _TICK_S
+        self._idle_tick: asyncio.TimerHandle | None = None
         self._longest_delay_s = 0.0
         self._arriving: deque[tuple[AgentSlot, AgentRun]] = deque()
         self._retired = self._ended = self._called = False
@@ -138,7 +139,7 @@ class StepLoop:
     @property
     def delay_s(self) -> float:
         """The loop's present delay."""
-        return max(0.0, suspended_clock() - self._ticked_s - _TICK_S)
+        return max(0.0, suspended_clock() - self._tick_due_s)
 
     @property
     def is_blocked(self) -> bool:
@@ -147,7 +148,7 @@ class StepLoop:
 
     def ignore_suspension(self, seconds: float) -> None:
         """Do not count this time as delay, since the whole process was suspended."""
-        self._ticked_s += seconds
+        self._tick_due_s += seconds
 
     def longest_delay_s(self) -> float:
         """The longest delay since the last call."""
@@ -188,12 +189,15 @@ class StepLoop:
                 log.exception("a task of a step's event loop failed; the loop continues")
         self._loop.close()
 
-    def _tick(self) -> None:
+    def _tick(self, may_idle: bool = False) -> None:
         end_forked_process(self._pid, None)  # a child whose step awaits something
         now_s = suspended_clock()
-        self._longest_delay_s = max(self._longest_delay_s, now_s - self._ticked_s - _TICK_S)
-        self._ticked_s = now_s
-        self._loop.call_later(_TICK_S, self._tick)
+        self._longest_delay_s = max(self._longest_delay_s, now_s - self._tick_due_s)
+        is_idle = may_idle and all(task.done() for task in self._runs)  # none could block the loop
+        pause_s = _IDLE_TICK_S if is_idle else _TICK_S
+        self._tick_due_s = now_s + pause_s
+        timer = self._loop.call_later(pause_s, self._tick, True)
+        self._idle_tick = timer if is_idle else None
 
     def _schedule(self, slot: AgentSlot, run: AgentRun) -> None:
         if self._retired:
@@ -203,6 +207,9 @@ class StepLoop:
             run.timer = None
         wait_s = slot.begin_step(run) if run.cycle.has_inbox() else NEVER
         if wait_s == 0:
+            if self._idle_tick is not None:
+                self._idle_tick.cancel()
+                self._tick()
             run.task = self._loop.create_task(self._step(slot, run))
             self._runs[run.task] = run
         elif wait_s < NEVER:

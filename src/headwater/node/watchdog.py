@@ -24,7 +24,7 @@ from headwater.node.host import AgentHost
 
 log = logging.getLogger("headwater.node")
 
-_TICK_S = 0.02
+_TICK_S, _IDLE_TICK_S = 0.02, 0.25
 _LEAST_PATIENCE_S, _PATIENCE_S = 5.0, 30.0
 _SUSPENDED_S = 0.2
 _CHECK_STARTS_S = 1.0
@@ -35,6 +35,9 @@ _CHECK_EACH_S = 25e-6
 class NodeWatchdog:
     """Checks everything every 20 ms, and then calls ``ticks``. ``restart`` ends the process for a
     reason; None without a supervisor.
+
+    While no step runs and ``is_needed`` is false it pauses for longer, but neither past the end of
+    the lease nor past the deadline of a step that begins meanwhile.
     """
 
     def __init__(
@@ -52,6 +55,13 @@ class NodeWatchdog:
         self._guard = guard
         self._ticks = tuple(ticks)
         self._max_delay_s = lease.lease_ms / 2000
+        self.is_needed: Callable[[], bool] = lambda: False
+        self._wake = threading.Event()
+        self._is_stepping = False
+        deadlines_s = (kind.deadline_s for kind in host.kinds.values())
+        self._idle_tick_s = max(_TICK_S, min(_IDLE_TICK_S, lease.lease_ms / 6000, *deadlines_s))
+        self._rest_s = 0.0
+        """By how much the present pause is longer than a tick."""
         self._ran_s = self._checked_starts_s = self._checked_steps_s = suspended_clock()
         self._shortest_deadline_s = min(
             (k.deadline_s for k in host.kinds.values() if k.is_async), default=float("inf")
@@ -59,8 +69,12 @@ class NodeWatchdog:
 
     @property
     def delay_s(self) -> float:
-        """Time since the last check."""
-        return suspended_clock() - self._ran_s
+        """Time since the last check, without a longer pause."""
+        return max(0.0, suspended_clock() - self._ran_s - self._rest_s)
+
+    def wake(self) -> None:
+        """Check now. Thread-safe."""
+        self._wake.set()
 
     def may_beat(self) -> bool:
         """Whether this thread runs in time, so that the node may send heartbeats."""
@@ -75,14 +89,23 @@ class NodeWatchdog:
             self._check_steps()
             for tick in self._ticks:
                 tick()
-            remaining_s = self._guard.remaining_s
-            stop.wait(min(_TICK_S, remaining_s) if remaining_s > 0 else _TICK_S)
+            pause_s = self._pause_s()
+            self._rest_s = max(0.0, pause_s - _TICK_S)
+            self._wake.wait(pause_s)
+            self._wake.clear()
+
+    def _pause_s(self) -> float:
+        host, remaining_s = self._host, self._guard.remaining_s
+        if remaining_s <= 0:
+            return _TICK_S
+        is_busy = self._is_stepping or host.fenced or host.async_steps.loop.is_blocked
+        return min(remaining_s, _TICK_S if is_busy or self.is_needed() else self._idle_tick_s)
 
     def _check_suspension(self) -> None:
         """Extend all deadlines if the process was suspended, or got no processor time."""
         now_s = suspended_clock()
         delay_s, self._ran_s = now_s - self._ran_s, now_s
-        if delay_s > _SUSPENDED_S:
+        if delay_s - self._rest_s > _SUSPENDED_S:
             level = logging.WARNING if delay_s > self._max_delay_s else logging.DEBUG
             log.log(level, "the process did not run for %.2f s; deadlines are extended", delay_s)
             self._host.async_steps.loop.ignore_suspension(delay_s)
@@ -97,7 +120,9 @@ class NodeWatchdog:
         # Rarely: each call wakes the event loop, which may be busy.
         check_starts = now_s >= self._checked_starts_s + _CHECK_STARTS_S
         self._checked_starts_s = now_s if check_starts else self._checked_starts_s
-        for slot in [each for each in list(self._host.slots.values()) if not each.waiting]:
+        awake = [each for each in list(self._host.slots.values()) if not each.waiting]
+        self._is_stepping = any(slot.stepping for slot in awake)
+        for slot in awake:
             if not slot.is_overdue(now_s):
                 if check_starts and slot.missed_start(now_s):
                     self._host.schedule(slot)

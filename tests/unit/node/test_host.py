@@ -326,3 +326,21 @@ def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, mon
     host._count_blocks(slot, session)
     slot.start_run(run := AgentRun(session, Worker, None))
     assert slot.begin_step(run) == 5
+
+
+def test_the_watchdog_pauses_for_longer_only_while_nothing_needs_it(host):
+    guard = SimpleNamespace(remaining_s=2.0)
+    host.async_steps.loop.ignore_suspension(3600)
+    watchdog = NodeWatchdog(host, SimpleNamespace(lease_ms=3000), guard, ())
+    assert watchdog._pause_s() == 0.25
+    guard.remaining_s = 0.1
+    assert watchdog._pause_s() == 0.1
+    watchdog.is_needed = lambda: True
+    assert watchdog._pause_s() == 0.02
+    watchdog.is_needed = lambda: False
+    slot = host.slots["a"] = AgentSlot("a", kind_of(Worker), time.monotonic)
+    slot.start_run(run := AgentRun(FakeSession("a", 1), Worker, None))
+    assert slot.begin_step(run) == 0
+    watchdog._checked_steps_s, slot.step_started_s = 0.0, float("inf")
+    watchdog._check_steps()
+    assert watchdog._pause_s() == 0.02
