@@ -68,7 +68,7 @@ FIRST = timedelta(seconds=10)
 _REST_TIMES, _SWEEP_REST_TIMES = 20, 100
 _LEAST_REST_S = 1.0
 _SUSPECT_S = 60.0
-_POLL_S = 0.25
+_POLL_S = 0.2
 # A log that ends early for so long has lost records; before, its leader may be a replaced one.
 _SHORT_S = 60.0
 _REPORT_S = 600.0

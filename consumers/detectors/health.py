@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from confluent_kafka import KafkaException
 
 from headwater.agent.lease import INCARNATION_BYTES
-from headwater.clock import wall_ms
+from headwater.clock import next_in_phase, wall_ms
 from headwater.config import Config
 from headwater.fleet.feed import partitions_of
 from headwater.fleet.nodes import NodeProcess, ReceivedHeartbeat
@@ -143,11 +143,14 @@ class CanarySender:
 
     def next_s(self) -> float:
         """When the next regular canary is due."""
-        return min(canary.sent_s for canary in self.each.values()) + self._interval_s
+        return min(map(self._due_s, self.each.values()))
+
+    def _due_s(self, canary: Canary) -> float:
+        return next_in_phase(canary.sent_s, self._interval_s)
 
     def send_due(self, now_s: float) -> None:
         """Send the canaries that are due, and handle delivery reports."""
-        self.send((n for n, c in self.each.items() if now_s >= c.sent_s + self._interval_s), now_s)
+        self.send((n for n, c in self.each.items() if now_s >= self._due_s(c)), now_s)
         self._producer.poll(0)
 
     def send(self, partitions: Iterable[int], now_s: float) -> None:

@@ -21,6 +21,7 @@ from .state_corruption import agent_of, validate_snapshot
 log = logging.getLogger("headwater.detectors")
 
 _BATCH = 200
+_DELAY_S = 0.5
 _SHARE = 0.1
 _SAVED_S = 2.0
 
@@ -35,7 +36,8 @@ class NewSnapshotChecker:
     def __init__(self, recovery: Recovery) -> None:
         self._recovery = recovery
         self._topic = recovery.config.topic("snapshots")
-        self._consumer = AssignedConsumer(recovery.config, clients.FOLLOWING, "following snapshots")
+        tuning = clients.FOLLOWING | clients.in_batches(_DELAY_S)
+        self._consumer = AssignedConsumer(recovery.config, tuning, "following snapshots")
         self._partitions: frozenset[int] = frozenset()
         self._budget_s = _SAVED_S
         self._paid_s = time.monotonic()

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from headwater.clock import Clock, suspended_clock
+from headwater.clock import Clock, next_in_phase, suspended_clock
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError, TopicMismatch
 from headwater.fleet.feed import Feed, decoded, shared_consumer
@@ -90,16 +90,15 @@ class PeriodicTask(GuardedTask):
         """Run the task if it is due."""
         if now_s >= self.due_s:
             # Counted from now: after a delay, missed runs are not repeated.
-            self.due_s = now_s + self._every_s
+            self.due_s = next_in_phase(now_s, self._every_s)
             self(now_s)
 
 
 _HISTORY_LEASES = 5
 _SHORTEST_HISTORY_S = 10.0
-_TEND_S = 0.05
+_TENDS_A_BEAT, _SHORTEST_TEND_S, _LONGEST_TEND_S = 4, 0.05, 0.25
 _UNSEEN_S = 1.0
 _UNSEEN_LEASES = 3
-_LONGEST_WAIT_S = 0.1
 _METRICS_S = 1.0
 # How many earlier heartbeats of each partition are searched for clients that died unobserved.
 _LOOK_BACK = 5000
@@ -127,6 +126,7 @@ class DetectionService:
         timing = config.timing
         self._interval_s = timing.heartbeat.total_seconds()
         self._lease_s = timing.lease.total_seconds()
+        self._tend_s = min(max(self._interval_s / _TENDS_A_BEAT, _SHORTEST_TEND_S), _LONGEST_TEND_S)
         self.health = LocalHealth(self._interval_s)
         self._agents_partitions = connect_fleet(config)
         self._consumer = via = shared_consumer(config)
@@ -134,7 +134,8 @@ class DetectionService:
         self._heartbeats = HeartbeatFeed(config, clock, history_s=history_s, via=via)
         self._earlier = self._heartbeats.positions.copy()
         self._lost_clients: dict[bytes, NodeProcess] = {}
-        self._routes = Routes(config, via)
+        # Routes count only for a node that has been silent for a lease, and for a failure's end.
+        self._routes = Routes(config, delay_s=self._interval_s / 2)
         self._journal = FailureLog(config, via)
         self._canaries = CanarySender(config)
         self._membership = Membership(config, DETECTOR.group_id(config), "heartbeats")
@@ -174,7 +175,6 @@ class DetectionService:
             self._timeouts,
             self._exhaustion,
             self._degradation,
-            AuditDetector(FailureType.STATE_CORRUPTION, self._auditor),
             AuditDetector(FailureType.DATA_INCONSISTENCY, self._auditor),
             self._operations,
         ]
@@ -187,8 +187,9 @@ class DetectionService:
             for d in (self._partitions, self._timeouts, self._exhaustion, self._degradation)
         ]
         reports = [(d, self._interval_s) for d in quick] + [(d, _LOOK_S) for d in others]
+        reports.append((AuditDetector(FailureType.STATE_CORRUPTION, self._auditor), self._tend_s))
         return [
-            PeriodicTask("ownership", self._tend, _TEND_S),
+            PeriodicTask("ownership", self._tend, self._tend_s),
             PeriodicTask("unseen processes", self._report_unseen, _UNSEEN_S),
             PeriodicTask("metrics", self._read_metrics, _METRICS_S),
             PeriodicTask("open failures", self._list_open, _LOOK_S),
@@ -246,6 +247,7 @@ class DetectionService:
             self._operations,
             self._canaries,
             self._journal,
+            self._routes,
             self._consumer,
         ):
             part.close()
@@ -317,7 +319,7 @@ class DetectionService:
         due_s = min(
             self._canaries.next_s(), self._nodes.next_s(), *(job.due_s for job in self._jobs)
         )
-        return min(_LONGEST_WAIT_S, max(0.0, due_s - now_s))
+        return max(0.0, due_s - now_s)
 
     def _check_own_delay(self, now_s: float, waited_s: float) -> None:
         late_s = max(0.0, now_s - self._loop_s - waited_s)
@@ -330,7 +332,9 @@ class DetectionService:
 
     def _tend(self, now_s: float) -> None:
         self._membership.poll()
-        self._routes.read(0)
+        for _ in range(round(self._tend_s / _SHORTEST_TEND_S)):
+            if not self._routes.read(0) and self._routes.caught_up:
+                break
         self._journal.read()
 
     def _ready(self) -> bool:

@@ -180,6 +180,11 @@ class RecoveryPartition:
         """The number of failures that wait."""
         return len(self._queues) + len(self._early)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no recovery runs or waits."""
+        return self._ready and not self.runs and not self.waiting
+
     def take(self, failure: FailureEvent, offset: int) -> None:
         """Handle a record of the detectors."""
         if not self._ready:

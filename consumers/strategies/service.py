@@ -56,7 +56,7 @@ from .strategy import Strategy, check_names
 log = logging.getLogger("headwater.strategies")
 
 _BATCH = 100
-_POLL_S = 0.05
+_POLL_S, _IDLE_POLL_S = 0.05, STALL_S / 3
 _COMMIT_S = 1.0
 _END_S = 3.0
 _WATCH_S = 1.0
@@ -275,7 +275,8 @@ class RecoveryService:
             return reader.range(self._config.topic("outcomes"), number)[1]
 
     def _poll(self) -> list[Message]:
-        return self._member.read(_POLL_S, _BATCH)
+        is_idle = not self._new and all(each.is_idle for each in self._live.values())
+        return self._member.read(_IDLE_POLL_S if is_idle else _POLL_S, _BATCH)
 
     def _read(self) -> None:
         """Take new failures. One that cannot be handled now stays the first of the next call."""

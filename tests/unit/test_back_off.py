@@ -4,7 +4,9 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
-from headwater.clock import back_off, back_offs
+import pytest
+
+from headwater.clock import back_off, back_offs, next_in_phase
 from headwater.errors import Unavailable
 from streams.snapshots.partition import Bounds, Partition, Timing
 
@@ -25,3 +27,12 @@ def test_a_compactor_retries_a_partition_for_more_than_a_day(caplog):
             partition.tend(60.0 * minute)
             pool.submit(int).result()  # the attempt has ended
     assert partition.failures > 1100
+
+
+@pytest.mark.parametrize("interval_s", [0.2, 1.0])
+@pytest.mark.parametrize("at_s", [0.0, 0.6, 1234.001, 1234.5, 1234.99])
+def test_periodic_work_comes_into_phase_and_is_never_late(at_s, interval_s):
+    for _ in range(6):
+        before_s, at_s = at_s, next_in_phase(at_s, interval_s)
+        assert 0.799 * interval_s < at_s - before_s < 1.001 * interval_s
+    assert at_s / interval_s == pytest.approx(round(at_s / interval_s), abs=1e-3)

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
-from headwater.clock import Clock, suspended_clock, wall_ms
+from headwater.clock import Clock, next_in_phase, suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.formats import FORMAT_HEADERS
@@ -192,12 +192,12 @@ class Heartbeats:
         search = clients.LeaderSearch(self._producer)
         while not self._stop.is_set():
             try:
-                if self.clock.now() >= last_s + self._share * interval_s and self.may_beat():
+                if self.clock.now() >= self._due_s(last_s, interval_s) and self.may_beat():
                     # First: what changes after this call may not be in this heartbeat.
                     self._share = 1.0
                     last_s = self.clock.now()
                     self._beat()
-                left_s = last_s + self._share * interval_s - self.clock.now()
+                left_s = self._due_s(last_s, interval_s) - self.clock.now()
                 self._pause(max(0.005, left_s))
                 search.waited(self._topic, self.clock.now() - min(self._waiting, default=math.inf))
             except BaseException:
@@ -205,6 +205,9 @@ class Heartbeats:
                 log.exception("a heartbeat failed; trying again")
                 last_s = self.clock.now() - interval_s * 3 / 4
                 self._stop.wait(interval_s / 4)
+
+    def _due_s(self, last_s: float, interval_s: float) -> float:
+        return min(last_s + self._share * interval_s, next_in_phase(last_s, interval_s))
 
     def _pause(self, left_s: float) -> None:
         """Wait for an acknowledgement, or else until the next heartbeat is due."""

@@ -73,7 +73,8 @@ class Feed:
     """Reads all partitions of one topic. For one thread.
 
     ``start`` is "beginning", "end" (only records written after the constructor returned), or a time
-    in milliseconds since 1970. Without ``via`` it has a consumer of its own.
+    in milliseconds since 1970. Without ``via`` it has a consumer of its own, whose records may
+    be up to ``delay_s`` late, so that they come in batches.
 
     It waits for ``routes`` if that is deleted, and reads the new topic from its beginning;
     ``generation`` counts how often.
@@ -85,6 +86,8 @@ class Feed:
         topic: str,
         start: FeedStart = "beginning",
         via: SharedConsumer | None = None,
+        *,
+        delay_s: float = 0.0,
     ) -> None:
         self._topic = config.topic(topic)
         self._count = partitions_of(topic)
@@ -105,7 +108,8 @@ class Feed:
         if via is not None:
             self._fetch = via.follow(self._topic, self.positions).read
             return
-        self._consumer = AssignedConsumer(config, _TUNING, self._where)
+        tuning = _TUNING | clients.in_batches(delay_s) if delay_s else _TUNING
+        self._consumer = AssignedConsumer(config, tuning, self._where)
         self._fetch = self._consumer.read
         self._consumer.assign(
             [TopicPartition(self._topic, p, at) for p, at in self.positions.items()]

@@ -186,10 +186,15 @@ class Routes(RouteTable):
     """The table, kept up to date from the routes topic. For one thread."""
 
     def __init__(
-        self, config: Config, via: SharedConsumer | None = None, *, finished: float = FINISHED_KEPT
+        self,
+        config: Config,
+        via: SharedConsumer | None = None,
+        *,
+        finished: float = FINISHED_KEPT,
+        delay_s: float = 0.0,
     ) -> None:
         super().__init__(finished=finished)
-        self._feed = Feed(config, "routes", via=via)
+        self._feed = Feed(config, "routes", via=via, delay_s=delay_s)
         self.outdated: list[str] = []
         """Agents of which an older route was read after a newer one."""
         self.first: list[Route] = []

@@ -93,6 +93,13 @@ FOLLOWING = {
 FOLLOWING_UNDECIDED = FOLLOWING | {"isolation.level": "read_uncommitted"}
 
 
+def in_batches(wait_s: float) -> dict[str, Any]:
+    """Added to a tuning for following: the broker collects records for up to ``wait_s``, half a
+    second at most, where it would answer once for each.
+    """
+    return {"fetch.min.bytes": 64 << 10, "fetch.wait.max.ms": min(500, round(wait_s * 1000))}
+
+
 def _properties(config: Config, kind: ClientKind, *layers: dict[str, Any]) -> dict[str, Any]:
     merged: dict[str, Any] = {
         "bootstrap.servers": config.bootstrap_servers,
