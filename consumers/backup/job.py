@@ -258,8 +258,8 @@ class Backup:
         compare = self._passes % _IDLE_PASSES == 0
         # A partition without new records needs no request of its own.
         upper = self._source.all_upper_ends([copier.partition for copier in copiers])
-        unchanged = {c.partition: c.seen for c in copiers if c.seen == upper.get(c.partition, ())}
-        ends = {number: seen.indexed for number, seen in unchanged.items() if seen}
+        unchanged = {c.partition: at for c in copiers if (at := upper.get(c.partition)) == c.seen}
+        ends = {number: at.indexed for number, at in unchanged.items() if at is not None}
         for copier in (each for each in copiers if each.partition not in ends):
             with trying_again(f"partition {copier.partition}", self._errors):
                 ends[copier.partition] = self._source.end(INDEX, copier.partition)
@@ -271,12 +271,12 @@ class Backup:
             self._busy_since_s = time.monotonic()
             if copier.partition in ends:
                 with trying_again(f"partition {copier.partition}", self._errors):
+                    at_s, known = asked_s, unchanged.get(copier.partition)
                     if time.monotonic() - asked_s > _FRESH_S:
-                        asked_s, unchanged = time.monotonic(), {}
+                        at_s, known = time.monotonic(), None
                         ends[copier.partition] = self._source.end(INDEX, copier.partition)
-                    known = unchanged.get(copier.partition)
-                    if compare or not copier.stay_idle(asked_s, known):
-                        copier.copy(ends[copier.partition], asked_s)
+                    if compare or not copier.stay_idle(at_s, known):
+                        copier.copy(ends[copier.partition], at_s)
                         grown.append(copier)
                     copied[copier.partition] = copier
                     self._look_at_lag(copier, known)
@@ -379,8 +379,9 @@ def run_once(
         failed: list[HeadwaterError] = []
         for partition, end in enumerate(ends):
             advance(f"partition {partition} of {source.partitions}")
+            at_s = asked_s
             if time.monotonic() - asked_s > _FRESH_S:
-                asked_s, end = time.monotonic(), source.end(INDEX, partition)
+                at_s, end = time.monotonic(), source.end(INDEX, partition)
             copier = Copier(
                 partition,
                 source,
@@ -391,7 +392,7 @@ def run_once(
                 hold=hold,
             )
             with _noting(f"partition {partition}", failed):
-                copier.copy(end, asked_s)
+                copier.copy(end, at_s)
                 copied[partition] = copier
         moments = MomentTaker(source, archive, segment_bytes)
         listed = {partition: copier.segments for partition, copier in copied.items()}
