@@ -70,6 +70,9 @@ STREAM_READERS = (
 REPLAY = "src/headwater/recovery/replay.py"
 """It alone calls `begin_replays`."""
 
+BORROWERS = ("src/headwater/kafka/", "src/headwater/recovery/log_reader.py")
+"""They alone borrow a reader from a pool."""
+
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and full name of each absolute import, wherever in the module it stands."""
@@ -113,6 +116,8 @@ def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, "constructs a Feed: use TopicTables"
             if name == "begin_replays" and path != REPLAY:
                 yield node.lineno, "begins a replay: use PartitionReplay"
+            if name == "lend" and not node.args and not path.startswith(BORROWERS):
+                yield node.lineno, "borrows a reader: use Topic"
             if name == "sleep" and path in UNCLAIMED_WRITERS:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
 

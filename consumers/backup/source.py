@@ -23,7 +23,7 @@ from headwater.kafka.errors import mapped
 from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import LATEST, list_offsets, told_offsets
-from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.reader import ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
@@ -57,8 +57,7 @@ class Source:
 
     def end_of(self, topic: str, partition: int) -> int:
         """The last stable offset of any topic, by its name."""
-        with self._readers.lend() as reader:
-            return reader.end(self.config.topic(topic), partition)
+        return self._readers.topic(topic).end(partition)
 
     def upper_ends(self, topic: str, partitions: Iterable[int]) -> dict[int, int]:
         """The ends of partitions, with open transactions, by one request to each leader; without
@@ -84,39 +83,27 @@ class Source:
         """The records from ``start`` to before ``until`` that a backup includes."""
         if start >= until:
             return
-        with self._readers.lend() as reader:
-            for batch in self._batches(reader, topic, partition, start, until):
-                for message in batch:
-                    key = message.key() or b""
-                    # Owners of partitions and the progress of backups concern this cluster only.
-                    copied = topic == INDEX and key.startswith(_COPIED)
-                    if key.startswith(b"!") and not copied:
-                        continue
-                    yield Kept(
-                        topic, message.offset() or 0, message.timestamp()[1], key, message.value()
-                    )
-
-    def _batches(
-        self, reader: Reader, topic: int, partition: int, start: int, until: int
-    ) -> Iterator[list[Message]]:
-        name = self.config.topic(TOPICS[topic])
+        source = self._readers.topic(TOPICS[topic])
         # At the very start missing records are no problem, because compaction deletes some.
-        first = reader.range(name, partition)[0] if start else 0
+        first = source.range(partition)[0] if start else 0
         if first > start:
             log.error(
                 "%s[%d]: offsets %d to %d were deleted before the backup copied them",
-                name, partition, start, first - 1,
+                source.name, partition, start, first - 1,
             )  # fmt: skip
-        return reader.scan(name, partition, max(start, first) or None, until)
+        for message in source.scan(partition, max(start, first) or None, until):
+            key = message.key() or b""
+            # Owners of partitions and the progress of backups concern this cluster only.
+            if not key.startswith(b"!") or (topic == INDEX and key.startswith(_COPIED)):
+                yield Kept(
+                    topic, message.offset() or 0, message.timestamp()[1], key, message.value()
+                )
 
     def routes(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """The records of routes that exist from ``start`` to before ``until``."""
         if start < until:
-            topic = self.config.topic("routes")
-            with self._readers.lend() as reader:
-                start = max(start, reader.range(topic, partition)[0])
-                for batch in reader.scan(topic, partition, start, until):
-                    yield from batch
+            routes = self._readers.topic("routes")
+            yield from routes.scan(partition, max(start, routes.range(partition)[0]), until)
 
     def routes_id(self) -> str | None:
         """The id of the topic of routes, which may be created again; None if it does not exist."""
@@ -124,20 +111,15 @@ class Source:
 
     def events(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """The committed events from ``start`` to before ``until``. Waits for open transactions."""
-        if start < until:
-            with self._readers.lend() as reader:
-                for batch in reader.scan(self.config.topic("events"), partition, start, until):
-                    yield from batch
+        return self._readers.topic("events").scan(partition, start, until)
 
     def first_event(self, partition: int) -> int:
         """The offset at which a partition of events begins."""
-        with self._readers.lend() as reader:
-            return reader.range(self.config.topic("events"), partition)[0]
+        return self._readers.topic("events").range(partition)[0]
 
     def stable_events(self) -> list[int]:
         """The last stable offset of each partition of events."""
-        with self._readers.lend() as reader:
-            return [reader.end(self.config.topic("events"), p) for p in range(self.partitions)]
+        return [self._readers.topic("events").end(p) for p in range(self.partitions)]
 
     def event_ends(self) -> list[int]:
         """The end of each partition of events, with open transactions, from parallel requests."""
@@ -165,13 +147,11 @@ class Source:
 
     def pinned(self, partition: int) -> BackupPin | None:
         """The recorded progress of a backup, if there is one."""
-        with self._log.undecided.lend() as reader:
-            return read_pin(reader, self.config, partition)
+        return read_pin(self._log.undecided, partition)
 
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
-        with self._readers.lend() as reader:
-            return reader.get_many(self.config.topic("snapshots"), partition, offsets)
+        return self._readers.topic("snapshots").get_many(partition, offsets)
 
     def manifest(self) -> Manifest:
         """The identity of the cluster and its topics."""
@@ -179,7 +159,7 @@ class Source:
             partitions=self.partitions,
             prefix=self.config.prefix,
             cluster_id=str(self._metadata().cluster_id),
-            created_at=self._created_at(),
+            created_at=topics_created_at(self._readers),
             format=FORMAT,
         )
 
@@ -187,10 +167,6 @@ class Source:
         admin = clients.admin(self.config)
         with mapped(f"listing the topics of {self.config.bootstrap_servers}"):
             return admin.list_topics(timeout=self.config.read_timeout.total_seconds())
-
-    def _created_at(self) -> int:
-        with self._readers.lend() as reader:
-            return topics_created_at(self.config, reader)
 
     def close(self) -> None:
         """Disconnect."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import closing
-from itertools import chain
 
 from headwater.recovery.log_reader import LogReader
 
@@ -19,8 +18,7 @@ class IndexCursors:
     """
 
     def __init__(self, log: LogReader) -> None:
-        self._log = log
-        self._topic = log.config.topic("index")
+        self._index = log.near.topic("index")
         self._changed: dict[int, int] = {}
         self._unswept: dict[int, range] = {}
         self._changed_last = self._swept_last = -1
@@ -28,7 +26,7 @@ class IndexCursors:
     def next_changed(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and agents that have changed since its last turn."""
         number = self._changed_last = _after(self._changed_last, partitions)
-        first, end = self._range(number)
+        first, end = self._index.range(number)
         start = max(first, min(self._changed.get(number, 0), end), end - RECORDS_A_ROUND)
         ids, self._changed[number] = self._read(number, start, end)
         return number, ids
@@ -36,7 +34,7 @@ class IndexCursors:
     def next_of_all(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and its next agents, whether they have changed or not."""
         number = self._swept_last = _after(self._swept_last, partitions)
-        first, end = self._range(number)
+        first, end = self._index.range(number)
         # A sweep ends where the partition did at its start: the index may grow faster.
         left = self._unswept.get(number) or range(first, end)
         end = min(end, left.stop)
@@ -44,19 +42,12 @@ class IndexCursors:
         self._unswept[number] = range(after, end)
         return number, ids
 
-    def _range(self, number: int) -> tuple[int, int]:
-        with self._log.near.lend() as reader:
-            return reader.range(self._topic, number)
-
     def _read(self, number: int, start: int, end: int) -> tuple[list[str], int]:
         """The agents of the first records in a range, and the offset at which to continue."""
         keys: set[bytes] = set()
         after = end
-        with (
-            self._log.near.lend() as reader,
-            closing(reader.scan(self._topic, number, start, end)) as batches,
-        ):
-            for count, record in enumerate(chain.from_iterable(batches)):
+        with closing(self._index.scan(number, start, end)) as records:
+            for count, record in enumerate(records):
                 if len(keys) == AGENTS_A_ROUND or count == RECORDS_A_ROUND:
                     after = record.offset() or 0
                     break

@@ -49,11 +49,8 @@ class NewSnapshotChecker:
         wanted = frozenset(partitions)
         if wanted == self._partitions:
             return
-        with self._recovery.points.lend() as reader:
-            places = [
-                TopicPartition(self._topic, p, reader.range(self._topic, p)[1])
-                for p in sorted(wanted)
-            ]
+        topic = self._recovery.points.topic("snapshots")
+        places = [TopicPartition(self._topic, p, topic.range(p)[1]) for p in sorted(wanted)]
         self._consumer.assign(places)
         self._partitions = wanted
 

@@ -7,6 +7,7 @@ import msgspec
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import InvalidState
+from headwater.kafka.writer import TransactionalWriter
 from headwater.log.checkpoints import (
     Checkpoint,
     CheckpointState,
@@ -22,7 +23,6 @@ from headwater.recovery import Recovery
 from headwater.recovery.travel import at
 from headwater.wire import codec
 
-from .kafka import RetentionWriter
 from .model import Stored
 from .plan import Hold
 
@@ -32,7 +32,7 @@ class Holder:
     repeats an unfinished one.
     """
 
-    def __init__(self, recovery: Recovery, writer: RetentionWriter, node_id: str) -> None:
+    def __init__(self, recovery: Recovery, writer: TransactionalWriter, node_id: str) -> None:
         self._recovery = recovery
         self._writer = writer
         self._node_id = node_id
@@ -59,9 +59,7 @@ class Holder:
             self._write(partition, checkpoint, sealed)
 
     def _read(self, partition: int, offset: int) -> Checkpoint:
-        topic = self._recovery.config.topic("checkpoints")
-        with self._recovery.points.lend() as reader:
-            message = reader.get(topic, partition, offset)
+        message = self._recovery.points.topic("checkpoints").get(partition, offset)
         if message is None:
             raise InvalidState(f"the checkpoint at offset {offset} was deleted", "pointer")
         return decode_checkpoint(message.value() or b"")
@@ -110,7 +108,9 @@ class Holder:
             def written(offset: int) -> None:
                 offsets[key] = offset
 
-            writer.put("snapshots", partition, key.encode(), value, written)
+            writer.put(
+                self._recovery.config.topic("snapshots"), partition, key.encode(), value, written
+            )
             self.size_bytes += len(key) + len(value)
 
         with writer.transaction():
@@ -165,5 +165,5 @@ class Holder:
 
     def _put_state(self, partition: int, state: CheckpointState) -> None:
         key, value = state_key(state.agent_id, state.checkpoint_id), encode_state(state)
-        self._writer.put("checkpoints", partition, key, value)
+        self._writer.put(self._recovery.config.topic("checkpoints"), partition, key, value)
         self.size_bytes += len(key) + len(value)

@@ -46,6 +46,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka import topics
+from headwater.kafka.writer import TransactionalWriter
 from headwater.log.checkpoints import is_state_key
 from headwater.log.snapshots import PROOF_ERRORS
 from headwater.recovery import Recovery
@@ -62,7 +63,7 @@ from .inventory import (
     marked,
     snapshot_update,
 )
-from .kafka import Broker, RetentionWriter
+from .kafka import Broker, take_over_retention
 from .model import PartitionRecords
 from .plan import (
     SNAPSHOTS,
@@ -264,7 +265,7 @@ class Retention:
     def _run(self, now_ms: int, measure: bool, stop: threading.Event) -> PassResult:
         began_ms, done = wall_ms(), None
         # Before reading, because a dead predecessor's open transaction hides later records.
-        writer = RetentionWriter(self.config)
+        writer = take_over_retention(self.config)
         try:
             for fleet in self._rounds(now_ms, bounded=not measure, stop=stop):
                 result = PassResult(plan=self._planned(fleet, now_ms))
@@ -350,7 +351,7 @@ class Retention:
         done: PassResult,
         fleet: list[PartitionRecords],
         now_ms: int,
-        writer: RetentionWriter,
+        writer: TransactionalWriter,
         stop: threading.Event,
     ) -> None:
         holder = Holder(self._recovery, writer, self.config.node_id)
@@ -364,7 +365,7 @@ class Retention:
         if cannot:
             done.plan = self._planned(fleet, now_ms, frozenset(cannot))
         crash_point("retention.held")
-        sweeper = Sweeper(self._broker, writer, self.config.node_id)
+        sweeper = Sweeper(self._broker, writer, self.config)
         for part in done.plan.partitions:
             if stop.is_set():
                 return
@@ -505,10 +506,10 @@ class Sweeper:
     write before they read, so at least one of them sees the other.
     """
 
-    def __init__(self, broker: Broker, writer: RetentionWriter, node_id: str) -> None:
+    def __init__(self, broker: Broker, writer: TransactionalWriter, config: Config) -> None:
         self._broker = broker
         self._writer = writer
-        self._node_id = node_id
+        self._config = config
 
     def sweep(self, partition: int, drops: Sequence[Drop], seen: int) -> None:
         """Write the tombstones of one partition. The plan includes checkpoints up to offset
@@ -524,9 +525,10 @@ class Sweeper:
         with self._writer.transaction():
             for drop in drops:
                 for key in drop.keys:
-                    self._writer.put(drop.topic, partition, key, None)
+                    self._writer.put(self._config.topic(drop.topic), partition, key, None)
             # Read up to this record, because a leader can report an old end offset.
-            self._writer.put("checkpoints", partition, MARKER_KEY, self._marker(), ours.append)
+            topic = self._config.topic("checkpoints")
+            self._writer.put(topic, partition, MARKER_KEY, self._marker(), ours.append)
             self._writer.settle()
             crash_point("retention.tombstones_written")
             self._check_checkpoints(partition, drops, seen, ours[0])
@@ -535,7 +537,7 @@ class Sweeper:
 
     def _marker(self) -> bytes:
         at = wall_ms()
-        return msgspec.msgpack.encode({"node_id": self._node_id, "at": at})
+        return msgspec.msgpack.encode({"node_id": self._config.node_id, "at": at})
 
     def _check_checkpoints(
         self, partition: int, drops: Sequence[Drop], seen: int, until: int

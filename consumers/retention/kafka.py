@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 from confluent_kafka import Message
 from confluent_kafka.admin import AdminClient, OffsetSpec
@@ -16,7 +15,7 @@ from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
 from headwater.kafka.reader import ReaderPool
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.writer import TransactionalWriter, take_over_id
 
 _LONGEST_MS = 10_000
 """Transaction timeout. An open transaction hides all later records from readers, and if an instance
@@ -58,8 +57,7 @@ class Broker:
 
     def identity(self, topics: Iterable[str], partitions: Iterable[int]) -> str:
         """A text that changes if these topics are replaced, or lose their oldest records."""
-        with self._decided.lend() as reader:
-            found: list[object] = [topics_created_at(self._config, reader)]
+        found: list[object] = [topics_created_at(self._decided)]
         for topic in topics:
             starts = sorted(self.starts(topic, partitions).items())
             found += [self._config.topic(topic), topic_id(self._config, topic), starts]
@@ -94,12 +92,8 @@ class Broker:
         With ``decided`` it waits for open transactions and returns committed records only, else all
         records.
         """
-        if start is not None and start >= end:
-            return
         pool = self._decided if decided else self._undecided
-        with pool.lend() as reader:
-            for batch in reader.scan(self._config.topic(topic), partition, start, end):
-                yield from batch
+        return pool.topic(topic).scan(partition, start, end)
 
     def delete_events(self, offsets: Mapping[int, int]) -> None:
         """Delete the events below an offset in each partition."""
@@ -107,58 +101,13 @@ class Broker:
         delete_before(self._admin, name, offsets, self._timeout_s)
 
 
-class RetentionWriter:
-    """A transactional producer with one id for the whole cluster. Not thread-safe.
-
-    So a new instance fences the one before it and aborts its open transaction, and never do two
-    delete by different plans.
+def take_over_retention(config: Config) -> TransactionalWriter:
+    """A writer with the one id of the whole cluster. So a new instance fences the one before it and
+    aborts its open transaction, and never do two delete by different plans.
     """
-
-    def __init__(self, config: Config) -> None:
-        self._config = config
-        make = partial(
-            clients.producer,
-            config,
-            transactional_id=RETENTION.transactional_id(config),
-            transaction_timeout_ms=_LONGEST_MS,
-            message_timeout_ms=_LONGEST_MS,
-        )
-        timeout_s = config.send_timeout.total_seconds()
-        self._writer = TransactionalWriter(make, timeout_s, "retention")
-        self._writer.take_over(config.topic("snapshots"))
-
-    @contextmanager
-    def transaction(self) -> Iterator[None]:
-        """Commit everything that is written in the block, or abort if it raises.
-
-        Raises :class:`Fenced` if another instance has taken over.
-        """
-        self._writer.begin()
-        try:
-            yield
-            self._writer.settle()
-            self._writer.commit()
-        except BaseException:
-            self._writer.abort()
-            raise
-
-    def put(
-        self,
-        topic: str,
-        partition: int,
-        key: bytes,
-        value: bytes | None,
-        written: Callable[[int], object] | None = None,
-    ) -> None:
-        """Write a record. ``written`` is called with its offset, at the latest by
-        :meth:`settle`.
-        """
-        self._writer.put(self._config.topic(topic), partition, key, value, written)
-
-    def settle(self) -> None:
-        """Wait until everything so far is written."""
-        self._writer.settle()
-
-    def close(self) -> None:
-        """Disconnect."""
-        self._writer.close()
+    name = RETENTION.transactional_id(config)
+    limits: dict[str, Any] = {
+        "transaction_timeout_ms": _LONGEST_MS,
+        "message_timeout_ms": _LONGEST_MS,
+    }
+    return take_over_id(config, name, "snapshots", "retention", **limits)

@@ -271,8 +271,7 @@ class RecoveryService:
         return self._commit(asynchronous=False)
 
     def _outcomes_end(self, number: int) -> int:
-        with self._readers.lend() as reader:
-            return reader.range(self._config.topic("outcomes"), number)[1]
+        return self._readers.topic("outcomes").range(number)[1]
 
     def _poll(self) -> list[Message]:
         is_idle = not self._new and all(each.is_idle for each in self._live.values())

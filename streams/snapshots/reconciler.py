@@ -343,8 +343,7 @@ class Reconciler:
                 self._submit(agent_id, ledger, life, now_s)
 
     def _end_of(self, partition: int) -> int:
-        with self._readers.lend() as reader:
-            return reader.end(self._config.topic("events"), partition)
+        return self._readers.topic("events").end(partition)
 
     def _submit(self, agent_id: str, ledger: Ledger, life: LifeEntry, now_s: float) -> None:
         if self._client is None:

@@ -57,7 +57,7 @@ def find_unreadable_entry(config: Config, partitions: int, agent_id: str) -> Unr
     recovery = Recovery(config, partitions)
     try:
         key, partition = agent_id.encode(), recovery.partition_of(agent_id)
-        index = read_entry(config, recovery.scans, partition, key, recovery.skips)
+        index = read_entry(recovery.scans, partition, key, recovery.skips)
         value = index.entries.get(key)
         if value is None:
             return None

@@ -38,23 +38,21 @@ def unreadable_records(config: Config, partition: int, start: int) -> Iterator[U
     """The unreadable events from offset ``start`` on that are not skipped yet."""
     pool = ReaderPool(config, clients.SCANS)
     try:
-        skips = read_index(config, pool, partition).skips
-        with pool.lend() as reader:
-            for batch in reader.scan(config.topic("events"), partition, start):
-                for message in batch:
-                    key, value = message.key(), message.value()
-                    try:
-                        parse(key, value, skips)
-                    except UndecodableRecord:
-                        continue  # becomes a dead letter
-                    except UnsupportedFormat as error:
-                        yield UnreadableRecord(
-                            offset=message.offset() or 0,
-                            key=key,
-                            size_bytes=len(value or b""),
-                            digest=record_digest(value or b""),
-                            problem=str(error),
-                        )
+        skips = read_index(pool, partition).skips
+        for message in pool.topic("events").scan(partition, start):
+            key, value = message.key(), message.value()
+            try:
+                parse(key, value, skips)
+            except UndecodableRecord:
+                continue  # becomes a dead letter
+            except UnsupportedFormat as error:
+                yield UnreadableRecord(
+                    offset=message.offset() or 0,
+                    key=key,
+                    size_bytes=len(value or b""),
+                    digest=record_digest(value or b""),
+                    problem=str(error),
+                )
     finally:
         pool.close()
 

@@ -245,7 +245,6 @@ class KafkaStore:
         self._config = config
         self._partition = partition
         self._readers = readers
-        self._events = config.topic("events")
         self._snapshots = config.topic("snapshots")
         self._index = config.topic("index")
         self._checkpoints = config.topic("checkpoints")
@@ -255,7 +254,7 @@ class KafkaStore:
         self._transactional_id = COMPACTOR.transactional_id(config, partition)
         doing = f"writing partition {partition}"
         cached = _CACHED_PAGES // readers.partitions
-        lists = IndexLists(PageReader(readers.points, self._index, partition, cached))
+        lists = IndexLists(PageReader(readers.points, partition, cached))
         self._pages = PageWriter(lists, NO_ROOT, 0, {})
         self._older = _PagedIndex(lists, partition, readers.damaged)
         self._is_complete = self._has_root = False
@@ -279,9 +278,9 @@ class KafkaStore:
         """
         self._writer.take_over(self._index)
         until = self._write_marker() + 1
-        with self._readers.scans.lend() as reader:
-            first, _ = reader.range(self._index, self._partition)
-            start = find_tail(reader, self._index, self._partition, first, until)
+        index = self._readers.scans.topic("index")
+        first, _ = index.range(self._partition)
+        start = find_tail(index, self._partition, first, until)
         if start is not None and self._partition not in self._readers.damaged:
             with suppress(KeyError, UndecodableRecord):
                 return self._continue(self._read_index(start, until))
@@ -302,9 +301,8 @@ class KafkaStore:
 
     def _read_index(self, start: int, until: int) -> _Newest:
         newest = _Newest()
-        with self._readers.scans.lend() as reader:
-            for batch in reader.scan(self._index, self._partition, start, until):
-                newest.take(batch)
+        for batch in self._readers.scans.topic("index").batches(self._partition, start, until):
+            newest.take(batch)
         return newest
 
     def _continue(self, tail: _Newest) -> Committed:
@@ -354,13 +352,12 @@ class KafkaStore:
         self._put(self._checkpoints, OWNER_KEY, None, offsets.append)
         self.settle()
         self.commit()
-        with self._readers.scans.lend() as reader:
-            return {
-                copy_key(key): value
-                for batch in reader.scan(self._checkpoints, self._partition, None, offsets[0] + 1)
-                for message in batch
-                if is_deletion_key(key := message.key() or b"") and (value := message.value())
-            }
+        topic = self._readers.scans.topic("checkpoints")
+        return {
+            copy_key(key): value
+            for message in topic.scan(self._partition, None, offsets[0] + 1)
+            if is_deletion_key(key := message.key() or b"") and (value := message.value())
+        }
 
     def begin(self) -> None:
         """Begin a transaction."""
@@ -405,9 +402,10 @@ class KafkaStore:
 
     def read_pages(self, offsets: range) -> list[bytes]:
         """See :class:`PageOutput`."""
-        with self._readers.scans.lend() as reader:
-            batches = reader.scan(self._index, self._partition, offsets.start, offsets.stop)
-            return [message.value() or b"" for batch in batches for message in batch]
+        pages = self._readers.scans.topic("index").scan(
+            self._partition, offsets.start, offsets.stop
+        )
+        return [message.value() or b"" for message in pages]
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
         """Write to checkpoints."""
@@ -436,19 +434,17 @@ class KafkaStore:
         found: dict[int, bytes] = {}
         for run in runs(offsets, _GAP):
             pool = self._readers.runs if len(run) > _SHORT_RUN else self._readers.points
-            with pool.lend() as reader:
-                found.update(reader.get_many(self._snapshots, self._partition, run, _GAP))
+            found.update(pool.topic("snapshots").get_many(self._partition, run, _GAP))
         return found
 
     def fetch_events(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
         """The values of events by offset, without deleted ones."""
-        with self._readers.scans.lend() as reader:
-            return reader.get_many_strict(self._events, self._partition, offsets, _GAP)
+        events = self._readers.scans.topic("events")
+        return events.get_many(self._partition, offsets, _GAP, strict=True)
 
     def read_events(self, start: int | None, until: int) -> Iterator[list[Message]]:
         """The records of events from ``start`` (None: the earliest) to before ``until``."""
-        with self._readers.scans.lend() as reader:
-            yield from reader.scan(self._events, self._partition, start, until)
+        return self._readers.scans.topic("events").batches(self._partition, start, until)
 
     def close(self) -> None:
         """Abort what is open, and disconnect."""

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 import headwater
-from consumers.retention.kafka import RetentionWriter
+from consumers.retention.kafka import take_over_retention
 from headwater.cli import cli
 from headwater.errors import AuthenticationFailed, Unavailable
 from headwater.fleet.feed import Feed
@@ -184,7 +184,7 @@ def test_the_documented_vendor_snippet_works_in_each_kind_of_client(secured, cap
         with hw.transaction() as tx:
             tx.change("vendor", session="s").data["n"] = 1
         assert hw.recover("vendor").state.data["n"] == 1
-    RetentionWriter(config).close()
+    take_over_retention(config).close()
     member = Membership(config, "vendor", "index")
     try:
         eventually(lambda: member.poll(0.05) or member.owned == {0, 1}, 60, "an assignment")

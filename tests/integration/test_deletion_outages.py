@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 import headwater
-from consumers.retention.kafka import Broker, RetentionWriter
+from consumers.retention.kafka import Broker
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.kafka.reader import Reader
 from headwater.kafka.writer import TransactionalWriter, Writer
@@ -36,9 +36,9 @@ def stage(headwater_kafka):
 @pytest.mark.parametrize(
     "dependency",
     [
-        pytest.param({Broker: "created_at ends starts since read"}, marks=pytest.mark.long),
+        pytest.param({Broker: "identity ends starts since read"}, marks=pytest.mark.long),
         pytest.param({Reader: "get scan"}, marks=pytest.mark.long),
-        {RetentionWriter: "put", TransactionalWriter: "commit"},
+        {TransactionalWriter: "put commit"},
     ],
     ids=["offsets", "reads", "transactions"],
 )

@@ -65,11 +65,11 @@ def test_one_agent_is_found_as_in_the_whole_index(
     connect_topics(config)
     write(config, random.Random(seed))
     pool = ReaderPool(config, clients.SCANS_TO_THE_END)
-    whole = index.read_index(config, pool, 0)
+    whole = index.read_index(pool, 0)
     for first_look in (1, 7, 1000):
         monkeypatch.setattr(index, "_FIRST_LOOK", first_look)
         for key in (*AGENTS, b"missing"):
-            found = index.read_entry(config, pool, 0, key)
+            found = index.read_entry(pool, 0, key)
             assert found.entries.get(key) == whole.entries.get(key)
             assert (found.next_offset, found.skips) == (whole.next_offset, whole.skips)
     pool.close()

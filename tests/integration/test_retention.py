@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 
 import headwater
 from consumers.retention import RetentionPolicy
-from consumers.retention.kafka import RetentionWriter
+from consumers.retention.kafka import take_over_retention
 from headwater.agent.large import LONGEST_S
 from headwater.cli import cli
 from headwater.errors import Fenced, PointNotFound
@@ -275,11 +275,11 @@ def test_of_two_instances_one_acts(stage: Stage, fleet: Fleet) -> None:
     fleet.write("a", "SAY", b"1")
     with compacting(stage.config), retention(stage) as one, retention(stage) as other:
         stage.await_end()
-        writer = RetentionWriter(stage.config)
+        writer = take_over_retention(stage.config)
         try:
             assert other.run(now_ms()).overtaken == []
             with pytest.raises(Fenced), writer.transaction():
-                writer.put("checkpoints", 0, b"!late", b"")
+                writer.put(stage.config.topic("checkpoints"), 0, b"!late", b"")
         finally:
             writer.close()
         assert one.run(now_ms()).overtaken == []
@@ -287,15 +287,15 @@ def test_of_two_instances_one_acts(stage: Stage, fleet: Fleet) -> None:
 
 
 def test_a_transaction_can_follow_one_that_was_aborted(stage: Stage) -> None:
-    writer = RetentionWriter(stage.config)
+    writer = take_over_retention(stage.config)
     try:
         with writer.transaction():
-            writer.put("checkpoints", 0, b"!first", b"")
+            writer.put(stage.config.topic("checkpoints"), 0, b"!first", b"")
         with pytest.raises(InterruptedError), writer.transaction():
-            writer.put("checkpoints", 0, b"!aborted", b"")
+            writer.put(stage.config.topic("checkpoints"), 0, b"!aborted", b"")
             raise InterruptedError
         with writer.transaction():
-            writer.put("checkpoints", 0, b"!next", b"")
+            writer.put(stage.config.topic("checkpoints"), 0, b"!next", b"")
     finally:
         writer.close()
     assert [m.key() for m in stage.read("checkpoints", 0)] == [b"!first", b"!next"]

@@ -235,6 +235,5 @@ def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, t
 
 def life_in_index(hw, agent_id):
     key, partition = LIFE_KEY + agent_id.encode(), hw._recovery.partition_of(agent_id)
-    with hw._recovery.scans.lend() as reader:
-        value = read_newest(hw.config, reader, partition, key).get(key)
+    value = read_newest(hw._recovery.scans, partition, key).get(key)
     return decode_life(value) if value else NO_LIFE

@@ -75,6 +75,7 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
         ("src/headwater/client/x.py", "log = AgentLog(recovery)\n", "use FollowedAgent"),
         ("consumers/x.py", "from headwater.fleet.records import Command\nCommand()", "new_command"),
         ("consumers/x.py", "begin_replays(recovery)", "use PartitionReplay"),
+        ("streams/x.py", "pool.lend()", "use Topic"),
         ("consumers/x.py", "Feed(config, 'outcomes')", "use TopicTables"),
         ("consumers/x.py", "import headwater.fleet.records\nreply.results", "use AgentReplies"),
         ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),

@@ -95,9 +95,7 @@ _ALL = (
         name="checkpoint-hidden",
         # The index refers to a checkpoint whose transaction is not yet committed in its partition.
         module="headwater.recovery.log_reader",
-        replace={
-            "            end = reader.range(name, partition)[1]\n": "            end = None\n"
-        },
+        replace={"end = self.undecided.topic(topic).range(partition)[1]\n": "end = None\n"},
         seeds=100,
         only=("checkpoints", "retention", "slow"),
     ),

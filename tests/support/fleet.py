@@ -162,7 +162,7 @@ def await_compacted(config: Config, partitions: int) -> None:
                 end = reader.range(topic, partition)[1]
 
             def compacted(partition: int = partition, end: int = end) -> bool:
-                return read_index(config, pool, partition).next_offset >= end
+                return read_index(pool, partition).next_offset >= end
 
             what = f"events[{partition}] is compacted up to {end}"
             eventually(compacted, PATIENCE_S, what, step_s=0.1)

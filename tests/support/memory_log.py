@@ -32,6 +32,7 @@ from headwater.errors import Unavailable, Unprovable
 from headwater.kafka import clients
 from headwater.kafka.follower import Follower
 from headwater.kafka.outcomes import HEADER
+from headwater.kafka.reader import Topic
 from headwater.log.fold import Head, fold, new_agent
 from headwater.log.records import StateChange, parse
 from headwater.recovery import Recovered
@@ -334,6 +335,10 @@ class MemoryLog:
     def undecided(self) -> MemoryLog:
         """Readers of all records."""
         return self
+
+    def topic(self, name: str) -> Topic:
+        """The one topic."""
+        return Topic(name, self)
 
     def lend(self) -> AbstractContextManager[MemoryLog]:
         """A reader."""

@@ -199,19 +199,15 @@ class Shelf:
     def _holder(self) -> Holder:
         store = self.rig.store
 
-        def get(topic: str, partition: int, offset: int) -> Message:
+        def get(partition: int, offset: int) -> Message:
             (key,) = [c.key for c in self.followed.checkpoints.values() if c.offset == offset]
             return self._message(key, store.checkpoints[key], offset)
-
-        @contextmanager
-        def lend() -> Iterator[Any]:
-            yield SimpleNamespace(get=get)
 
         recovery: Any = SimpleNamespace(
             fetch=lambda _, offsets: store.fetch_snapshots(offsets),
             snapshots=lambda _: SnapshotReader(0, store.fetch_snapshots),
             partition_of=lambda _: 0,
-            points=SimpleNamespace(lend=lend),
+            points=SimpleNamespace(topic=lambda _: SimpleNamespace(get=get)),
             config=SimpleNamespace(topic=str),
         )
         writer: Any = _Writer(self)

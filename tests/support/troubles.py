@@ -252,7 +252,7 @@ class Troubles:
         self._fleet.await_compacted()
         pool = ReaderPool(config, clients.SCANS)
         partition = partition_of(agent.encode(), self._fleet.partitions)
-        entry = read_entry(config, pool, partition, agent.encode()).entry(agent.encode())
+        entry = read_entry(pool, partition, agent.encode()).entry(agent.encode())
         pool.close()
         assert entry is not None
         full = entry.snapshots[0]

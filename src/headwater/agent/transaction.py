@@ -52,10 +52,9 @@ from headwater.errors import (
     UndecodableRecord,
     Unprovable,
 )
-from headwater.kafka import clients
 from headwater.kafka.access import CLIENT
 from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER
-from headwater.kafka.writer import Headers, TransactionalWriter
+from headwater.kafka.writer import Headers, TransactionalWriter, take_over_id
 from headwater.log.chain import genesis_hash, record_digest
 from headwater.log.fold import Admission, Head, admit
 from headwater.log.records import IdLike, Kind, as_id, check_agent_id, parse
@@ -123,13 +122,11 @@ class FreeAgent(SessionBase):
         """Whether no record before offset ``until`` extends the head. One that is in a transaction
         counts, whatever its outcome: two transactions could wait for each other.
         """
-        recovery, key = self._context.recovery, self.agent_id.encode()
-        topic = self._context.config.topic("events")
+        events, key = self._context.recovery.undecided.topic("events"), self.agent_id.encode()
         try:
-            with recovery.undecided.lend() as reader:
-                for batch in reader.scan(topic, self._partition, self._next_offset, until):
-                    if any(m.key() == key and self._is_rival(m) for m in batch):
-                        return False
+            for batch in events.batches(self._partition, self._next_offset, until):
+                if any(m.key() == key and self._is_rival(m) for m in batch):
+                    return False
         except Unprovable:  # deleted meanwhile
             return False
         return True
@@ -289,19 +286,17 @@ def end_transaction(config: Config, name: str) -> None:
 
 def _open(config: Config, name: str) -> TransactionalWriter:
     timeout_s = config.send_timeout.total_seconds()
-    make = partial(
-        clients.producer,
+    return take_over_id(
         config,
-        transactional_id=name,
+        name,
+        "events",
+        "a transaction",
+        check_cancelled,
         transaction_timeout_ms=_LONGEST_MS,
         message_timeout_ms=min(_LONGEST_MS, round(timeout_s * 1000)),
         # The coordinator rejects a transaction that begins right after another: retry soon.
         retry_backoff_ms=2,
     )
-    writer = TransactionalWriter(make, timeout_s, "a transaction")
-    writer.waiting = check_cancelled
-    writer.take_over(config.topic("events"))
-    return writer
 
 
 class _Output(NamedTuple):

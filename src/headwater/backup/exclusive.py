@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing
-from functools import partial
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
@@ -11,9 +10,8 @@ from headwater.errors import Conflict
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.records import ProcessRole
 from headwater.fleet.tables import TopicTables
-from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.writer import take_over_id
 
 _HISTORY_S = 120.0
 _POLL_S = 0.05
@@ -45,7 +43,4 @@ def _with_lease(nodes: NodeTable) -> list[NodeProcess]:
 def fence_compactor(config: Config, partition: int) -> None:
     """Make the compactor of a partition read the index again before it commits anything."""
     name = COMPACTOR.transactional_id(config, partition)
-    make = partial(clients.producer, config, transactional_id=name)
-    timeout_s = config.send_timeout.total_seconds()
-    with closing(TransactionalWriter(make, timeout_s, f"fencing {name}")) as writer:
-        writer.take_over(config.topic("index"))
+    take_over_id(config, name, "index", f"fencing {name}").close()

@@ -7,13 +7,14 @@ copied, and a recovery that needs the backup finds its address here.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 
 import msgspec
 
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.reader import ReaderPool
 
 BACKUP_KEY = b"!backup"
 
@@ -59,26 +60,20 @@ def decode_pin(value: bytes) -> BackupPin:
         raise UndecodableRecord(f"undecodable progress record of a backup: {error}") from error
 
 
-def read_pin(reader: Reader, config: Config, partition: int) -> BackupPin | None:
+def read_pin(readers: ReaderPool, partition: int) -> BackupPin | None:
     """The progress of the backup of a partition; None if there is no backup.
 
-    The record is written without a transaction, so ``reader`` must not wait for open ones.
+    The record is written without a transaction, so ``readers`` must not wait for open ones.
     """
-    topic = config.topic("checkpoints")
-    (first, end), size = reader.range(topic, partition), _FIRST_LOOK
-    while end > first:  # from the end back: a running backup writes it every few minutes
-        start = max(first, end - size)
-        batches = reader.scan(topic, partition, start, end)
-        if found := [m.value() for batch in batches for m in batch if m.key() == BACKUP_KEY]:
+    topic = readers.topic("checkpoints")
+    # From the end back: a running backup writes it every few minutes.
+    for part in topic.scan_back(partition, *topic.range(partition), _FIRST_LOOK, _FURTHER):
+        if found := [m.value() for m in part if m.key() == BACKUP_KEY]:
             return None if found[-1] is None else decode_pin(found[-1])
-        end, size = start, size * _FURTHER
     return None
 
 
 def read_pins(config: Config, partitions: Iterable[int]) -> list[BackupPin]:
     """The progress of the backup in these partitions; nothing for a partition without a backup."""
-    reader = Reader(config, clients.UNDECIDED)
-    try:
-        return [pin for p in partitions if (pin := read_pin(reader, config, p)) is not None]
-    finally:
-        reader.close()
+    with closing(ReaderPool(config, clients.UNDECIDED)) as readers:
+        return [pin for p in partitions if (pin := read_pin(readers, p)) is not None]

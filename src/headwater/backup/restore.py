@@ -441,9 +441,7 @@ class Target:
 
     def read(self, topic: str, partition: int) -> list[Message]:
         """Every record of a partition, uncommitted ones included."""
-        with self._readers.lend() as reader:
-            scan = reader.scan(self.config.topic(topic), partition, None)
-            return [message for batch in scan for message in batch]
+        return list(self._readers.topic(topic).scan(partition))
 
     def check_empty(self) -> None:
         """Raise :class:`NotEmpty` if the cluster has agents or events, unless they are from an

@@ -71,8 +71,7 @@ class BackupSource:
     def find(self, agent_id: str) -> Iterator[Snapshot]:
         """The agent's snapshots. Raises after them if the cluster knows of more than was found."""
         partition = partition_of(agent_id.encode(), self._partitions)
-        with self._readers.lend() as reader:
-            pin = read_pin(reader, self._config, partition)
+        pin = read_pin(self._readers, partition)
         if pin is None and not self._config.backup:
             raise Unprovable("the cluster has no backup")
         address = self._config.backup or (pin.address if pin else "")
@@ -102,9 +101,8 @@ class BackupSource:
             raise min(damage, key=is_answer)
 
     def _check_whole(self, created_at: int, reached: int, pin: BackupPin) -> None:
-        with self._readers.lend() as reader:
-            if created_at != topics_created_at(self._config, reader):
-                raise ConfigError("this is the backup of other topics; check HEADWATER_BACKUP")
+        if created_at != topics_created_at(self._readers):
+            raise ConfigError("this is the backup of other topics; check HEADWATER_BACKUP")
         if reached < pin.snapshots:
             raise Unavailable(
                 f"the backup had copied snapshots up to offset {pin.snapshots}, but its segments "

@@ -507,8 +507,7 @@ def _unreadable_entries(config: Config, states: list[PartitionState]) -> dict[in
     found = {}
     with reading(config) as recovery:
         for each in states:
-            with recovery.points.lend() as reader:
-                message = reader.get(config.topic("events"), each.partition, each.position)
+            message = recovery.points.topic("events").get(each.partition, each.position)
             try:
                 if message is not None:
                     recovery.lookup(each.partition, message.key() or b"")

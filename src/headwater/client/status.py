@@ -132,17 +132,16 @@ class StatusReader:
 
     def _live(self, partition: int) -> dict[bytes, NodeProcess]:
         """The live processes with heartbeats in a partition, by incarnation."""
-        copy, topic = self._copies[partition], self._recovery.config.topic("heartbeats")
-        with copy.lock, self._recovery.scans.lend() as reader:
+        copy, topic = self._copies[partition], self._recovery.scans.topic("heartbeats")
+        with copy.lock:
             # How long reading takes does not count as silence.
             now_ms, now_s = wall_ms(), suspended_clock()
-            first, end = reader.range(topic, partition)
+            first, end = topic.range(partition)
             if now_s - copy.read_s > HISTORY_S or not first <= copy.position <= end:
-                start = reader.first_after(topic, partition, now_ms - round(HISTORY_S * 1000))
+                start = topic.first_after(partition, now_ms - round(HISTORY_S * 1000))
                 copy.table, copy.position = NodeTable(), end if start is None else min(start, end)
-            for batch in reader.scan(topic, partition, copy.position, end):
-                for message in batch:
-                    copy.table.take_message(message, now_s)
+            for message in topic.scan(partition, copy.position, end):
+                copy.table.take_message(message, now_s)
             copy.position, copy.read_s = end, now_s
             views = process_views(copy.table, now_ms)
             return {v.process.incarnation: v.process for v in views if v.process and v.is_live}

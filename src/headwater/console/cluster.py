@@ -59,7 +59,7 @@ class SerialRecovery(Recovery):
 
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
-        return self._fetch(self.near, partition, offsets)
+        return self.near.topic("snapshots").get_many(partition, offsets)
 
 
 class FollowedCluster:

@@ -84,8 +84,7 @@ class PageReads:
     def _read_audit(self, incident: Incident, known: _IncidentLog) -> None:
         """All of it again if the audit has changed, because an erasure rewrites old records."""
         config = self.recovery.config
-        with self.recovery.scans.lend() as reader:
-            offsets = reader.range(config.topic("audit"), 0)
+        offsets = self.recovery.scans.topic("audit").range(0)
         if offsets != known.audit_range:
             records = read_audit(config, max(0, incident.first_symptom_at - _SKEW_MS))
             known.records = [each for each in records if each.failure_id == incident.failure_id]
@@ -106,10 +105,9 @@ class PageReads:
         since = incident.first_symptom_at if silent else incident.detected_at
         until = max(since, incident.outcome.finished_at if incident.outcome else 0) + _SEARCHED_MS
         failed = incident.failure.context.get("incarnation") if silent and incident.failure else ""
-        topic = recovery.config.topic("events")
-        with recovery.undecided.lend() as reader:
-            _, newest = reader.range(topic, partition)
-            offsets = [reader.first_after(topic, partition, ms) for ms in (since, until)]
+        topic = recovery.undecided.topic("events")
+        _, newest = topic.range(partition)
+        offsets = [topic.first_after(partition, ms) for ms in (since, until)]
         start, end = (newest if offset is None else offset for offset in offsets)
         start = known.event_offsets.get((partition, keys), start)
         for event in recovery.events(partition, keys, start, end):

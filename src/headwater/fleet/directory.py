@@ -106,17 +106,16 @@ class RoutesCursor:
         """The records up to the end. It may be void afterwards."""
         if self._identity is None:
             return
-        began_s, name = suspended_clock(), self._topic.config.topic(_TOPIC)
+        began_s, topic = suspended_clock(), self._readers.topic(_TOPIC)
         try:
-            with self._readers.lend() as reader:
-                first, end = reader.range(name, self._partition)
-                if end < self._position:
-                    raise Unavailable(f"the leader of {name} lacks records; try again")
-                if (start := max(first, self._position)) < end:
-                    for _, messages, _ in reader.scan_many(name, {self._partition: (start, end)}):
-                        for message in messages:
-                            yield message
-                            self._position = (message.offset() or 0) + 1
+            first, end = topic.range(self._partition)
+            if end < self._position:
+                raise Unavailable(f"the leader of {topic.name} lacks records; try again")
+            if (start := max(first, self._position)) < end:
+                for _, messages, _ in topic.scan_many({self._partition: (start, end)}):
+                    for message in messages:
+                        yield message
+                        self._position = (message.offset() or 0) + 1
         except HeadwaterError:
             self._topic.doubt()
             if not self.is_void():

@@ -16,7 +16,7 @@ from headwater.errors import OutdatedService
 from headwater.fleet.components import SERVICES
 from headwater.fleet.feed import decoded, partitions_of
 from headwater.fleet.records import Heartbeat, NodeMode, ProcessRole
-from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.reader import ReaderPool
 from headwater.wire import FORMAT
 
 _HEADER = "format"
@@ -39,9 +39,8 @@ class FormatGate:
     """
 
     def __init__(self, config: Config, readers: ReaderPool, clock: Clock = suspended_clock) -> None:
-        self._topic = config.topic("heartbeats")
+        self._topic = readers.topic("heartbeats")
         self._history_ms = max(_HISTORY_MS, config.timing.lease_ms)
-        self._readers = readers
         self._clock = clock
         self._lock = threading.Lock()
         self._open_until_s = -math.inf
@@ -81,23 +80,22 @@ class FormatGate:
 
     def _look(self) -> list[str]:
         now_ms = wall_ms()
-        with self._readers.lend() as reader:
-            spans = self._unread(reader, now_ms - self._history_ms)
-            for partition, messages, _ in reader.scan_many(self._topic, spans):
-                for message in messages:
-                    self._take(message)
-                    self._positions[partition] = (message.offset() or 0) + 1
+        spans = self._unread(now_ms - self._history_ms)
+        for partition, messages, _ in self._topic.scan_many(spans):
+            for message in messages:
+                self._take(message)
+                self._positions[partition] = (message.offset() or 0) + 1
         self._outdated = {key: beat for key, beat in self._outdated.items() if _runs(beat, now_ms)}
         since_ms = now_ms - self._history_ms
         self._newest = {k: v for k, v in self._newest.items() if v[1].timestamp()[1] >= since_ms}
         return sorted(set(map(_process_name, self._outdated.values())))
 
-    def _unread(self, reader: Reader, since_ms: int) -> dict[int, tuple[int, int]]:
+    def _unread(self, since_ms: int) -> dict[int, tuple[int, int]]:
         spans = {}
         for partition in range(partitions_of("heartbeats")):
-            _, end = reader.range(self._topic, partition)
+            _, end = self._topic.range(partition)
             position = self._positions.get(partition, 0)
-            first = reader.first_after(self._topic, partition, since_ms) if position < end else None
+            first = self._topic.first_after(partition, since_ms) if position < end else None
             if first is not None and first < end:
                 spans[partition] = max(first, position), end
         return spans

@@ -21,7 +21,7 @@ from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, TopicMismatch, Unavailable, UnsupportedFormat
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Headers, Writer
 from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
 
@@ -112,11 +112,11 @@ def read_layout(config: Config) -> list[Message]:
         return list(_records(reader, config.topic("layout"), 0))
 
 
-def topics_created_at(config: Config, reader: Reader) -> int:
+def topics_created_at(readers: ReaderPool) -> int:
     """When the topics were made, in milliseconds since 1970: it tells them from others of the same
     names. 0 while that is not known.
     """
-    for message in _records(reader, config.topic("layout"), 0):
+    for message in readers.topic("layout").scan(0):
         return int(codec("Layout").decode(message.value() or b"")["created_at"])
     return 0
 

@@ -10,6 +10,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from typing import Any, NoReturn, TypeVar, cast
@@ -448,6 +449,10 @@ class ReaderPool:
         self._sweeper: threading.Thread | None = None
         self._closed = threading.Event()
 
+    def topic(self, name: str) -> Topic:
+        """The topic of this name, without the prefix, as these readers see it."""
+        return Topic(self._config.topic(name), self)
+
     @contextmanager
     def lend(self) -> Iterator[Reader]:
         """A reader for the length of the block. Raises :class:`Unavailable` if none is free
@@ -552,3 +557,74 @@ class ReaderPool:
                 return None
             self._slots.discard(slot := self._idle.popleft())
             return slot
+
+
+@dataclass(frozen=True, slots=True)
+class Topic:
+    """The reads of :class:`Reader` for one topic. Thread-safe: each call borrows a reader, and a
+    scan keeps it until it ends or is closed.
+    """
+
+    name: str
+    _pool: ReaderPool
+
+    def range(self, partition: int) -> tuple[int, int]:
+        """See :meth:`Reader.range`."""
+        with self._pool.lend() as reader:
+            return reader.range(self.name, partition)
+
+    def end(self, partition: int) -> int:
+        """See :meth:`Reader.end`."""
+        with self._pool.lend() as reader:
+            return reader.end(self.name, partition)
+
+    def first_after(self, partition: int, time_ms: int) -> int | None:
+        """See :meth:`Reader.first_after`."""
+        with self._pool.lend() as reader:
+            return reader.first_after(self.name, partition, time_ms)
+
+    def get(self, partition: int, offset: int) -> Message | None:
+        """See :meth:`Reader.get`."""
+        with self._pool.lend() as reader:
+            return reader.get(self.name, partition, offset)
+
+    def get_many(
+        self, partition: int, offsets: Collection[int], gap: int = NEAR, *, strict: bool = False
+    ) -> dict[int, bytes]:
+        """See :meth:`Reader.get_many`, and with ``strict`` :meth:`Reader.get_many_strict`."""
+        with self._pool.lend() as reader:
+            read = reader.get_many_strict if strict else reader.get_many
+            return read(self.name, partition, offsets, gap)
+
+    def batches(
+        self, partition: int, start: int | None = None, until: int | None = None
+    ) -> Generator[list[Message], None, None]:
+        """See :meth:`Reader.scan`."""
+        if start is None or until is None or start < until:
+            with self._pool.lend() as reader:
+                yield from reader.scan(self.name, partition, start, until)
+
+    def scan(
+        self, partition: int, start: int | None = None, until: int | None = None
+    ) -> Generator[Message, None, None]:
+        """The records of :meth:`batches`, one by one."""
+        for batch in self.batches(partition, start, until):
+            yield from batch
+
+    def scan_back(
+        self, partition: int, first: int, end: int, size: int, growth: int
+    ) -> Iterator[Iterator[Message]]:
+        """Scans of the parts of a range, the newest part first. That has ``size`` offsets, and each
+        further one ``growth`` times as many.
+        """
+        while end > first:
+            start = max(first, end - size)
+            yield self.scan(partition, start, end)
+            end, size = start, size * growth
+
+    def scan_many(
+        self, spans: Mapping[int, tuple[int, int | None]]
+    ) -> Iterator[tuple[int, list[Message], bool]]:
+        """See :meth:`Reader.scan_many`."""
+        with self._pool.lend() as reader:
+            yield from reader.scan_many(self.name, spans)

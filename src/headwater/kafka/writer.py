@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 
+from headwater.config import Config
 from headwater.errors import Fenced, Unavailable
+from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.headers import with_headers
 
@@ -224,6 +227,18 @@ class TransactionalWriter(Writer):
             self.producer.begin_transaction()
         self._open = True
 
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Commit everything that is written in the block, or abort if it raises."""
+        self.begin()
+        try:
+            yield
+            self.settle()
+            self.commit()
+        except BaseException:
+            self.abort()
+            raise
+
     def add_offsets(self, offsets: list[TopicPartition], group: object) -> None:
         """Commit offsets of a consumer group with the transaction; ``group`` is the metadata of the
         consumer that read up to them.
@@ -276,3 +291,25 @@ class TransactionalWriter(Writer):
                     self.waiting()
             else:
                 return
+
+
+def take_over_id(
+    config: Config,
+    name: str,
+    topic: str,
+    doing: str,
+    waiting: Callable[[], object] | None = None,
+    **properties: Any,
+) -> TransactionalWriter:
+    """A writer that has taken over the transactional id ``name``. ``topic`` is one that it writes,
+    without the prefix; ``properties`` are the producer's.
+    """
+    make = partial(clients.producer, config, transactional_id=name, **properties)
+    writer = TransactionalWriter(make, config.send_timeout.total_seconds(), doing)
+    writer.waiting = waiting
+    try:
+        writer.take_over(config.topic(topic))
+    except BaseException:
+        writer.close()
+        raise
+    return writer

@@ -153,10 +153,7 @@ class AgentLog:
     def _scan(self, until: int) -> None:
         subscription, size_bytes = self.subscription, 0
         span = self._partition, subscription.next_offset, until
-        with (
-            self._recovery.undecided.lend() as reader,
-            closing(reader.scan(self._recovery.config.topic("events"), *span)) as batches,
-        ):
+        with closing(self._recovery.undecided.topic("events").batches(*span)) as batches:
             for message in (m for batch in batches for m in batch if m.key() == self._key):
                 self._ahead.append(message)
                 subscription.next_offset = offset_of(message) + 1

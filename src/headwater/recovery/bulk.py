@@ -239,17 +239,16 @@ def _read(recovery: Recovery, partition: int, left: Collection[int]) -> Iterator
     """Snapshots records, among them those at the offsets ``left``, from which the caller removes
     what it has received.
     """
-    topic, first, last = recovery.config.topic("snapshots"), min(left), max(left)
+    first, last = min(left), max(left)
     if len(left) >= _DENSE * (last - first + 1):
         # Some of the records may not exist.
-        with suppress(Unprovable, LogEndsEarlier), recovery.scans.lend() as reader:
-            yield from reader.scan(topic, partition, first, last + 1)
+        with suppress(Unprovable, LogEndsEarlier):
+            yield from recovery.scans.topic("snapshots").batches(partition, first, last + 1)
             return
-    with recovery.points.lend() as reader:
-        for offset in sorted(left):
-            found = reader.get(topic, partition, offset)
-            if found is not None:
-                yield [found]
+    for offset in sorted(left):
+        found = recovery.points.topic("snapshots").get(partition, offset)
+        if found is not None:
+            yield [found]
 
 
 def _isolated(recovery: Recovery, partition: int, wanted: set[bytes] | None) -> Iterator[_Portion]:

@@ -110,10 +110,7 @@ def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
     if (index := recovery.other_records(partition, [key, POLICY_KEY + key])) is None:
         index = IndexPartition(skips=recovery.skips)
-        with recovery.scans.lend() as reader:
-            index.apply(
-                read_newest(recovery.config, reader, partition, key, POLICY_KEY + key).items()
-            )
+        index.apply(read_newest(recovery.scans, partition, key, POLICY_KEY + key).items())
     entry = index.entry(key)
     held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
     held.policy = index.others.get(POLICY_KEY + key, b"")

@@ -139,14 +139,14 @@ class Deletions:
         return [marks[key] for key in product(agent_ids, (False, True)) if key in marks]
 
     def _read(self, partition: int) -> dict[tuple[str, bool], Deletion]:
-        marks, topic = self._marks[partition], self._log.config.topic("checkpoints")
-        with self._log.undecided.lend() as reader:  # with transactions that are not visible yet
-            first, end = reader.range(topic, partition)
-        with marks.lock, self._log.scans.lend() as reader:
-            for batch in reader.scan(topic, partition, max(first, marks.next_offset), end):
-                for message in batch:
-                    if is_deletion_key(message.key() or b"") and (value := message.value()):
-                        deletion = decode_deletion(value)
-                        marks.found[deletion.agent_id, deletion.erases] = deletion
+        marks, log = self._marks[partition], self._log
+        # With transactions that are not visible yet.
+        first, end = log.undecided.topic("checkpoints").range(partition)
+        with marks.lock:
+            start = max(first, marks.next_offset)
+            for message in log.scans.topic("checkpoints").scan(partition, start, end):
+                if is_deletion_key(message.key() or b"") and (value := message.value()):
+                    deletion = decode_deletion(value)
+                    marks.found[deletion.agent_id, deletion.erases] = deletion
             marks.next_offset = max(marks.next_offset, end)
         return marks.found

@@ -19,7 +19,7 @@ from headwater.errors import HeadwaterError, RetryableError, Unavailable, Undeco
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
-from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, Reader, ReaderPool
+from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, ReaderPool
 from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
 from headwater.log.pages import NO_ROOT, ROOT_KEY, PageRoot, RootPointer, decode_root, is_paged
@@ -218,15 +218,10 @@ class PolledIndex:
     """
 
     def __init__(
-        self,
-        config: Config,
-        scans: ReaderPool,
-        points: ReaderPool,
-        partition: int,
-        skips: set[bytes],
+        self, scans: ReaderPool, points: ReaderPool, partition: int, skips: set[bytes]
     ) -> None:
-        self._topic = config.topic("index")
-        self._scans, self._points, self._partition, self._skips = scans, points, partition, skips
+        self._topic = scans.topic("index")
+        self._points, self._partition, self._skips = points, partition, skips
         self._tail: IndexTail | None = None
         self._first = self._begun = self._end = 0
         self._read_s = -math.inf
@@ -259,74 +254,57 @@ class PolledIndex:
 
     def _read(self) -> IndexTail | None:
         tail, self._tail, now_s = self._tail, None, suspended_clock()
-        with self._scans.lend() as reader:
-            first, end = reader.range(self._topic, self._partition)
-            is_recent = now_s - self._read_s < _REUSE_S and first == self._first
-            start: int | None = self._end
-            if tail is None or not (is_recent and self._end <= end <= self._begun + _LONGEST_TAIL):
-                start = find_tail(reader, self._topic, self._partition, first, end)
-                if start is None:
-                    return None
-                pages = PageReader(self._points, self._topic, self._partition)
-                tail, self._begun = IndexTail(pages, self._skips, 0, is_whole=start == first), start
-            for batch in reader.scan(self._topic, self._partition, start, end):
-                tail.take(batch)
+        first, end = self._topic.range(self._partition)
+        is_recent = now_s - self._read_s < _REUSE_S and first == self._first
+        start: int | None = self._end
+        if tail is None or not (is_recent and self._end <= end <= self._begun + _LONGEST_TAIL):
+            start = find_tail(self._topic, self._partition, first, end)
+            if start is None:
+                return None
+            pages = PageReader(self._points, self._partition)
+            tail, self._begun = IndexTail(pages, self._skips, 0, is_whole=start == first), start
+        for batch in self._topic.batches(self._partition, start, end):
+            tail.take(batch)
         self._tail, self._first, self._end, self._read_s = tail, first, end, now_s
         return tail
 
 
-def read_index(
-    config: Config,
-    pool: ReaderPool,
-    partition: int,
-    skips: set[bytes] | None = None,
-) -> IndexPartition:
+def read_index(pool: ReaderPool, partition: int, skips: set[bytes] | None = None) -> IndexPartition:
     """Read one index partition from start to end. ``skips`` may be shared between partitions."""
     index = IndexPartition(skips=set() if skips is None else skips)
-    with pool.lend() as reader:
-        for batch in reader.scan(config.topic("index"), partition, None):
-            index.take(batch)
+    for batch in pool.topic("index").batches(partition):
+        index.take(batch)
     return index
 
 
 def read_entry(
-    config: Config,
-    pool: ReaderPool,
-    partition: int,
-    key: bytes,
-    skips: set[bytes] | None = None,
+    pool: ReaderPool, partition: int, key: bytes, skips: set[bytes] | None = None
 ) -> IndexPartition:
     """Like :func:`read_index`, but only the entry of one agent, see :func:`read_newest`."""
     index = IndexPartition(skips=set() if skips is None else skips)
-    with pool.lend() as reader:
-        index.apply(read_newest(config, reader, partition, key).items())
+    index.apply(read_newest(pool, partition, key).items())
     return index
 
 
-def read_newest(
-    config: Config, reader: Reader, partition: int, *keys: bytes
-) -> dict[bytes, bytes | None]:
+def read_newest(pool: ReaderPool, partition: int, *keys: bytes) -> dict[bytes, bytes | None]:
     """The newest values of ``keys`` in an index partition, of the compactor's position, and of all
     decisions to skip an event.
 
     Reads from the end back, and no further than it has to: most entries were superseded, and the
     position says whether there are such decisions before it.
     """
-    topic = config.topic("index")
+    topic = pool.topic("index")
     wanted = {*keys, POSITION_KEY}
     found: dict[bytes, bytes | None] = {}
-    first, end = reader.range(topic, partition)
-    size = _FIRST_LOOK
-    while end > first and not (wanted <= found.keys() and _has_no_skips(found[POSITION_KEY])):
-        start = max(first, end - size)
+    for part in topic.scan_back(partition, *topic.range(partition), _FIRST_LOOK, _FURTHER):
         older: dict[bytes, bytes | None] = {}
-        for batch in reader.scan(topic, partition, start, end):
-            for message in batch:
-                key = message.key() or b""
-                if key in wanted or key.startswith(SKIP_KEY):
-                    older[key] = message.value()
+        for message in part:
+            key = message.key() or b""
+            if key in wanted or key.startswith(SKIP_KEY):
+                older[key] = message.value()
         found = older | found
-        end, size = start, size * _FURTHER
+        if wanted <= found.keys() and _has_no_skips(found[POSITION_KEY]):
+            break
     return found
 
 
@@ -435,12 +413,11 @@ class IndexFollower:
 
     def _begin(self, partition: int) -> tuple[int, IndexTail]:
         """A large partition is read from its root on."""
-        topic = self._config.topic("index")
-        with self._points.lend() as reader:
-            first, end = reader.range(topic, partition)
-            is_large = end - first > 2 * self._kept
-            start = (is_large and find_tail(reader, topic, partition, first, end)) or first
-        pages = PageReader(self._points, topic, partition)
+        topic = self._points.topic("index")
+        first, end = topic.range(partition)
+        is_large = end - first > 2 * self._kept
+        start = (is_large and find_tail(topic, partition, first, end)) or first
+        pages = PageReader(self._points, partition)
         return start, IndexTail(pages, self._skips, self._kept, is_whole=start == first)
 
 

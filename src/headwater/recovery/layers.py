@@ -372,8 +372,7 @@ def from_sources(
 
 
 def _end(log: LogReader, partition: int) -> int:
-    with log.undecided.lend() as reader:
-        return reader.range(log.config.topic("snapshots"), partition)[1]
+    return log.undecided.topic("snapshots").range(partition)[1]
 
 
 def _end_of_snapshots(log: LogReader, partition: int, entry: IndexEntry, search: Search) -> int:
@@ -395,7 +394,10 @@ def read_snapshots(
     prefix, found, chunks = agent_id.encode() + b"\0", {}, {}
     values: dict[int, tuple[bytes, bytes]] = {}
     try:
-        for offset, key, value in _scan(log, partition, prefix, end):
+        for message in log.scans.topic("snapshots").scan(partition, None, end):
+            offset, key, value = message.offset() or 0, message.key() or b"", message.value()
+            if value is None or not key.startswith(prefix):
+                continue
             if is_chunk_key(key):
                 chunks[offset] = value
             else:
@@ -409,17 +411,6 @@ def read_snapshots(
             refused = f"{key.decode(errors='replace')!r}: {error}"
             tried.append(Attempt(layer=OLDER, version=None, refused=refused))
     return found
-
-
-def _scan(
-    log: LogReader, partition: int, prefix: bytes, end: int
-) -> Iterator[tuple[int, bytes, bytes]]:
-    with log.scans.lend() as reader:
-        for batch in reader.scan(log.config.topic("snapshots"), partition, None, end):
-            for message in batch:
-                key, value = message.key() or b"", message.value()
-                if value is not None and key.startswith(prefix):
-                    yield message.offset() or 0, key, value
 
 
 def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -> Events:

@@ -54,8 +54,7 @@ class LogReader:
         self.skips: set[bytes] = set()
         """Digests of the records that operators decided to skip, as far as the index was read."""
         self._polled = [
-            PolledIndex(config, self.scans, self.points, number, self.skips)
-            for number in range(partitions)
+            PolledIndex(self.scans, self.points, number, self.skips) for number in range(partitions)
         ]
         self._index: IndexFollower | None = None
         if follow_index:
@@ -100,13 +99,11 @@ class LogReader:
 
     def events_range(self, partition: int) -> tuple[int, int]:
         """The offsets of the oldest event that is kept and of the next one to be written."""
-        with self.undecided.lend() as reader:
-            return reader.range(self.config.topic("events"), partition)
+        return self.undecided.topic("events").range(partition)
 
     def events_end(self, partition: int) -> int:
         """The offset of the next event to be written."""
-        with self.undecided.lend() as reader:
-            return reader.end(self.config.topic("events"), partition)
+        return self.undecided.topic("events").end(partition)
 
     def events(
         self,
@@ -121,17 +118,16 @@ class LogReader:
         open one is waited for only if it has an event of these agents.
         """
         records = 0
-        with self.undecided.lend() as reader:
-            for batch in reader.scan(self.config.topic("events"), partition, start, until):
-                wanted = []
-                for message in batch:
-                    key = message.key()
-                    if key is not None and (keys is None or key in keys):
-                        wanted.append(message)
-                yield from self.transactions.counted(partition, wanted)
-                records += len(batch)
-                if on_progress is not None:
-                    on_progress(partition, records)
+        for batch in self.undecided.topic("events").batches(partition, start, until):
+            wanted = []
+            for message in batch:
+                key = message.key()
+                if key is not None and (keys is None or key in keys):
+                    wanted.append(message)
+            yield from self.transactions.counted(partition, wanted)
+            records += len(batch)
+            if on_progress is not None:
+                on_progress(partition, records)
 
     def read_events(self, agent_id: str, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of an agent's events by offset, without deleted ones.
@@ -139,9 +135,8 @@ class LogReader:
         Raises :class:`Unavailable` if one is missing that was not deleted: an isolated broker that
         still claims to lead the partition has an old end of the log.
         """
-        with self.undecided.lend() as reader:
-            topic, partition = self.config.topic("events"), self.partition_of(agent_id)
-            return reader.get_many_strict(topic, partition, offsets)
+        partition = self.partition_of(agent_id)
+        return self.undecided.topic("events").get_many(partition, offsets, strict=True)
 
     def from_oldest_event(self, partition: int, read: Callable[[int], T]) -> T:
         """Call ``read`` with the offset of the partition's oldest event.
@@ -162,11 +157,8 @@ class LogReader:
         A transaction becomes visible in each partition at another moment, and an open one hides
         later ones. So a normal scan may lack records that the index already refers to.
         """
-        name = self.config.topic(topic)
-        with self.undecided.lend() as reader:
-            end = reader.range(name, partition)[1]
-        with self.scans.lend() as reader:
-            yield from reader.scan(name, partition, None, end)
+        end = self.undecided.topic(topic).range(partition)[1]
+        yield from self.scans.topic(topic).batches(partition, None, end)
 
     def index(self, partition: int) -> IndexPartition:
         """One whole partition of the index."""
@@ -252,5 +244,5 @@ class LogReader:
 
     def _read_index(self, partition: int, key: bytes | None) -> IndexPartition:
         if key is None:
-            return read_index(self.config, self.scans, partition, skips=self.skips)
-        return read_entry(self.config, self.scans, partition, key, self.skips)
+            return read_index(self.scans, partition, skips=self.skips)
+        return read_entry(self.scans, partition, key, self.skips)

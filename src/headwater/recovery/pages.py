@@ -17,7 +17,7 @@ from confluent_kafka import Message
 
 from headwater.errors import UndecodableRecord
 from headwater.kafka.outcomes import raw_headers
-from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.reader import ReaderPool, Topic
 from headwater.log.lists import GONE, ListRun, Rows, counted, decode_rows, merged_rows
 from headwater.log.pages import (
     NO_ROOT,
@@ -49,20 +49,16 @@ def pointer_in(position: Message) -> RootPointer | None:
     return None
 
 
-def find_tail(reader: Reader, topic: str, partition: int, first: int, end: int) -> int | None:
+def find_tail(index: Topic, partition: int, first: int, end: int) -> int | None:
     """The offset of the root, or ``first`` if a small partition has none. None if the last commit
     was made by a compactor that writes no pages.
     """
-    size = _FIRST_LOOK
-    while end > first:
-        start = max(first, end - size)
-        batches = reader.scan(topic, partition, start, end)
-        if positions := [m for batch in batches for m in batch if m.key() == POSITION_KEY]:
+    for part in index.scan_back(partition, first, end, _FIRST_LOOK, _FURTHER):
+        if positions := [m for m in part if m.key() == POSITION_KEY]:
             if (pointer := pointer_in(positions[-1])) is None:
                 return None
             offset = pointer.offset
             return first if offset == NO_ROOT else offset if offset >= first else None
-        end, size = start, size * _FURTHER
     return first
 
 
@@ -92,11 +88,8 @@ class PageReader:
     pages. Its calls raise :class:`PagesOutdated`. Thread-safe.
     """
 
-    def __init__(
-        self, readers: ReaderPool, topic: str, partition: int, cached: int = _CACHED_PAGES
-    ) -> None:
-        self._readers = readers
-        self._topic = topic
+    def __init__(self, readers: ReaderPool, partition: int, cached: int = _CACHED_PAGES) -> None:
+        self._index = readers.topic("index")
         self._partition = partition
         self._pages, self._list_pages = _PageCache(cached), _PageCache(_CACHED_LIST_PAGES)
         self.remember = self._pages.put
@@ -145,8 +138,7 @@ class PageReader:
     def _read(self, offsets: set[int]) -> dict[int, bytes]:
         if not offsets:
             return {}
-        with self._readers.lend() as reader:
-            found = reader.get_many(self._topic, self._partition, sorted(offsets), _GAP)
+        found = self._index.get_many(self._partition, sorted(offsets), _GAP)
         if len(found) < len(offsets):
             raise PagesOutdated
         return found

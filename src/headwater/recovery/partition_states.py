@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,7 @@ from headwater.errors import UndecodableRecord, UnsupportedFormat
 
 if TYPE_CHECKING:
     from headwater.config import Config
-    from headwater.kafka.reader import Reader
+    from headwater.kafka.reader import ReaderPool
 
 COUNTS = ("repeats", "stale", "conflicts", "dead_letters")
 _NEW_TOPICS = (
@@ -39,26 +40,25 @@ class PartitionState:
 def partition_states(config: Config, partitions: int) -> list[PartitionState]:
     """The states of the first ``partitions`` partitions."""
     from headwater.kafka.clients import POINT_READS, SCANS
-    from headwater.kafka.reader import Reader
+    from headwater.kafka.reader import ReaderPool
 
-    scans, points = Reader(config, SCANS), Reader(config, POINT_READS)
-    try:
-        return [_partition_state(config, scans, points, number) for number in range(partitions)]
-    finally:
-        scans.close()
-        points.close()
+    with (
+        closing(ReaderPool(config, SCANS)) as scans,
+        closing(ReaderPool(config, POINT_READS)) as points,
+    ):
+        return [_partition_state(scans, points, number) for number in range(partitions)]
 
 
-def _partition_state(config: Config, scans: Reader, points: Reader, number: int) -> PartitionState:
-    stored, skips = _read_position(config, scans, number)
-    first, end = points.range(config.topic("events"), number)
+def _partition_state(scans: ReaderPool, points: ReaderPool, number: int) -> PartitionState:
+    stored, skips = _read_position(scans, number)
+    first, end = points.topic("events").range(number)
     position = stored.get("next_offset", 0)
     lag = max(0, end - position)
     problem, advice = None, ""
     if position < first:
         problem = f"events up to offset {first - 1} were deleted before the compactor read them"
         advice = _NEW_TOPICS
-    elif lag and (problem := _problem_of(config, points, number, position, skips)) is not None:
+    elif lag and (problem := _problem_of(points, number, position, skips)) is not None:
         advice = (
             "upgrade the compactor; if no release can read that record: "
             f"`headwater skip-record {number}@{position} --reason TEXT`"
@@ -73,28 +73,24 @@ def _partition_state(config: Config, scans: Reader, points: Reader, number: int)
     )
 
 
-def _read_position(
-    config: Config, reader: Reader, number: int
-) -> tuple[dict[str, Any], set[bytes]]:
+def _read_position(readers: ReaderPool, number: int) -> tuple[dict[str, Any], set[bytes]]:
     """The compactor's position record, and the digests of skipped records."""
     from headwater.log.skips import SKIP_KEY, decode_skip
     from headwater.log.snapshots import POSITION_KEY
     from headwater.recovery.index import read_newest
     from headwater.wire import codec
 
-    found = read_newest(config, reader, number)
+    found = read_newest(readers, number)
     position = found.pop(POSITION_KEY, None)
     skips = {decode_skip(v).digest for k, v in found.items() if k.startswith(SKIP_KEY) and v}
     return {} if position is None else codec("Position").decode(position), skips
 
 
-def _problem_of(
-    config: Config, reader: Reader, number: int, offset: int, skips: set[bytes]
-) -> str | None:
+def _problem_of(readers: ReaderPool, number: int, offset: int, skips: set[bytes]) -> str | None:
     """Why no compactor of this release can read a record; None if one can."""
     from headwater.log.records import parse
 
-    message = reader.get(config.topic("events"), number, offset)
+    message = readers.topic("events").get(number, offset)
     if message is None:
         return None
     try:

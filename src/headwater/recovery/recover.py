@@ -25,7 +25,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.fleet.formats import FormatGate
-from headwater.kafka.reader import NEAR, ReaderPool, runs
+from headwater.kafka.reader import NEAR, runs
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import (
     RESETTING,
@@ -215,21 +215,15 @@ class Recovery(LogReader):
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
         groups = list(runs(offsets, NEAR))
-        pool = self.points if len(groups) == len(offsets) else self.near
+        topic = (self.points if len(groups) == len(offsets) else self.near).topic("snapshots")
         # Each group is a round trip. For one recovery by a new client, connecting takes longer.
         side_by_side = _SIDE_BY_SIDE if self._index is not None else 1
         first, *others = [list(chain(*groups[n::side_by_side])) for n in range(side_by_side)]
-        reads = [self.submit(self._fetch, pool, partition, o) for o in others if o]
-        found = self._fetch(pool, partition, first)
+        reads = [self.submit(topic.get_many, partition, o) for o in others if o]
+        found = topic.get_many(partition, first)
         for read in reads:
             found |= read.result()
         return found
-
-    def _fetch(
-        self, pool: ReaderPool, partition: int, offsets: Collection[int]
-    ) -> dict[int, bytes]:
-        with pool.lend() as reader:
-            return reader.get_many(self.config.topic("snapshots"), partition, offsets)
 
     def snapshots(
         self,
@@ -366,24 +360,22 @@ class Recovery(LogReader):
         own: defaultdict[bytes, list[Message]] = defaultdict(list)
         ends = {p: start for p, (start, _) in spans.items()}
         try:
-            with self.undecided.lend() as reader:
-                for p, batch, done in reader.scan_many(self.config.topic("events"), spans):
-                    wanted = []
-                    for message in batch:
-                        one = groups[p].get(message.key() or b"")
-                        if one is not None and (message.offset() or 0) >= one.next_offset:
-                            wanted.append(message)
-                    for message in self.transactions.counted(p, wanted):
-                        own[message.key() or b""].append(message)
-                    if batch:
-                        ends[p] = after(batch[-1])
-                    if done:
-                        group = groups.pop(p)
-                        # A new leader's log may end before the offset that the old one had reached.
-                        yield [
-                            Tail(r, own[key], max(r.next_offset, ends[p]))
-                            for key, r in group.items()
-                        ]
+            for p, batch, done in self.undecided.topic("events").scan_many(spans):
+                wanted = []
+                for message in batch:
+                    one = groups[p].get(message.key() or b"")
+                    if one is not None and (message.offset() or 0) >= one.next_offset:
+                        wanted.append(message)
+                for message in self.transactions.counted(p, wanted):
+                    own[message.key() or b""].append(message)
+                if batch:
+                    ends[p] = after(batch[-1])
+                if done:
+                    group = groups.pop(p)
+                    # A new leader's log may end before the offset that the old one had reached.
+                    yield [
+                        Tail(r, own[key], max(r.next_offset, ends[p])) for key, r in group.items()
+                    ]
         except Unprovable:  # the next events were deleted; snapshots contain their changes
             if len(groups) == 1:
                 ((p, group),) = groups.items()
@@ -485,14 +477,13 @@ class Recovery(LogReader):
         tails = self._tails if known is None else known
         found, end = tails.find(partition, keys, start, until)
         records = oldest_ms = 0
-        with self.undecided.lend() as reader:
-            for batch in reader.scan(self.config.topic("events"), partition, end, until):
-                if batch:
-                    found += [m for m in batch if keys is None or m.key() in keys]
-                    tails.add(partition, end, batch)
-                    end = after(batch[-1])
-                    records += len(batch)
-                    oldest_ms = oldest_ms or batch[0].timestamp()[1]
+        for batch in self.undecided.topic("events").batches(partition, end, until):
+            if batch:
+                found += [m for m in batch if keys is None or m.key() in keys]
+                tails.add(partition, end, batch)
+                end = after(batch[-1])
+                records += len(batch)
+                oldest_ms = oldest_ms or batch[0].timestamp()[1]
         is_long = known is None and records >= _LONG_TAIL
         if is_long and (start == 0 or wall_ms() - oldest_ms > _OLD_TAIL_MS):
             self._warn_of_tail(partition, records)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import cache
 from hashlib import sha256
-from itertools import chain
 
 import msgspec
 
@@ -69,9 +68,7 @@ def find_replaced(recovery: Recovery, agent_id: str, version: int) -> Point | No
 
 def read_letters(recovery: Recovery) -> Iterator[DeadLetter]:
     """All dead letters, oldest first; those of erased agents without their content."""
-    with recovery.scans.lend() as reader:
-        batches = reader.scan(recovery.config.topic("dead-letters"), 0, None)
-        messages = in_first_order(chain.from_iterable(batches))
+    messages = in_first_order(recovery.scans.topic("dead-letters").scan(0))
     erasures = cache(recovery.deletions.erasures)
     for letter in (decode_letter(message.value() or b"") for message in messages):
         erasure = erasures(recovery.partition_of(letter.agent_id)).get(letter.agent_id)

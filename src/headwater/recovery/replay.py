@@ -182,10 +182,7 @@ def strict_snapshots(
     def fetch(offsets: Sequence[int]) -> Mapping[int, bytes]:
         found = recovery.fetch(partition, offsets)
         if missing := set(offsets) - found.keys():
-            with recovery.points.lend() as reader:
-                found |= reader.get_many_strict(
-                    recovery.config.topic("snapshots"), partition, missing
-                )
+            found |= recovery.points.topic("snapshots").get_many(partition, missing, strict=True)
         return found
 
     return SnapshotReader(partition, fetch, values=values)

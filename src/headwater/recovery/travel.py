@@ -225,10 +225,9 @@ class _Journey:
     def at_time(self, moment: datetime) -> Point:
         """The agent at a time."""
         past, limit = self.past, milliseconds(moment)
-        topic = self._recovery.config.topic("events")
-        with self._recovery.undecided.lend() as reader:
-            first, end = reader.range(topic, self._partition)
-            later = reader.first_after(topic, self._partition, limit)
+        topic = self._recovery.undecided.topic("events")
+        first, end = topic.range(self._partition)
+        later = topic.first_after(self._partition, limit)
         offset = end if later is None else later
         try:
             entry = past.entry

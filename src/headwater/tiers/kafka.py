@@ -86,10 +86,9 @@ class KafkaStore:
 
     def get(self, key: str) -> bytes | None:
         """The chunks of a value that exist; its seal shows whether they are all."""
-        found = self._find(key)
+        found, topic = self._find(key), self._readers.topic("chunks")
         while found is not None:
-            with self._readers.lend() as reader:
-                chunks = reader.get_many_strict(self._chunks, found.partition, found.offsets)
+            chunks = topic.get_many(found.partition, found.offsets, strict=True)
             if len(chunks) == len(found.offsets) or (newer := self._find(key)) == found:
                 return b"".join(chunks.get(offset, b"") for offset in found.offsets)
             found = newer
@@ -129,14 +128,10 @@ class KafkaStore:
 
     def _sizes(self, partition: int, until_ms: int) -> dict[bytes, int]:
         """The size of each chunk; 0 if it is removed or newer."""
-        with self._readers.lend() as reader:
-            return {
-                each.key() or b"": len(each.value() or b"")
-                if each.timestamp()[1] <= until_ms
-                else 0
-                for batch in reader.scan(self._chunks, partition, None)
-                for each in batch
-            }
+        return {
+            each.key() or b"": len(each.value() or b"") if each.timestamp()[1] <= until_ms else 0
+            for each in self._readers.topic("chunks").scan(partition)
+        }
 
     def _find(self, key: str) -> _ChunkList | None:
         with self._lock:
@@ -155,16 +150,15 @@ class KafkaStore:
         """The manifests, read to the end of their topic."""
         if not self._exists():
             return {}
-        with self._readers.lend() as reader:
-            first, end = reader.range(self._manifests, 0)
-            if not first <= self._next_offset <= end or wall_ms() - self._read_at_ms > _REREAD_MS:
-                self._lists, self._next_offset = {}, first
-            for batch in reader.scan(self._manifests, 0, self._next_offset, end):
-                for each in batch:
-                    key = (each.key() or b"").decode()
-                    self._lists.pop(key, None)
-                    if (value := each.value()) is not None:
-                        self._lists[key] = _decode(value), each.timestamp()[1]
+        topic = self._readers.topic("manifests")
+        first, end = topic.range(0)
+        if not first <= self._next_offset <= end or wall_ms() - self._read_at_ms > _REREAD_MS:
+            self._lists, self._next_offset = {}, first
+        for each in topic.scan(0, self._next_offset, end):
+            key = (each.key() or b"").decode()
+            self._lists.pop(key, None)
+            if (value := each.value()) is not None:
+                self._lists[key] = _decode(value), each.timestamp()[1]
         self._next_offset, self._read_at_ms = end, wall_ms()
         return self._lists
 

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-from functools import partial
-
 from headwater.config import Config
 from headwater.errors import Conflict, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.writer import take_over_id
 
 _GROUPS = ("compactor", "backup", "detectors", "strategies", "insights")
 
@@ -40,8 +37,5 @@ def check_no_services(config: Config) -> None:
 
 def abort_transactions(config: Config, partitions: int) -> None:
     """Fence compactors and retention: their open transactions hide the records behind them."""
-    timeout_s = config.send_timeout.total_seconds()
     for name in ("retention", *(f"compactor-{number}" for number in range(partitions))):
-        make = partial(clients.producer, config, transactional_id=config.prefix + name)
-        with closing(TransactionalWriter(make, timeout_s, f"fencing {name}")) as writer:
-            writer.take_over(config.topic("index"))
+        take_over_id(config, config.prefix + name, "index", f"fencing {name}").close()

@@ -17,7 +17,7 @@ from headwater.errors import Conflict, RetryableError, TopicMismatch, Unavailabl
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
-from headwater.kafka.reader import Reader
+from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import partition_counts
 from headwater.kafka.writer import Writer
 from headwater.log.deadletters import MESSAGE_BYTES
@@ -87,14 +87,13 @@ class TopicSet:
 
     def read(self, name: str, ranges: Ranges) -> Iterator[tuple[int, LogRecord]]:
         """The committed records of the partitions that are not empty, each with its partition."""
-        with closing(Reader(self.config, clients.SCANS_TO_THE_END)) as reader:
+        with closing(ReaderPool(self.config, clients.SCANS_TO_THE_END)) as readers:
             for partition in (number for number, (a, b) in enumerate(ranges) if a < b):
-                batches = reader.scan(self.config.topic(name), partition, None)
-                # An abandoned scan must end before its reader is closed.
-                with closing(batches):
-                    for m in (each for batch in batches for each in batch):
-                        record = LogRecord(m.offset() or 0, m.timestamp()[1], m.key(), m.value())
-                        yield partition, record
+                for m in readers.topic(name).scan(partition):
+                    yield (
+                        partition,
+                        LogRecord(m.offset() or 0, m.timestamp()[1], m.key(), m.value()),
+                    )
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete the topics, if they exist."""

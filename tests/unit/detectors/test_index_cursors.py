@@ -8,12 +8,13 @@ from confluent_kafka import Message
 
 from consumers.detectors import index_cursors
 from consumers.detectors.index_cursors import IndexCursors
+from headwater.kafka.reader import Topic
 
 
 class ListedIndex:
     def __init__(self, keys):
         self.keys, self.records = list(keys), 0
-        log = SimpleNamespace(config=SimpleNamespace(topic=str), near=self)
+        log = SimpleNamespace(near=SimpleNamespace(topic=lambda name: Topic(name, self)))
         self.cursors = IndexCursors(log)
 
     def lend(self):
