@@ -318,6 +318,11 @@ class MemoryLog:
 
     recover = look
 
+    def glance(self, *_: object) -> None:
+        """There is no index."""
+
+    recent_events = glance
+
     @property
     def transactions(self) -> MemoryLog:
         """Knows the outcomes of transactions."""

@@ -125,6 +125,7 @@ class InboxWriter(GroupCommit[_Letter]):
 
     def _propose(self, batch: Sequence[_Outgoing]) -> _Outcomes:
         """Send a record; or, if there is nothing to add, return the outcomes."""
+        self._inbox.glance()
         self._inbox.read_arrived(block=True)
         head, agent_version = self._inbox.head, 0
         if not head.exists:

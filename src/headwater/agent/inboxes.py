@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
@@ -109,13 +109,17 @@ class Inboxes:
         inbox.attach(offset, notify)
         return inbox
 
-    def prefetch(self, agent_ids: Iterable[str]) -> object:
-        """Begin to load inboxes, which :meth:`open` takes while the result is referenced."""
+    def prefetch(self, agent_ids: Iterable[str], young: Container[str] = ()) -> object:
+        """Begin to load inboxes, which :meth:`open` takes while the result is referenced. Those of
+        ``young`` agents are loaded at once, if the follower has them.
+        """
         inboxes = {agent_id: FollowedInbox(self, agent_id) for agent_id in agent_ids}
-        if inboxes:
+        self._prefetched.update(inboxes)
+        if behind := [
+            each for name, each in inboxes.items() if not (name in young and each.glance())
+        ]:
             with self._changed:
-                self._prefetched.update(inboxes)
-                self._behind |= dict.fromkeys(inboxes.values())
+                self._behind |= dict.fromkeys(behind)
                 self._changed.notify()
                 self._start()
         return inboxes
@@ -280,6 +284,12 @@ class FollowedInbox:
             self._inboxes.read_soon(self)
         return is_ready
 
+    def glance(self) -> bool:
+        """Load it from the follower, if that is enough; whether it is loaded."""
+        with self._lock, suppress(HeadwaterError):
+            return self.copy.glance()
+        return False
+
     def version(self) -> int | None:
         """See :class:`InboxFeed`."""
         return self.copy.version if self.is_ready() and self._broken is None else None
@@ -307,7 +317,7 @@ class FollowedInbox:
         try:
             with suppress(HeadwaterError):
                 is_current = self._lock.acquire(blocking=False) and self.copy.read_arrived()
-            if is_current and self._read_until >= 0:
+            if is_current and (self._read_until >= 0 or self.copy.has_read(self._offset)):
                 self._read_until = self.copy.next_offset
         finally:
             with suppress(RuntimeError):  # another thread has it

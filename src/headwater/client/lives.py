@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from headwater.agent.claim import ask_for_release, same_session
@@ -89,13 +88,14 @@ class AgentLives:
         """
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
-        found, route = context.recovery.look(agent_id), None
-        if found.head.sequence:
+        create = partial(self._create, start, task, version, parent_version)
+        found = context.recovery.glance(agent_id) or context.recovery.look(agent_id)
+        route, outcome = None, None if found.head.sequence else create(found, None)
+        while outcome is None:
             # Before the state, so that a route that says DONE is not newer than it.
             route, found = self._route(agent_id), context.recovery.look(agent_id)
-        created, head, document = self._create(found, start, task, version, route, parent_version)
-        if not (created or found.head.sequence):
-            route = self._route(agent_id)  # that of a rival start
+            outcome = create(found, route)
+        (created, document), head = outcome, found.head
         crash_point("start.after_create")
         first = start_of(document)
         present = None if created else present_route(route, document)
@@ -127,54 +127,45 @@ class AgentLives:
         return parent_of(document) == parent and (not spawned or self.has_version(parent, spawned))
 
     def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> None:
-        directory = self._context().directory
+        directory, records = self._context().directory, dict[str, Route | None]()
         if stale is not None:
             directory.derive_labels(agent_id, start.labels)
         elif start.labels:
-            directory.derive({LABELS + agent_id: labels_record(agent_id, start.labels)})
+            records[LABELS + agent_id] = labels_record(agent_id, start.labels)
         crash_point("start.before_route")
         epoch = max(stale.epoch if stale else 0, start.epoch)
-        route = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
-        directory.write(agent_id, {agent_id: route})
+        records[agent_id] = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
+        directory.write(agent_id, records)
 
     def _create(
         self,
-        first_look: Recovered,
         start: StartRecord,
         task: Any,
         version: int | None,
-        route: Route | None,
         parent_version: ParentVersion | None,
-    ) -> tuple[bool, Head, Document]:
+        found: Recovered,
+        route: Route | None,
+    ) -> tuple[bool, Document] | None:
         """Write the start into a new agent, or into one that never ran on a node. Returns whether
-        this call did, the head that it read, and the state.
+        this call did, and the state; None if another record came first.
         """
-        context = self._context()
-        for found in chain(
-            [first_look], iter(partial(context.recovery.look, first_look.agent_id), None)
-        ):
-            head, document = found.head, found.agent.document
-            # A claim that has met the DELETE revives an id, and its process may have died.
-            is_blank = head.exists and head.version and not document["session_id"]
-            is_taken = head.exists and not is_blank and start.parent
-            if is_taken or start_of(document) or self.is_routed(found, route):
-                return False, head, document
-            if is_blank:
-                delete_inherited_inbox(context, found)
-            spawned = parent_version(found) if parent_version else None
-            # A rival start that has come first meanwhile is found in the next round.
-            with suppress(Conflict), releasing(self._open_for_start(found)) as session:
-                if start_of(session._document) or (
-                    start.parent and session._document["session_id"]
-                ):
-                    continue
-                try:
-                    first = start._replace(epoch=max(head.epoch, session.epoch - 1))
-                    self._write_start(session, first, task, version, spawned)
-                except AgentOwned:
-                    continue
-                return True, head, session._document
-        raise AssertionError
+        head, document = found.head, found.agent.document
+        # A claim that has met the DELETE revives an id, and its process may have died.
+        is_blank = head.exists and head.version and not document["session_id"]
+        is_taken = head.exists and not is_blank and start.parent
+        if is_taken or start_of(document) or self.is_routed(found, route):
+            return False, document
+        if is_blank:
+            delete_inherited_inbox(self._context(), found)
+        spawned = parent_version(found) if parent_version else None
+        with suppress(Conflict), releasing(self._open_for_start(found)) as session:
+            if start_of(session._document) or (start.parent and session._document["session_id"]):
+                return None
+            with suppress(AgentOwned):
+                first = start._replace(epoch=max(head.epoch, session.epoch - 1))
+                self._write_start(session, first, task, version, spawned)
+                return True, session._document
+        return None
 
     def _write_start(
         self,

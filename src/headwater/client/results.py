@@ -16,7 +16,7 @@ from typing import Any
 from headwater.agent.context import Context
 from headwater.client.lives import present_route
 from headwater.client.selecting import resting
-from headwater.errors import AgentFailed, AgentNotFound, ResultTimeout, Unavailable
+from headwater.errors import AgentFailed, AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import PATCHING, Agent, advance
 from headwater.log.records import StateChange
@@ -27,10 +27,10 @@ from headwater.state.model import new_document
 from headwater.text import utc
 from headwater.threads import check_cancelled, in_thread, waker
 
-_ROUTE_S = 1.0
-"""How often the route is checked: an agent's own log does not say that it is quarantined."""
-_PACE_S = 0.01
-"""The changes of a busy agent are read together."""
+_FIRST_ROUTE_S, _ROUTE_S = 0.25, 1.0
+"""When and how often the route is checked: an agent's own log does not say that it is quarantined."""
+_PACE_S, _UNPACED = 0.01, 16
+"""The changes of a busy agent, one that has made so many, are read together."""
 
 
 class ResultWatch(FollowedAgent):
@@ -45,11 +45,14 @@ class ResultWatch(FollowedAgent):
         self._context = context
         self._check = check
         self._timeout_s = math.inf if timeout is None else timeout.total_seconds()
-        self._deadline_s = time.monotonic() + self._timeout_s
+        self._began_s = time.monotonic()
+        self._deadline_s = self._began_s + self._timeout_s
+        self._route_s = min(self._deadline_s, self._began_s + _FIRST_ROUTE_S)
+        self._records = 0
         self._done: Done | None = None
         self._route: Route | None = None
         self._wait: StoredWait | None = None
-        self._has_changed = self._is_released = False
+        self._has_changed = self._is_released = self._is_late = False
 
     def wait(self) -> Any:
         """See ``Client.result``."""
@@ -58,7 +61,8 @@ class ResultWatch(FollowedAgent):
         with closing(self):
             while (done := self._look()) is None:
                 wake.wait(self._pause_s())
-                time.sleep(_PACE_S)
+                if self._records > _UNPACED:
+                    time.sleep(_PACE_S)
                 wake.clear()
                 check_cancelled()
             return done.value
@@ -69,17 +73,29 @@ class ResultWatch(FollowedAgent):
         self._notify = partial(waker().wake, wake)
         with closing(self):
             while (done := await in_thread(self._look)) is None:
-                pause_s = self._pause_s()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await wake.wait()
-                await asyncio.sleep(_PACE_S)
-                wake.clear()
+                is_quiet = True
+                while is_quiet:
+                    pause_s = self._pause_s()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(pause_s):
+                            await wake.wait()
+                    if self._records > _UNPACED:
+                        await asyncio.sleep(_PACE_S)
+                    wake.clear()
+                    is_quiet = self._is_quiet()
             return done.value
 
+    def _is_quiet(self) -> bool:
+        """Take in what has arrived, without blocking; whether :meth:`_look` can be skipped."""
+        with suppress(HeadwaterError):
+            self._check()
+            is_read = self.read_arrived() and not self._is_released
+            return is_read and time.monotonic() < self._route_s
+        return False
+
     def _pause_s(self) -> float:
-        if (left_s := self._deadline_s - time.monotonic()) > 0:
-            return min(left_s, _ROUTE_S)
+        if not self._is_late:
+            return max(0.0, self._route_s - time.monotonic())
         raise ResultTimeout(
             f"agent {self._agent_id!r} has not finished in {self._timeout_s:g} s: "
             f"{_whereabouts(self._route, None if self._has_changed else self._wait)}"
@@ -87,9 +103,17 @@ class ResultWatch(FollowedAgent):
 
     def _look(self) -> Done | None:
         self._check()
+        now_s = time.monotonic()
+        self._is_late = now_s >= self._deadline_s
+        if is_route_due := now_s >= self._route_s:
+            self._route_s = min(self._deadline_s, now_s + _ROUTE_S)
         try:
+            if not (self.is_loaded or is_route_due):
+                self._glance()
             self.read_arrived(block=True)
-            if self._done is None and self._may_have_ended():
+            if self._is_released:
+                self._glance()
+            if self._done is None and self._may_have_ended(is_route_due=is_route_due):
                 self.recover()
         except Unavailable:
             self.close()
@@ -102,14 +126,30 @@ class ResultWatch(FollowedAgent):
 
     def _take(self, change: StateChange, offset: int) -> None:
         self.agent.head = advance(self.head, change)
+        self._records += 1
         self._has_changed |= change.kind in PATCHING
         self._is_released |= change.kind in ("RELEASE", "DELETE")
 
-    def _may_have_ended(self) -> bool:
-        if self._has_changed and time.monotonic() >= self._deadline_s:
-            return True  # the error names its present wait
-        directory = self._context.directory
-        return self._is_released or directory.route(self._agent_id, _ROUTE_S) != self._route
+    def _may_have_ended(self, *, is_route_due: bool) -> bool:
+        if self._is_released or (self._has_changed and self._is_late):
+            return True  # in the second case, the error names its present wait
+        if not is_route_due:
+            return False
+        max_age_s = min(_ROUTE_S, time.monotonic() - self._began_s)
+        route = self._context.directory.route(self._agent_id, max_age_s)
+        if route is not None and route.status is RouteStatus.RUNNING and not route.given_up:
+            self._route = route
+        return route != self._route
+
+    def _glance(self) -> None:
+        """Take the agent from the follower, if its log alone says whether it has finished. The
+        first time, that is read to the end: an earlier life of the id may have had a result.
+        """
+        found = self._recovery.glance(self._agent_id, self.next_offset or None)
+        if found is not None and found.head.exists:
+            document = found.agent.document
+            if outcome_of(document) or (start_of(document) and not self._is_released):
+                self._continue_from(found)
 
     def recover(self, until: int | None = None) -> None:
         """Read the route and the state, and follow the agent unless they have its result."""
@@ -119,6 +159,10 @@ class ResultWatch(FollowedAgent):
         found = context.recovery.look(agent_id)
         if not found.head.exists:
             raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
+        self._continue_from(found)
+
+    def _continue_from(self, found: Recovered) -> None:
+        context = self._context
         context.causality.recovered(found.partition, found.next_offset)
         self._wait = wait_of(found.agent.document)
         self._has_changed = self._is_released = False

@@ -230,7 +230,7 @@ class Sender:
         """Wait until these are acknowledged. Raises their error, or :class:`Unavailable`."""
         deadline = time.monotonic() + self._timeout_s
         while not all(sent.done for sent in sents):
-            self._producer.poll(_STEP_S)
+            self._producer.flush(_STEP_S)  # no record lingers while a caller waits
             if time.monotonic() > deadline:
                 raise Unavailable(f"no acknowledgement in {self._timeout_s:g} s; try again")
         for sent in sents:

@@ -12,7 +12,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from math import inf
@@ -54,8 +54,8 @@ _AGAIN_S = 1.0
 _LATE_S = 0.1
 # The offset of a transaction's marker shows only when a fetch comes back empty, which takes long.
 _LATE_AFTER_TRANSACTION_S, _TRANSACTION_S = 0.002, 2.0
-# How long a partition is followed without a subscription.
-_LINGER_S = 5.0
+# How long a partition is followed without being used: a quiet one costs next to nothing.
+_LINGER_S, _BUSY_LINGER_S = 30.0, 5.0
 _DOING = "following events"
 
 
@@ -192,18 +192,7 @@ class Subscription:
 
     def wait(self, until: int, timeout_s: float = inf) -> bool:
         """Wait briefly for the follower to reach an offset. False: read up to there yourself."""
-        partition, waiter = self._partition, threading.Lock()
-        waiter.acquire()
-        with self._follower.lock:
-            if partition.position >= until or not partition.is_prompt:
-                return partition.position >= until
-            partition.waiting.append((until, waiter))
-        if time.monotonic() < partition.markers_until_s:
-            waiter.acquire(timeout=_LATE_AFTER_TRANSACTION_S)
-        elif not waiter.acquire(timeout=min(timeout_s, _LATE_S)):
-            partition.is_prompt = False
-            self._follower.doubt_leaders()
-        return partition.position >= until
+        return self._follower.wait(self._partition, until, timeout_s)
 
     def close(self) -> None:
         """End it."""
@@ -279,6 +268,44 @@ class Follower:
         """The offset up to which a partition was read; 0 if it is not followed."""
         followed = self._partitions.get(partition)
         return 0 if followed is None else followed.position
+
+    def wait(self, partition: _FollowedPartition, until: int, timeout_s: float = inf) -> bool:
+        """See :meth:`Subscription.wait`."""
+        waiter = threading.Lock()
+        waiter.acquire()
+        with self.lock:
+            if partition.position >= until or not partition.is_prompt:
+                return partition.position >= until
+            partition.waiting.append((until, waiter))
+        if time.monotonic() < partition.markers_until_s:
+            waiter.acquire(timeout=_LATE_AFTER_TRANSACTION_S)
+        elif not waiter.acquire(timeout=min(timeout_s, _LATE_S)):
+            partition.is_prompt = False
+            self.doubt_leaders()
+        return partition.position >= until
+
+    def recent_since(self, partition: int) -> int | None:
+        """The offset from which :meth:`recent` has a partition's records; None if it has none."""
+        followed = self._partitions.get(partition)
+        return followed.recent_since if followed is not None and followed.is_prompt else None
+
+    def recent(
+        self, partition: int, keys: Container[bytes | None], start: int, until: int = 0
+    ) -> tuple[list[Message], int] | None:
+        """The records of some keys from ``start`` on, as far as they were read and at least those
+        below ``until``, and the offset after them. None if the caller has to read them itself.
+        """
+        followed, until = self._partitions.get(partition), max(start, until)
+        if followed is None or start < followed.recent_since or not self.wait(followed, until):
+            return None
+        with self.lock:
+            if not (
+                followed.is_prompt and followed.recent_since <= start <= until <= followed.position
+            ):
+                return None
+            followed.used_s, end = time.monotonic(), followed.position
+            records = followed.recent[bisect_left(followed.recent, start, key=offset_of) :]
+        return [each for each in records if each.key() in keys], end
 
     def check(self) -> None:
         """Raise ``failure``, if there is one."""
@@ -395,11 +422,12 @@ class Follower:
     def _sweep(self, consumer: Consumer) -> None:
         """Forget recent records, and leave partitions that are not used."""
         now_s, left = time.monotonic(), []
+        linger_s = _BUSY_LINGER_S if self._recent_bytes > _RECENT_BYTES else _LINGER_S
         self._sweep_s, self._recent_bytes = now_s + _LINGER_S / 2, 0
         with self.lock:
             for each in list(self._partitions.values()):
                 each.forget_aged()
-                if not each.buffers and now_s - each.used_s > _LINGER_S:
+                if not each.buffers and now_s - each.used_s > linger_s:
                     del self._partitions[each.number]
                     left += [self._place(each)] * each.is_assigned
         if left:

@@ -169,11 +169,13 @@ class AgentHost:
         explicit: bool = False,
         routed_first: bool = False,
         epochs: Mapping[str, int] = MappingProxyType({}),
+        young: Mapping[str, Recovered] = MappingProxyType({}),
     ) -> Iterator[ClaimResult]:
         """Claim agents, and start all but the ``paused`` ones, which are given with their reasons;
         yields each result as it is known. Agents that the node already has count as claimed. With
         ``owner``, only agents that this process still owns by the log are claimed. An agent in
-        ``epochs`` is claimed only in the life that had that epoch.
+        ``epochs`` is claimed only in the life that had that epoch. ``young`` agents were read
+        before, and had never been claimed.
 
         Only an ``explicit`` start claims agents that a program has stopped or deleted. With
         ``routed_first``, steps begin once the routes are written: without its route, an agent that
@@ -204,6 +206,7 @@ class AgentHost:
                 owner=owner,
                 explicit=explicit,
                 epochs=epochs,
+                young=young,
             )
         finally:
             if routed_first:
@@ -230,6 +233,7 @@ class AgentHost:
         owner: bytes = b"",
         explicit: bool = False,
         epochs: Mapping[str, int] = MappingProxyType({}),
+        young: Mapping[str, Recovered] = MappingProxyType({}),
     ) -> Iterator[ClaimResult]:
         if not slots:
             return
@@ -243,11 +247,11 @@ class AgentHost:
 
         try:
             receivers = [name for name, slot in slots.items() if self._receives(slot)]
-            _inboxes = self.client._inboxes.prefetch(receivers)  # they load during the claims
+            _inboxes = self.client._inboxes.prefetch(receivers, young)  # during the claims
             opened = self.client._open_many(
                 list(slots),
                 timeout=timedelta(seconds=timeout_s),
-                replicas=self.replicas(slots),
+                replicas={**young, **self.replicas(slots)},
                 heartbeats=self._heartbeats,
                 ours=again,
                 objection=objection,

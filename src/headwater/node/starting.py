@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from headwater.clock import back_off, suspended_clock
@@ -90,12 +91,26 @@ class PendingStarts:
         routes = (each.route for each in chosen)
         paused = {r.agent_id: r.reason for r in routes if r.status is RouteStatus.PAUSED}
         why = "it was started"
-        for result in host.claim(kinds, _CLAIM_S, paused=paused, reason=why, routed_first=True):
+        young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
+        for result in host.claim(
+            kinds, _CLAIM_S, paused=paused, reason=why, routed_first=True, young=young
+        ):
             if result.error:
                 log.info("agent %s was not started here: %s", result.agent_id, result.error)
         for each in chosen:
             each.attempts += 1
             each.retry_s = suspended_clock() + back_off(each.attempts, 1.0, _LONGEST_BACK_OFF_S)
+
+    def _glance(self, agent_ids: Iterable[str]) -> dict[str, Recovered]:
+        """The agents that the follower has, without any claim. If it has missed one, the log
+        refuses this node's.
+        """
+        with suppress(HeadwaterError):
+            found = filter(None, map(self._host.client._recovery.glance, agent_ids))
+            return {
+                each.agent_id: each for each in found if each.head.exists and not each.head.epoch
+            }
+        return {}
 
 
 @dataclass(slots=True)

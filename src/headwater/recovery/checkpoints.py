@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
@@ -10,7 +11,7 @@ from confluent_kafka import Message
 
 from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.config.tables import with_own_policy
-from headwater.errors import AgentNotFound, PointNotFound, UndecodableRecord
+from headwater.errors import AgentNotFound, PointNotFound, UndecodableRecord, UnsupportedFormat
 from headwater.log.checkpoints import (
     POLICY_KEY,
     Checkpoint,
@@ -99,6 +100,12 @@ def head_of(recovery: Recovery, agent_id: str) -> Head:
         _read_tail(recovery, agent_id, held, start, None)
         return held.head
 
+    if (recent := recovery.recent_events(agent_id, None)) is not None:
+        head = genesis(agent_id) if recent.entry is None else recent.entry.head
+        with suppress(UnsupportedFormat):  # the newest index may say to skip it
+            for change in _parsed(recent.events, recovery.skips):
+                head = advance(head, change) if admit(head, change) is Admission.ADMITTED else head
+            return _existing(head)
     return _existing(recovery.from_index(agent_id, read))
 
 

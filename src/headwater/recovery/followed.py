@@ -49,6 +49,16 @@ class FollowedAgent:
         self.is_loaded = False
         self.adopt(self._recovery.look(self._agent_id, until=until))
 
+    def glance(self) -> bool:
+        """Begin where the follower is, if the agent is not loaded and that is enough to load it;
+        whether it is loaded now. See :meth:`Recovery.glance`.
+        """
+        if not self.is_loaded and (
+            found := self._recovery.glance(self._agent_id, self.next_offset)
+        ):
+            self.adopt(found)
+        return self.is_loaded
+
     def adopt(self, found: Recovered) -> None:
         """Continue from a recovery of the agent."""
         self.close()

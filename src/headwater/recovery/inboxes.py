@@ -50,6 +50,10 @@ class InboxCopy(FollowedAgent):
         if self.next_offset < until:
             self.read_through(until - 1)
 
+    def has_read(self, until: int) -> bool:
+        """Whether ``messages`` has the records below an offset."""
+        return self.is_loaded and self._follow().next_offset >= until
+
     def _take_all(self, records: Records) -> None:
         super()._take_all(records)
         self._show()

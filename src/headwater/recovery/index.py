@@ -44,6 +44,8 @@ FOLLOWED_ENTRIES = 4096
 _LONGEST_TAIL = 16_384
 """Offsets. A root is far more recent, unless a compactor without pages has taken over."""
 _REUSE_S = 10.0
+_KNOWN_S, _BEHIND_S = 30.0, 0.5
+"""How long a read serves callers that have the events after it; and callers that lack some."""
 
 
 @dataclass(slots=True)
@@ -241,6 +243,22 @@ class PolledIndex:
                 return pending.finish()
             except PagesOutdated:
                 self._read_s = -math.inf
+        return None
+
+    def known(self, key: bytes, position: int) -> IndexPartition | None:
+        """:meth:`lookup` for a caller that has the events from ``position`` on: an earlier read
+        will do, if the compactor had come that far.
+        """
+        with self._lock:
+            tail, age_s = self._tail, suspended_clock() - self._read_s
+            is_enough = tail is not None and tail.index.next_offset >= position
+            if age_s > (_KNOWN_S if is_enough else _BEHIND_S):
+                tail = self._read()
+            if tail is None or tail.index.next_offset < position:
+                return None
+            pending = tail.begin_lookup([key], lives=False)
+        with suppress(PagesOutdated):
+            return pending.finish()
         return None
 
     def lists(self) -> tuple[IndexLists, int] | None:

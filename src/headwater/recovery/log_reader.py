@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
-from typing import TypeVar
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
 
 from confluent_kafka import Message
 
 from headwater.config import Config
 from headwater.errors import (
+    TerminalError,
     Unavailable,
     Unprovable,
 )
@@ -31,6 +33,14 @@ T = TypeVar("T")
 
 OnProgress = Callable[[int, int], None]
 """Called with the partition that is being read and the number of records read so far."""
+
+
+class RecentEvents(NamedTuple):
+    """An agent's index entry, and its events from there to before the offset ``end``."""
+
+    entry: IndexEntry | None
+    events: Sequence[Message]
+    end: int
 
 
 class LogReader:
@@ -177,6 +187,26 @@ class LogReader:
         index = self._paged(partition, [key] * (key != POSITION_KEY), lives=False)
         index = index or self._read_index(partition, key)
         return index.entry(key), index.next_offset
+
+    def recent_events(self, agent_id: str, until: int | None = 0) -> RecentEvents | None:
+        """An agent as far as the follower has read, and at least to before ``until`` (None: to the
+        end of the log, which takes one request). None if the follower lacks events of the tail.
+        """
+        key, partition = agent_id.encode(), self.partition_of(agent_id)
+        if (since := self.follower.recent_since(partition)) is None:
+            return None
+        with suppress(TerminalError):  # a full recovery reports it, if it is not past
+            if self._index is None:
+                index = self._polled[partition].known(key, since)
+            else:
+                index = self._index.lookup(partition, [key])
+            if index is None or index.next_offset < since:
+                return None
+            until = self.events_end(partition) if until is None else until
+            if recent := self.follower.recent(partition, (key,), index.next_offset, until):
+                events = self.transactions.counted(partition, recent[0])
+                return RecentEvents(index.entry(key), events, recent[1])
+        return None
 
     def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
         """:meth:`lookup` from the brokers, not from a follower."""

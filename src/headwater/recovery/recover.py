@@ -7,6 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -21,6 +22,7 @@ from headwater.config import Config
 from headwater.errors import (
     AgentNotFound,
     InvalidState,
+    TerminalError,
     UndecodableRecord,
     Unprovable,
 )
@@ -282,6 +284,17 @@ class Recovery(LogReader):
         with span("recovery", agent_id=agent_id):
             return self.from_index(agent_id, read)
 
+    def glance(self, agent_id: str, until: int | None = 0) -> Recovered | None:
+        """:meth:`look` by :meth:`recent_events`, usually without a request. It may lack the newest
+        records, so it is for callers that follow the agent from there, or write by compare-and-set.
+        """
+        reads, partition = RecoveryReads(), self.partition_of(agent_id)
+        if (recent := self.recent_events(agent_id, until)) is not None:
+            with suppress(TerminalError, *PROOF_ERRORS):  # the entry may be outdated
+                agent = self._from_snapshots(reads, partition, agent_id, recent.entry)
+                return self._with_tail(reads, agent, partition, recent.events, recent.end)
+        return None
+
     def _look(
         self,
         agent_id: str,
@@ -353,6 +366,12 @@ class Recovery(LogReader):
         for r in recovered:
             groups[r.partition][r.agent_id.encode()] = r
         stops = untils or {}
+        for p in [p for p in groups if p in stops]:
+            if (followed := self._followed_tails(p, groups[p], stops[p])) is not None:
+                del groups[p]
+                yield followed
+        if not groups:
+            return
         spans = {
             p: (min(r.next_offset for r in group.values()), stops.get(p))
             for p, group in groups.items()
@@ -383,6 +402,22 @@ class Recovery(LogReader):
                 return
             for group in groups.values():  # find out which partition it is
                 yield from self.tails(group.values(), untils)
+
+    def _followed_tails(
+        self, partition: int, group: Mapping[bytes, Recovered], until: int
+    ) -> list[Tail] | None:
+        """:meth:`tails` of one partition from the follower; None if that lacks them."""
+        start = min(each.next_offset for each in group.values())
+        if (recent := self.follower.recent(partition, group, start, until)) is None:
+            return None
+        own: dict[bytes, list[Message]] = {key: [] for key in group}
+        wanted = [m for m in recent[0] if group[m.key() or b""].next_offset < after(m) <= until]
+        try:
+            for message in self.transactions.counted(partition, wanted):
+                own[message.key() or b""].append(message)
+        except Unprovable:
+            return None
+        return [Tail(each, own[key], max(each.next_offset, until)) for key, each in group.items()]
 
     def follow(self, tail: Tail) -> Recovered:
         """Fold a tail into its agent, which is changed in place."""
