@@ -114,6 +114,8 @@ def _digest(value: Any, depth: int = 0) -> bytes:
         return sha256(value.encode(errors="surrogatepass")).digest()
     if isinstance(value, bytes | bytearray):
         return sha256(value).digest()
+    if value is None or (type(value) in (int, bool) and abs(value) < 1 << 63):
+        return sha256(canonical(value)).digest()
     if _is_agent(value):
         return b""
     types = Types.any().limited(_LARGEST_BYTES)

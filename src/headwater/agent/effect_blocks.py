@@ -64,6 +64,9 @@ _enclosing: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("headwater_effe
 """Agent and key of each effect whose call is running this code."""
 _cleanups: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly."""
+_MOST_SHAPES = 4096
+_fitting_calls: set[tuple[object, ...]] = set()
+"""Code and arguments' names of calls that were checked: a signature takes long to read."""
 
 
 class _OtherInputs(EffectUnknown, ChangeRejected):
@@ -96,7 +99,7 @@ class EffectBlock:
         self._idempotent = idempotent
         self._level = WEAK if idempotent else EVENTUAL
         self._types = types.including(result_type)
-        self._typed = needs_format_3(result_type)
+        self._typed = result_type is not None and needs_format_3(result_type)
         self._position: StepPosition | None = None
         self._recorded: RecordedEffect | None = None
         self._replaces: Token | None = None
@@ -619,9 +622,16 @@ def _bind(call: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> partial[A
 
 def _check_arguments(call: partial[Any]) -> None:
     """Raise the TypeError of wrong arguments while it is certain that nothing was done."""
-    if isinstance(call.func, FunctionType | MethodType) and not hasattr(call.func, "__signature__"):
+    function = call.func
+    if not isinstance(function, FunctionType | MethodType) or hasattr(function, "__signature__"):
+        return
+    code = getattr(function, "__code__", None)
+    shape = code, type(function), len(call.args), *call.keywords
+    if shape not in _fitting_calls:
         with suppress(ValueError):  # it has no signature
-            inspect.signature(call.func, follow_wrapped=False).bind(*call.args, **call.keywords)
+            inspect.signature(function, follow_wrapped=False).bind(*call.args, **call.keywords)
+        if code is not None and len(_fitting_calls) < _MOST_SHAPES:
+            _fitting_calls.add(shape)
 
 
 def stored_result(types: Types, key: str, result: Any) -> tuple[Any, int]:

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -23,7 +22,7 @@ from headwater.log.records import StateChange
 from headwater.recovery import Recovered
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, outcome_of, start_of, wait_of
-from headwater.state.model import new_document
+from headwater.state.model import Document, new_document
 from headwater.text import utc
 from headwater.threads import check_cancelled, in_thread, waker
 
@@ -34,8 +33,8 @@ _PACE_S, _UNPACED = 0.01, 16
 
 
 class ResultWatch(FollowedAgent):
-    """One wait for a result, which keeps only the agent's head. ``check`` raises once the client is
-    closed.
+    """One wait for a result, which after a moment keeps only the agent's head. ``check`` raises once
+    the client is closed.
     """
 
     def __init__(
@@ -49,6 +48,7 @@ class ResultWatch(FollowedAgent):
         self._deadline_s = self._began_s + self._timeout_s
         self._route_s = min(self._deadline_s, self._began_s + _FIRST_ROUTE_S)
         self._records = 0
+        self._has_state = False
         self._done: Done | None = None
         self._route: Route | None = None
         self._wait: StoredWait | None = None
@@ -107,11 +107,15 @@ class ResultWatch(FollowedAgent):
         self._is_late = now_s >= self._deadline_s
         if is_route_due := now_s >= self._route_s:
             self._route_s = min(self._deadline_s, now_s + _ROUTE_S)
+            self._forget_state()
         try:
             if not (self.is_loaded or is_route_due):
                 self._glance()
             self.read_arrived(block=True)
-            if self._is_released:
+            if self._is_released and self._has_state and outcome_of(self.agent.document):
+                self._context.causality.recovered(self.partition, self.next_offset)
+                self._done = self._outcome(self.agent.document)
+            elif self._is_released:
                 self._glance()
             if self._done is None and self._may_have_ended(is_route_due=is_route_due):
                 self.recover()
@@ -125,17 +129,25 @@ class ResultWatch(FollowedAgent):
         return self._done is None
 
     def _take(self, change: StateChange, offset: int) -> None:
-        self.agent.head = advance(self.head, change)
         self._records += 1
+        if self._has_state and self._records <= _UNPACED:
+            super()._take(change, offset)
+        else:
+            self._forget_state()
+            self.agent.head = advance(self.head, change)
         self._has_changed |= change.kind in PATCHING
         self._is_released |= change.kind in ("RELEASE", "DELETE")
+
+    def _forget_state(self) -> None:
+        if self._has_state:
+            self.agent, self._has_state = Agent(self.head, new_document()), False
 
     def _may_have_ended(self, *, is_route_due: bool) -> bool:
         if self._is_released or (self._has_changed and self._is_late):
             return True  # in the second case, the error names its present wait
         if not is_route_due:
             return False
-        max_age_s = min(_ROUTE_S, time.monotonic() - self._began_s)
+        max_age_s = 0.0 if self._is_late else _ROUTE_S
         route = self._context.directory.route(self._agent_id, max_age_s)
         if route is not None and route.status is RouteStatus.RUNNING and not route.given_up:
             self._route = route
@@ -168,14 +180,22 @@ class ResultWatch(FollowedAgent):
         self._has_changed = self._is_released = False
         self._done = self._result(found)
         if self._done is None:
-            self.adopt(replace(found, agent=Agent(found.head, new_document())))
+            self.adopt(found)
+            self._has_state = True
+            if time.monotonic() >= self._began_s + _FIRST_ROUTE_S:
+                self._forget_state()
+
+    def _outcome(self, document: Document) -> Done | None:
+        if (outcome := outcome_of(document)) is None:
+            return None
+        if outcome.error is not None:
+            raise AgentFailed(self._agent_id, outcome.error)
+        return Done(self._context.recovery.types.load(outcome.value))
 
     def _result(self, found: Recovered) -> Done | None:
         document = found.agent.document
-        if (outcome := outcome_of(document)) is not None:
-            if outcome.error is not None:
-                raise AgentFailed(self._agent_id, outcome.error)
-            return Done(self._context.recovery.types.load(outcome.value))
+        if (done := self._outcome(document)) is not None:
+            return done
         route = present_route(self._route, document)
         if route is None and start_of(document) is None:
             route = resting(self._context.recovery, self._agent_id)

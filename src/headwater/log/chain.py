@@ -10,7 +10,9 @@ ones. Excludes framing, key, headers and timestamps, so copies have the same has
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import sha256
+from struct import unpack_from
 
 _LINK = b"headwater.chain.v1\0"
 _GENESIS = b"headwater.genesis.v1\0"
@@ -36,6 +38,7 @@ def hash_after_claim(head: bytes, digest: bytes) -> bytes:
     return sha256(_LINK + head + digest).digest()
 
 
+@lru_cache(4096)
 def partition_of(key: bytes, partitions: int) -> int:
     """Kafka's default partition of ``key``: murmur2, sign bit cleared, modulo ``partitions``.
 
@@ -48,10 +51,9 @@ def _murmur2(data: bytes) -> int:
     m, mask = 0x5BD1E995, 0xFFFFFFFF
     h = (0x9747B28C ^ len(data)) & mask
     whole = len(data) & ~3
-    for i in range(0, whole, 4):
-        k = int.from_bytes(data[i : i + 4], "little") * m & mask
-        k = (k ^ (k >> 24)) * m & mask
-        h = (h * m & mask) ^ k
+    for word in unpack_from(f"<{whole >> 2}I", data):
+        k = word * m & mask
+        h = (h * m ^ (k ^ (k >> 24)) * m) & mask
     rest = data[whole:]
     if rest:
         h = (h ^ int.from_bytes(rest, "little")) * m & mask

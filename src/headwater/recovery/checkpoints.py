@@ -23,6 +23,7 @@ from headwater.log.checkpoints import (
     split_key,
 )
 from headwater.log.deletions import DELETED, ERASED, deletion_mark
+from headwater.log.fastpath import MovingHead
 from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
 from headwater.log.notes import Forget, read_note, read_policy
 from headwater.log.records import StateChange, parse
@@ -101,11 +102,13 @@ def head_of(recovery: Recovery, agent_id: str) -> Head:
         return held.head
 
     if (recent := recovery.recent_events(agent_id, None)) is not None:
-        head = genesis(agent_id) if recent.entry is None else recent.entry.head
+        moving = MovingHead(genesis(agent_id) if recent.entry is None else recent.entry.head)
         with suppress(UnsupportedFormat):  # the newest index may say to skip it
-            for change in _parsed(recent.events, recovery.skips):
-                head = advance(head, change) if admit(head, change) is Admission.ADMITTED else head
-            return _existing(head)
+            for event in recent.events:
+                if recovery.skips or moving.extend(event.value() or b"") is None:
+                    for change in _parsed([event], recovery.skips):
+                        moving.take(change, event.value() or b"")
+            return _existing(moving.head)
     return _existing(recovery.from_index(agent_id, read))
 
 

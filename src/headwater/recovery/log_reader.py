@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
@@ -17,7 +18,7 @@ from headwater.errors import (
 from headwater.kafka import clients
 from headwater.kafka.follower import Follower
 from headwater.kafka.outcomes import TransactionOutcomes
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.reader import ReaderPool, offset_of
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import POSITION_KEY, IndexEntry
 from headwater.recovery.index import (
@@ -31,14 +32,19 @@ from headwater.recovery.pages import IndexLists
 
 T = TypeVar("T")
 
+_YOUNG_RECORDS = 64
+
 OnProgress = Callable[[int, int], None]
 """Called with the partition that is being read and the number of records read so far."""
 
 
 class RecentEvents(NamedTuple):
-    """An agent's index entry, and its events from there to before the offset ``end``."""
+    """An agent's index entry, and its events from there to before the offset ``end``. Of a young
+    agent, ``earlier`` has the events before those that the follower still has.
+    """
 
     entry: IndexEntry | None
+    earlier: Sequence[Message]
     events: Sequence[Message]
     end: int
 
@@ -203,9 +209,13 @@ class LogReader:
             if index is None or index.next_offset < since:
                 return None
             until = self.events_end(partition) if until is None else until
-            if recent := self.follower.recent(partition, (key,), index.next_offset, until):
+            entry, start = index.entry(key), index.next_offset
+            is_young = entry is not None and entry.head.sequence <= _YOUNG_RECORDS
+            first = since if is_young else start
+            if recent := self.follower.recent(partition, (key,), first, max(start, until)):
                 events = self.transactions.counted(partition, recent[0])
-                return RecentEvents(index.entry(key), events, recent[1])
+                covered = bisect_left(events, start, key=offset_of)
+                return RecentEvents(entry, events[:covered], events[covered:], recent[1])
         return None
 
     def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:

@@ -291,7 +291,9 @@ class Recovery(LogReader):
         reads, partition = RecoveryReads(), self.partition_of(agent_id)
         if (recent := self.recent_events(agent_id, until)) is not None:
             with suppress(TerminalError, *PROOF_ERRORS):  # the entry may be outdated
-                agent = self._from_snapshots(reads, partition, agent_id, recent.entry)
+                self.fold_tail(agent := new_agent(agent_id), recent.earlier)
+                if recent.entry is not None and agent.head != recent.entry.head:
+                    agent = self._from_snapshots(reads, partition, agent_id, recent.entry)
                 return self._with_tail(reads, agent, partition, recent.events, recent.end)
         return None
 
