@@ -240,6 +240,10 @@ def _send_to_owners(
             raise HeadwaterError(
                 f"no running node has the class {min(lacking)!r}; nothing was done"
             )
+        waking = (
+            f"wake {_names([route.agent_id for route in asleep])}, to {kind} {_names(list(routes))}"
+        )
+        options["yes"] = confirm(waking, yes=options["yes"])
         routes |= place_sleepers(config, asleep, options["timeout"].total_seconds())
         unplaced = [route.agent_id for route in routes.values() if route.is_asleep]
     if unplaced:
