@@ -75,7 +75,7 @@ class FakeClient:
     def __init__(self) -> None:
         self.errors: dict[str, HeadwaterError] = {}
 
-    _inboxes = SimpleNamespace(prefetch=list)
+    _inboxes = SimpleNamespace(prefetch=lambda *_: None)
 
     def _open_many(self, names: list[str], **_: Any) -> Iterator[Opened]:
         for name in names:
