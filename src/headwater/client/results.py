@@ -27,14 +27,14 @@ from headwater.text import utc
 from headwater.threads import check_cancelled, in_thread, waker
 
 _FIRST_ROUTE_S, _ROUTE_S = 0.25, 1.0
-"""When and how often the route is checked: an agent's own log does not say that it is quarantined."""
+"""When and how often the route is checked: a quarantine is not in an agent's chain."""
 _PACE_S, _UNPACED = 0.01, 16
 """The changes of a busy agent, one that has made so many, are read together."""
 
 
 class ResultWatch(FollowedAgent):
-    """One wait for a result, which after a moment keeps only the agent's head. ``check`` raises once
-    the client is closed.
+    """One wait for a result, which after a moment keeps only the agent's head. ``check`` raises
+    once the client is closed.
     """
 
     def __init__(

@@ -372,8 +372,12 @@ class Recovery(LogReader):
             if (followed := self._followed_tails(p, groups[p], stops[p])) is not None:
                 del groups[p]
                 yield followed
-        if not groups:
-            return
+        if groups:
+            yield from self._read_tails(groups, stops)
+
+    def _read_tails(
+        self, groups: dict[int, dict[bytes, Recovered]], stops: Mapping[int, int]
+    ) -> Iterator[list[Tail]]:
         spans = {
             p: (min(r.next_offset for r in group.values()), stops.get(p))
             for p, group in groups.items()
@@ -403,7 +407,7 @@ class Recovery(LogReader):
                 yield [Tail(r, None, stops.get(p)) for r in group.values()]
                 return
             for group in groups.values():  # find out which partition it is
-                yield from self.tails(group.values(), untils)
+                yield from self.tails(group.values(), stops)
 
     def _followed_tails(
         self, partition: int, group: Mapping[bytes, Recovered], until: int
