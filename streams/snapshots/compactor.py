@@ -136,6 +136,8 @@ class Compactor:
         self._full_since: dict[int, float] = {}
         self._active_s = 0.0
         """When records last came, or the reading of a partition began."""
+        self._is_idle = False
+        """Whether the partitions that it reads are paused, and watched."""
         self._closed_counts = Counts()
         self._lag = Lag()
         self._report = Throttle(_REPORT_S)
@@ -239,9 +241,8 @@ class Compactor:
             time.sleep(_FULL_LOOK_S)
             return []
         timeout_s = min([_POLL_S, *(p.idle_s(now) for p in self._live.values())])
-        is_idle = bool(self._watch.ends)
-        has_grown = is_idle and self._watch.wait(timeout_s)
-        messages = self._member.read(0 if is_idle else timeout_s, _AT_ONCE)
+        has_grown = bool(self._watch.ends) and self._watch.wait(timeout_s if self._is_idle else 0)
+        messages = self._member.read(0 if self._is_idle else timeout_s, _AT_ONCE)
         if messages or has_grown:
             self._active_s = time.monotonic()
         return messages
@@ -321,15 +322,14 @@ class Compactor:
     def _switch_consumers(self, now: float) -> None:
         """While there is nothing to read, the watch fetches in place of the group's consumer."""
         ends = self._idle_ends() if now - self._active_s > QUIET_S else {}
-        if ends == self._watch.ends:
-            return
-        if self._watch.ends:
-            self._watch.watch({})
-            self._seek |= self._reading
-            self._active_s = now
-        else:
-            self._consumer.pause([self._place(number) for number in ends])
+        if ends != self._watch.ends:
             self._watch.watch(ends)
+            if self._is_idle:
+                self._seek |= self._reading
+                self._is_idle = False
+        elif self._watch.is_ready and not self._is_idle:
+            self._consumer.pause([self._place(number) for number in ends])
+            self._is_idle = True
 
     def _idle_ends(self) -> dict[int, int]:
         """The next offsets, if all partitions are read and at their ends; else none."""

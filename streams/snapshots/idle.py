@@ -8,19 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from confluent_kafka import KafkaError, Message, TopicPartition
+from confluent_kafka import KafkaError, TopicPartition
 
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 
-QUIET_S = 1.0
-"""The compactor is idle after so long without an event. The last long fetch has ended by then."""
-_TUNING = clients.FOLLOWING | {
-    "fetch.wait.max.ms": round(QUIET_S * 1000),
-    "fetch.message.max.bytes": 2048,
-    "queued.min.messages": 1,
-}
+QUIET_S = 0.7
+"""The watch begins after so long without an event."""
+_TUNING = clients.FOLLOWING | {"fetch.wait.max.ms": 1000, "fetch.message.max.bytes": 2048}
 
 
 class EventWatch:
@@ -32,6 +28,12 @@ class EventWatch:
         self._consumer: AssignedConsumer | None = None
         self.ends: Mapping[int, int] = {}
         """The partitions that it watches, each with its next offset."""
+        self._unconfirmed: set[int] = set()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it has reached the end of each partition. Its first fetch may lack some."""
+        return bool(self.ends) and not self._unconfirmed
 
     def watch(self, ends: Mapping[int, int]) -> None:
         """Watch these partitions, and no others."""
@@ -40,19 +42,17 @@ class EventWatch:
             # A topic that is assigned before it was asked for is looked up only a second later.
             clients.LeaderSearch(self._consumer.client).ask(self._topic)
         self._consumer.assign([TopicPartition(self._topic, n, end) for n, end in ends.items()])
-        self.ends = ends
+        self.ends, self._unconfirmed = ends, set(ends)
 
     def wait(self, timeout_s: float) -> bool:
         """Whether a partition has grown, or cannot be read."""
-        return self._consumer is not None and any(
-            map(self._is_news, self._consumer.read(timeout_s))
-        )
-
-    def _is_news(self, message: Message) -> bool:
-        error = message.error()
-        if error is None or error.code() != KafkaError._PARTITION_EOF:
-            return True
-        return message.offset() != self.ends.get(message.partition() or 0)
+        for message in self._consumer.read(timeout_s) if self._consumer is not None else ():
+            error, number = message.error(), message.partition() or 0
+            is_end = error is not None and error.code() == KafkaError._PARTITION_EOF
+            if not is_end or message.offset() != self.ends.get(number):
+                return True
+            self._unconfirmed.discard(number)
+        return False
 
     def close(self) -> None:
         """Disconnect."""

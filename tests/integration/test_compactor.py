@@ -54,7 +54,7 @@ def test_the_watch_of_an_idle_compactor_notices_the_next_event(
     monkeypatch.setattr(Compactor, "_ends_of", lambda *_: {})
     with compacting(stage.config, timing=Timing()) as compactor:
         for text in "12":
-            eventually(lambda: compactor.joined and compactor._watch.ends, PATIENCE_S, "idleness")
+            eventually(lambda: compactor._is_idle, PATIENCE_S, "idleness")
             stage.say("a", text)
             stage.await_end()
     stage.check()
