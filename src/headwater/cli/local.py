@@ -180,6 +180,7 @@ def existing_kafka(brokers: int | None, temporary: bool) -> str | None:
 @contextmanager
 def _kafka(existing: str | None, brokers: int, temporary: bool) -> Iterator[_Kafka]:
     from headwater.local import LocalKafka, data_dir
+    from headwater.local.settings import running_properties
 
     if existing:
         say(f"Using the Kafka at {existing}.")
@@ -188,7 +189,10 @@ def _kafka(existing: str | None, brokers: int, temporary: bool) -> Iterator[_Kaf
     directory = data_dir(brokers)
     data = "temporary data" if temporary else f"data in {directory}"
     say(f"Starting a local Kafka: {counted(brokers, 'broker')}, {data} ...")
-    with LocalKafka(brokers, data_dir=None if temporary else directory) as kafka:
+    properties = running_properties(brokers)
+    with LocalKafka(
+        brokers, data_dir=None if temporary else directory, properties=properties
+    ) as kafka:
         yield _Kafka(kafka.bootstrap_servers, kafka)
 
 
@@ -398,6 +402,7 @@ def start_kafka(brokers: str, data_dir: Path | None, port: int | None, version: 
     """
     from headwater.local import LocalKafka
     from headwater.local import data_dir as default
+    from headwater.local.settings import running_properties
 
     directory = data_dir or default(int(brokers), version)
     cluster = LocalKafka.find(directory)
@@ -410,7 +415,12 @@ def start_kafka(brokers: str, data_dir: Path | None, port: int | None, version: 
         say("Kafka is already running.")
     else:
         cluster = LocalKafka(
-            int(brokers), data_dir=directory, detached=True, port=port, version=version
+            int(brokers),
+            data_dir=directory,
+            detached=True,
+            port=port,
+            version=version,
+            properties=running_properties(int(brokers)),
         ).start()
         status = cluster.status
         count = counted(len(status.nodes), "broker")

@@ -37,8 +37,7 @@ _JVM_FLAGS = (
     "-Xms64m",
     "-Xss512k",
     "-XX:+UseSerialGC",
-    # C2 would cost 0.8 s of CPU while it starts and over 1 s in the first 200,000 records, and
-    # gains nothing measurable after that: a broker's work is mostly the kernel's.
+    # C2 would double the broker's CPU time under its first load (docs/decisions/0085).
     "-XX:TieredStopAtLevel=1",
     "-XX:-UsePerfData",
     "-XX:+ExitOnOutOfMemoryError",
@@ -52,6 +51,13 @@ _JVM_FLAGS = (
     "-Dorg.slf4j.simpleLogger.log.org.apache.kafka.clients.NetworkClient=error",
 )
 
+#: For Java 25 and newer. The archive does not depend on them.
+_RUNNING_FLAGS = (
+    # Else a full collection to unload code stops the broker, and enlarges its heap.
+    "-XX:SweeperThreshold=100",
+    "-XX:TrimNativeHeapInterval=5000",
+)
+
 
 def broker_command(
     java: Java, kafka: Distribution, properties: Path, *, heap_mb: int, archive: Path | None
@@ -59,6 +65,8 @@ def broker_command(
     """The command line of a broker."""
     use = "-XX:AOTCache=" if java.major >= _AOT_SINCE else "-XX:SharedArchiveFile="
     extra = [f"{use}{archive}"] if archive else []
+    if java.major >= _AOT_SINCE:
+        extra += _RUNNING_FLAGS
     # With an authorizer, brokers log each request that it denies.
     extra.append("-Dorg.slf4j.simpleLogger.log.kafka.authorizer.logger=info")
     return _command(java, kafka, properties, [f"-Xmx{heap_mb}m", *extra])

@@ -89,6 +89,14 @@ _FAST_FAILOVER = {
 }
 
 
+def running_properties(brokers: int) -> dict[str, str]:
+    """Overrides for a cluster that runs for long: less periodic work than tests need."""
+    quiet = {"log.cleaner.backoff.ms": "5000", "metric.reporters": ""}
+    # Three brokers need both to fail over. Each no-op record is synced to the disk.
+    alone = {"broker.heartbeat.interval.ms": "500", "metadata.max.idle.interval.ms": "0"}
+    return quiet | alone if brokers == 1 else quiet
+
+
 def server_properties(
     node: BrokerNode, nodes: Sequence[BrokerNode], log_dir: str, overrides: Mapping[str, str]
 ) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from headwater.local.settings import BrokerNode, render, server_properties
+from headwater.local.settings import BrokerNode, render, running_properties, server_properties
 
 
 def nodes(count: int) -> list[BrokerNode]:
@@ -70,6 +70,17 @@ def test_topics_are_never_made_by_accident(count: int) -> None:
     """A mistyped topic name is an error, not a new topic."""
     settings = server_properties(nodes(count)[0], nodes(count), "/data", {})
     assert settings["auto.create.topics.enable"] == "false"
+
+
+def test_settings_for_running_keep_sessions_and_failover() -> None:
+    one, three = (
+        server_properties(nodes(n)[0], nodes(n), "/data", running_properties(n)) for n in (1, 3)
+    )
+    for each in (one, three):
+        beat_ms = int(each["broker.heartbeat.interval.ms"])
+        assert 4 * beat_ms <= int(each["broker.session.timeout.ms"])
+    idle_ms = int(three["metadata.max.idle.interval.ms"])
+    assert 0 < idle_ms < int(three["controller.quorum.fetch.timeout.ms"])
 
 
 def test_overrides_win() -> None:
