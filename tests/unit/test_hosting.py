@@ -37,6 +37,15 @@ def test_a_service_starts_again_alone(error, monkeypatch, caplog):
     assert "failing failed, and starts again in 0.02 s" in caplog.text
 
 
+def test_a_later_service_delays_neither_the_others_nor_the_end(monkeypatch):
+    monkeypatch.setattr("headwater.process.hosting._LATER_S", 3600.0)
+    ran = []
+    services = {name: lambda stop, name=name: ran.append(name) or stop.wait() for name in "ab"}
+    with hosting(services, later=["a"]):
+        eventually(lambda: "b" in ran, 60, "the other one runs")
+    assert ran == ["b"]
+
+
 def test_the_end_does_not_wait_for_a_back_off(monkeypatch):
     monkeypatch.setattr("headwater.loops.back_off", lambda *_: 3600.0)
     failed = threading.Semaphore(0)

@@ -562,6 +562,7 @@ def run(
         node_id = load_config(node_id=node_id).node_id
         return _supervise(classes, node_id, grace.total_seconds(), options)
     try:
+        from headwater.kafka.checked import checking_once
         from headwater.node.hosted import load_kinds
         from headwater.node.node import NodeSettings, connect_node
         from headwater.node.node import run as run_node
@@ -585,7 +586,8 @@ def run(
     )
     monitor = Monitor(config, "node")
     with settled(), monitor.serving(), _stop_event(settings.grace_s + SHUTDOWN_S) as stopping:
-        made = connect_node(config, kinds, settings, alive, stopping)
+        with checking_once():
+            made = connect_node(config, kinds, settings, alive, stopping)
         if made is not None:
             made.report_to(monitor)
         code = 0 if made is None else run_node(made, stopping)

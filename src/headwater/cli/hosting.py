@@ -16,6 +16,8 @@ from headwater.process.services import SERVICES
 
 _ALIVE_S = 1.0
 _STOP_S = 30.0
+_PATIENT = {"retention", "backup", "insights"}
+"""No agent waits for these, and they catch up with what they have missed."""
 
 
 @click.command()
@@ -28,6 +30,7 @@ def services(names: tuple[str, ...], socket_fd: int | None) -> None:
     but the console. They read their options from the environment. A service that fails is started
     again, while the others continue. SIGTERM and Ctrl-C stop all of them.
     """
+    from headwater.kafka.checked import checking_once
     from headwater.process.hosting import hosting
     from headwater.process.program import exit_after, stop_on_signal
     from headwater.process.supervise import connect_to_supervisor
@@ -49,7 +52,8 @@ def services(names: tuple[str, ...], socket_fd: int | None) -> None:
         else:  # node ids must be unique among senders of heartbeats
             node_id = f"{config.node_id}-{name}"
             runs[name] = bind(name, default_options(name), HEADWATER_NODE_ID=node_id)
-    with stop_on_signal() as stop, hosting(runs):
+    later = _PATIENT if "compactor" in runs else ()
+    with stop_on_signal() as stop, checking_once(), hosting(runs, later):
         while not stop.wait(_ALIVE_S):
             alive()
         exit_after(_STOP_S)

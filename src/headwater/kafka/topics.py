@@ -25,6 +25,7 @@ from confluent_kafka.admin import (
 from headwater.config import Config
 from headwater.errors import ConfigError, RetryableError, TopicMismatch, Unavailable
 from headwater.kafka import clients
+from headwater.kafka.checked import unchecked
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.layout import agent_partitions, check_format
 from headwater.kafka.topic_settings import (
@@ -222,7 +223,9 @@ def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
     admin = clients.admin(config)
     cluster = create_missing(admin, config, specs)
     partitions = agent_partitions(config, _count(cluster, config))
-    check_topics(admin, config, cluster, partitions, specs)
+    with unchecked(config, specs) as due:
+        if due:
+            check_topics(admin, config, cluster, partitions, due)
     return partitions
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
 from headwater.errors import TerminalError
 from headwater.loops import LoopThreads
+
+_LATER_S = 2.0
 
 
 class ServiceEnded(TerminalError):
@@ -17,9 +19,12 @@ class ServiceEnded(TerminalError):
 
 
 @contextmanager
-def hosting(services: Mapping[str, Callable[..., object]]) -> Iterator[None]:
+def hosting(
+    services: Mapping[str, Callable[..., object]], later: Collection[str] = ()
+) -> Iterator[None]:
     """Call each function with ``stop``, an event that the end of the block sets; then wait for all
     of them. Each run has its own event, since services also set it to end their own threads.
+    The ``later`` ones first leave the processors to the others for a moment.
     """
     loops = LoopThreads()
     stops: dict[str, threading.Event] = {}
@@ -27,6 +32,8 @@ def hosting(services: Mapping[str, Callable[..., object]]) -> Iterator[None]:
     def run(name: str, ending: threading.Event) -> None:
         if name in stops:
             gc.collect()  # disconnects the clients that the failed run has left
+        elif name in later:
+            ending.wait(_LATER_S)
         stop = stops[name] = threading.Event()
         if ending.is_set():  # after the line above: the end of the block may have missed it
             return

@@ -24,6 +24,7 @@ from headwater.process.signals import STOPS, handling
 _ALIVE_FD = "HEADWATER_ALIVE_FD"
 _KILLED_BY = "HEADWATER_KILLED_BY"
 _LOOK_S = 0.05
+_TEND_S = 0.25
 
 
 def child_environment(
@@ -327,7 +328,7 @@ class Supervisor:
 
     def run(self, stop: threading.Event) -> None:
         """Look after the processes until ``stop`` is set."""
-        while not stop.wait(_LOOK_S):
+        while not stop.wait(_TEND_S):
             self.tend()
 
 
