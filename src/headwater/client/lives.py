@@ -127,15 +127,15 @@ class AgentLives:
         return parent_of(document) == parent and (not spawned or self.has_version(parent, spawned))
 
     def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> None:
-        directory, records = self._context().directory, dict[str, Route | None]()
+        directory, labels = self._context().directory, dict[str, Route | None]()
         if stale is not None:
             directory.derive_labels(agent_id, start.labels)
         elif start.labels:
-            records[LABELS + agent_id] = labels_record(agent_id, start.labels)
+            labels[LABELS + agent_id] = labels_record(agent_id, start.labels)
         crash_point("start.before_route")
         epoch = max(stale.epoch if stale else 0, start.epoch)
-        records[agent_id] = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
-        directory.write(agent_id, records)
+        route = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
+        directory.write(agent_id, {agent_id: route, **labels})
 
     def _create(
         self,
