@@ -112,6 +112,7 @@ class Heartbeats:
         self._sequence = 0
         self._waiting: list[float] = []
         self._first = threading.Event()
+        self._longest_pause_s = math.inf
         self._share = 1.0
         """The share of an interval between the last heartbeat and the next one."""
         self._acknowledged_s = -math.inf
@@ -216,7 +217,7 @@ class Heartbeats:
             return
         self._producer.poll(0)
         with suppress(queue.Empty):
-            self._wake.get(timeout=min(_LONGEST_PAUSE_S, left_s))
+            self._wake.get(timeout=min(self._longest_pause_s, left_s))
 
     def _beat(self) -> None:
         self._sequence += 1
@@ -278,6 +279,7 @@ class Lease(Heartbeats):
 
     def __init__(self, config: Config, clock: Clock = suspended_clock) -> None:
         super().__init__(config, clock)
+        self._longest_pause_s = _LONGEST_PAUSE_S
         # Many go as few requests, one for each partition: they linger until all are handed over.
         self._claims = clients.LastingProducer(config, linger_ms=_LINGER_MS)
         self._search = clients.LeaderSearch(self._claims)
