@@ -13,7 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from confluent_kafka import (
@@ -42,7 +42,7 @@ from .idle import QUIET_S, EventWatch
 from .isolation import IsolatedNodes
 from .lag import Lag
 from .ledger import Ledger
-from .partition import LONG_S, Bounds, Partition, Timing
+from .partition import LONG_S, SHORT_S, Bounds, Partition, Timing
 from .planner import Limits
 from .reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
@@ -114,6 +114,9 @@ class Compactor:
     ) -> None:
         self._config = config
         self._timing = timing or Timing()
+        if self._timing.commit_s is None and config.max_compactor_lag.total_seconds() < 3 * LONG_S:
+            # Its alert lasts until the lag is half of that.
+            self._timing = replace(self._timing, commit_s=SHORT_S)
         self._bounds = bounds
         self._isolated = IsolatedNodes(config)
         self._writing = CommitSettings(

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from headwater.config import Config
 from headwater.text import Throttle
+from streams.snapshots import Compactor
 from streams.snapshots.__main__ import main
 from streams.snapshots.commit import Counts
 from streams.snapshots.lag import Lag
@@ -29,6 +31,13 @@ def test_a_partition_that_is_behind_and_comes_no_further_is_noticed() -> None:
     assert looks == [[]] * 9 + [[0], [], []]
     lag.forget(0)
     assert lag.ends == {1: 10, 2: 10}
+
+
+@pytest.mark.parametrize(("limit", "commit_s"), [("1s", 0.25), ("60s", None)])
+def test_a_short_limit_for_the_lag_keeps_commits_frequent(limit, commit_s) -> None:
+    """Its alert would fire otherwise."""
+    config = Config(bootstrap_servers="localhost:1", max_compactor_lag=limit)
+    assert Compactor(config)._timing.commit_s == commit_s
 
 
 def test_counts_add_up() -> None:
