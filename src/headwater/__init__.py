@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from headwater import _compat
 from headwater.errors import (
+    AgentCancelled,
     AgentExists,
     AgentFailed,
     AgentNotFound,
@@ -86,6 +87,7 @@ __all__ = [
     "EVENTUAL",
     "STRONG",
     "WEAK",
+    "AgentCancelled",
     "AgentExists",
     "AgentFailed",
     "AgentNotFound",

@@ -21,6 +21,7 @@
     │   ├── KeyNotFound             a storage tier has no such key
     │   ├── AgentExists             an agent with the new agent's id exists already
     │   ├── AgentFailed             an agent ended without a result
+    │   │   └── AgentCancelled          because it was cancelled
     │   ├── Unprovable              nothing in the log proves a state of this agent
     │   ├── UndecodableRecord       bytes that no known schema can read
     │   ├── UnsupportedFormat       data in a format that this release cannot read
@@ -192,6 +193,10 @@ class AgentFailed(TerminalError):
         super().__init__(f"agent {agent_id!r} failed: {reason}" if agent_id else reason)
         self.agent_id = agent_id
         self.reason = reason
+
+
+class AgentCancelled(AgentFailed):
+    """An agent was cancelled, and never runs again."""
 
 
 class Unprovable(TerminalError):

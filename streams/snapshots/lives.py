@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable
 from headwater.errors import UndecodableRecord
 from headwater.log.deletions import ERASES
 from headwater.log.fold import Head, genesis
-from headwater.log.inboxes import agent_of_inbox, inbox_id, is_inbox
+from headwater.log.inboxes import RUN_MARK, agent_of_inbox, inbox_id, is_inbox, run_request_in
 from headwater.log.lists import DUE, due_prefix, key_in
 from headwater.log.lives import (
     LIFE_KEY,
@@ -22,6 +22,7 @@ from headwater.log.lives import (
     after_note,
     after_patch,
     after_record,
+    after_run_request,
     decode_life,
     decode_life_note,
     encode_life,
@@ -119,6 +120,8 @@ class LifeTable:
     def _take_of_inbox(self, before: Head, change: StateChange, patch: bytes) -> None:
         if sleeper := self._index.get(SLEEPER_KEY, change.agent_id.encode()):
             self._wake(sleeper)
+        if RUN_MARK in patch and (request := run_request_in(ops_in(patch))) is not None:
+            self._take_run_request(change.agent_id, *request)
         if change.kind == "DELETE":
             key, erases = self._inboxes.pop(change.agent_id, (b"", False))
             if key and (change.patch == ERASES or not erases):
@@ -127,6 +130,12 @@ class LifeTable:
             head = self._head_of(agent_id.encode())
             if head is not None and head.deleted:  # its sender had stalled
                 self._change(agent_id.encode(), lambda life: life.owing(Duty.INBOX))
+
+    def _take_run_request(self, name: str, agent_id: str, message_id: int) -> None:
+        if inbox_id(agent_id, self._partitions) == name:
+            head = self._head_of(key := agent_id.encode())
+            if head is not None and head.exists:
+                self._change(key, lambda life: after_run_request(life, message_id))
 
     def _wake(self, key: bytes) -> None:
         if (sleep := self.get(key).sleep) is not None:

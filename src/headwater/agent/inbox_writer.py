@@ -6,7 +6,7 @@ A record extends one head, so it counts once at most, and never after a later on
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from headwater.agent.append import Appender
@@ -20,7 +20,6 @@ from headwater.errors import (
     AgentOwned,
     AuthenticationFailed,
     HeadwaterError,
-    InboxFull,
     InDoubt,
     Unavailable,
     Unprovable,
@@ -30,6 +29,8 @@ from headwater.log.inboxes import (
     MAX_BATCH,
     InboxChange,
     InboxLimits,
+    InboxReceipt,
+    Letter,
     inbox_id,
     may_be_successors,
     messages_of,
@@ -45,17 +46,39 @@ _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
 _BATCH_BYTES = 512 << 10
 
 
-class _Letter(NamedTuple):
-    message: StoredMessage
+class _Parcel(NamedTuple):
+    """Letters that go into one record, so that none is stored without those before it."""
+
+    letters: Sequence[Letter]
     limits: InboxLimits | None
     life: int | None
+    asks_run: bool = False
 
 
-_Outgoing = QueuedWrite[_Letter]
-_Outcomes = dict[_Outgoing, int | HeadwaterError]
+_Outgoing = QueuedWrite[_Parcel]
+_Outcomes = dict[_Outgoing, InboxReceipt | HeadwaterError]
 
 
-class InboxWriter(GroupCommit[_Letter]):
+def portions(letters: Sequence[Letter]) -> Iterator[Sequence[Letter]]:
+    """The letters in order, as many at a time as one record takes."""
+    while letters:
+        count = _fitting([[each] for each in letters[:MAX_BATCH]])
+        yield letters[:count]
+        letters = letters[count:]
+
+
+def _fitting(parcels: Sequence[Sequence[Letter]]) -> int:
+    """How many of the first fit into one record; at least one."""
+    messages = size_bytes = 0
+    for count, letters in enumerate(parcels):
+        messages += len(letters)
+        size_bytes += sum(len(message.payload) for message, _ in letters)
+        if count and (messages > MAX_BATCH or size_bytes > _BATCH_BYTES):
+            return count
+    return len(parcels)
+
+
+class InboxWriter(GroupCommit[_Parcel]):
     """Writes to one inbox. Thread-safe: one caller at a time writes the messages of all that wait,
     in one record. If that caller is interrupted, the next one reads the record back.
     """
@@ -88,18 +111,22 @@ class InboxWriter(GroupCommit[_Letter]):
         self, message: StoredMessage, limits: InboxLimits | None, life: int | None = None
     ) -> int:
         """Store a message, and return its id; see ``InboxStore.send``."""
-        message_id: int = self._write_all([_Letter(message, limits, life)])[0]
-        return message_id
+        receipt: InboxReceipt = self._write_all([_Parcel([(message, None)], limits, life)])[0]
+        if receipt.full is not None:
+            raise receipt.full
+        return receipt.ids[0]
+
+    def deliver(
+        self, letters: Sequence[Letter], limits: InboxLimits, life: int | None
+    ) -> InboxReceipt:
+        """See ``InboxStore.deliver``."""
+        receipt: InboxReceipt = self._write_all([_Parcel(letters, limits, life, asks_run=True)])[0]
+        return receipt
 
     def _choose(self, waiting: list[_Outgoing]) -> Sequence[_Outgoing]:
         if self._inbox.sent is not None:
             return list(self._outcomes)
-        size_bytes = 0
-        for count, each in enumerate(waiting[:MAX_BATCH]):
-            size_bytes += len(each.write.message.payload)
-            if count and size_bytes > _BATCH_BYTES:
-                return waiting[:count]
-        return waiting[:MAX_BATCH]
+        return waiting[: _fitting([each.write.letters for each in waiting[:MAX_BATCH]])]
 
     def _contention_s(self) -> float:
         return self._inbox.contention_s()
@@ -117,8 +144,12 @@ class InboxWriter(GroupCommit[_Letter]):
         if self._inbox.next_offset > self.next_offset:
             self.messages = messages_of(self._inbox.agent.document)
             self.next_offset = self._inbox.next_offset
+        until = self.next_offset if self._inbox.sent is None else self._inbox.sent.offset + 1
         for each, outcome in outcomes.items():
-            each.end(error=outcome) if isinstance(outcome, HeadwaterError) else each.end(outcome)
+            if isinstance(outcome, HeadwaterError):
+                each.end(error=outcome)
+            else:
+                each.end(outcome._replace(until=until))
         self._inbox.sent, self._outcomes = None, {}
         if not outcomes:
             raise TryAgain(self._timed_out())
@@ -152,13 +183,13 @@ class InboxWriter(GroupCommit[_Letter]):
         before = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
         outcomes: _Outcomes = {each: self._add(change, each.write) for each in batch}
         after = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
-        is_full = any(isinstance(outcome, InboxFull) for outcome in outcomes.values())
+        is_full = any(isinstance(each, InboxReceipt) and each.full for each in outcomes.values())
         return change, outcomes, is_full or after != before
 
-    def _add(self, change: InboxChange, letter: _Letter) -> int | HeadwaterError:
-        if letter.life is not None and letter.life < self._born_version():
+    def _add(self, change: InboxChange, parcel: _Parcel) -> InboxReceipt | HeadwaterError:
+        if parcel.life is not None and parcel.life < self._born_version():
             return AgentNotFound(f"agent {self._agent_id!r} was deleted")
-        return change.add(letter.message, letter.limits)
+        return change.add_all(parcel.letters, parcel.limits, asks_run=parcel.asks_run)
 
     def _born_version(self) -> int:
         """Read after the inbox, whose head a later life moves before it begins."""

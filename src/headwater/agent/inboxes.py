@@ -19,9 +19,19 @@ from headwater.agent.inbox_writer import InboxWriter
 from headwater.agent.receiving import Notify, call_all
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge
+from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge, Unprovable
 from headwater.log.fold import Head
-from headwater.log.inboxes import InboxLimits, has_key, inbox_id, is_inbox, predates, wake_of
+from headwater.log.inboxes import (
+    InboxLimits,
+    InboxReceipt,
+    Letter,
+    has_key,
+    inbox_id,
+    is_inbox,
+    predates,
+    run_requests,
+    wake_of,
+)
 from headwater.log.records import IdLike, as_id
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
@@ -139,6 +149,23 @@ class Inboxes:
         message = new_message(self.context.recovery.types, payload, topic, key, sender, wall_ms())
         limits = None if unlimited else limits_for(self.context.config, agent_id, message)
         return self._writer(agent_id).send(message, limits, life)
+
+    def deliver(
+        self, agent_id: str, letters: Sequence[Letter], limits: InboxLimits, life: int | None
+    ) -> InboxReceipt:
+        """See :class:`InboxStore`."""
+        return self._writer(agent_id).deliver(letters, limits, life)
+
+    def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
+        """See :class:`InboxStore`."""
+        recovery = self.context.recovery
+        name = inbox_id(agent_id, recovery.partitions)
+        try:
+            found = recovery.glance(name, until) or recovery.look(name)
+        except Unprovable as error:  # must not cost the agent its result
+            log.warning("agent %s: its inbox cannot be read: %s", agent_id, error)
+            return ()
+        return run_requests(found.agent.document)
 
     def has_key(self, agent_id: str, key: str) -> bool:
         """See :class:`InboxStore`."""

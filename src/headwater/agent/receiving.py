@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 from headwater.errors import HeadwaterError
 from headwater.log.fold import Head
+from headwater.log.inboxes import InboxLimits, InboxReceipt, Letter
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.threads import in_session_thread, waker
 
@@ -73,6 +74,16 @@ class InboxStore(Protocol):
     ) -> int:
         """Store a message, if ``unlimited`` even in a full inbox; returns its id. Raises
         `AgentNotFound` if the agent was deleted after its version ``life``.
+        """
+
+    def deliver(
+        self, agent_id: str, letters: Sequence[Letter], limits: InboxLimits, life: int | None
+    ) -> InboxReceipt:
+        """Store messages that ask for a run, in one record; ``life`` is as in :meth:`send`."""
+
+    def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
+        """The messages that :meth:`deliver` has stored, at least those below the offset ``until``.
+        Some may have been taken. Usually needs no request.
         """
 
     def has_key(self, agent_id: str, key: str) -> bool:

@@ -11,15 +11,18 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from headwater.agent.context import Context
 from headwater.agent.session import Session
 from headwater.agent.writing import WritingSession
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
+from headwater.crash import crash_point
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed
 from headwater.log.lives import SleepNote
 from headwater.state.inbox import WakeRequest, as_topics
 from headwater.state.life import (
     BLOCKS,
+    CANCELLED,
     OUTBOX,
     REPORTED,
     START,
@@ -31,8 +34,11 @@ from headwater.state.life import (
     is_woken,
     outcome_of,
     parent_of,
+    reopen,
+    reopening_message,
     wait_of,
 )
+from headwater.state.model import Document
 from headwater.state.runtime import NEXT, runtime_of, set_runtime
 from headwater.threads import in_thread
 
@@ -241,8 +247,10 @@ class StepCycle:
     def _interpret(self, result: Any) -> tuple[NextStep | None, timedelta | DoneType]:
         """What to store, and what the caller is left to do."""
         document, no_pause = self._session._document, timedelta(0)
-        if outcome_of(document) is not None or self.is_deleted:
+        if self.is_deleted:
             return None, DONE
+        if outcome_of(document) is not None:
+            return None, no_pause  # if it is reopened
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
         if result is None:
@@ -295,6 +303,8 @@ class StepCycle:
 
     def _catch_up(self) -> None:
         complete_step(self._session)
+        if not self._failure:  # which would end the next run, too: the compactor reopens it
+            reopen_if_asked(self._session)
         if self._upgrade is not None and self._needs_upgrade():
             self._upgrade(self._session)
         self._idle = True
@@ -309,3 +319,27 @@ def complete_step(session: WritingSession) -> None:
         session._context.lives.report(session.agent_id, document)
         with session.change(level=EVENTUAL) as state:
             set_runtime(state._recorder, REPORTED, True)
+
+
+def is_asked_again(context: Context, agent_id: str, document: Document, until: int) -> int:
+    """The id of the message for which a finished agent is to be reopened; 0 if there is none below
+    the offset ``until``.
+    """
+    if outcome_of(document) is None or CANCELLED in runtime_of(document):
+        return 0
+    return reopening_message(document, context.inboxes.run_requests(agent_id, until))
+
+
+def reopen_if_asked(session: Session) -> bool:
+    """After `complete_step`: remove the outcome if a message asks for a run; whether it did. It
+    sees all messages that precede the session's last record.
+    """
+    if outcome_of(session._document) is None:
+        return False
+    context = session._context
+    until = max(0, context.causality.past.offsets.get(session._partition, 0) - 1)
+    if message_id := is_asked_again(context, session.agent_id, session._document, until):
+        crash_point("reopen.before_change")
+        with session.change(level=EVENTUAL) as state:
+            reopen(state._recorder, message_id)
+    return bool(message_id)

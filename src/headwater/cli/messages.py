@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from headwater.cli.connection import audit_request, connected, reading
+from headwater.cli.life import label_option
 from headwater.cli.options import agent_argument, agents_argument, change_options, json_option
 from headwater.cli.output import (
     confirm,
@@ -32,9 +33,14 @@ _SHOWN = 60
 @click.option("--topic", default="", metavar="NAME", help="The topic that the agent takes it by.")
 @click.option("--key", metavar="KEY", help="Send nothing if a message with this key was sent.")
 @click.option("--text", is_flag=True, help="Send PAYLOAD as text, even if it looks like JSON.")
+@click.option(
+    "--start", metavar="KIND", help="Start the agent as this kind, or reopen it if it has finished."
+)
+@click.option("--task", metavar="TASK", help="JSON or plain text: the task of a first start.")
+@label_option("A label for a first start. Repeat for more.")
 @json_option
 def send(
-    agent_id: str, payload: str, topic: str, key: str | None, text: bool, as_json: bool
+    agent_id: str, payload: str, text: bool, task: str | None, as_json: bool, **options: Any
 ) -> None:
     """Send a message to an agent.
 
@@ -46,8 +52,13 @@ def send(
         except UnicodeDecodeError as error:
             raise click.UsageError(f"standard input is not UTF-8: {error.reason}") from error
     value = payload if text else parse_value(payload, "PAYLOAD", "pass --text")
+    options["labels"] = options["labels"] or None
+    if task is not None:
+        options["task"] = parse_value(task, "--task", "quote it as a JSON string")
+    if options["start"] is None and (task is not None or options["labels"]):
+        raise click.UsageError("--task and --label need --start")
     with connected() as client:
-        message_id = client.send(agent_id, value, topic=topic, key=key)
+        message_id = client.send(agent_id, value, **options)
     if as_json:
         emit_json({"agent_id": agent_id, "id": message_id})
     else:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Unpack, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade
@@ -276,9 +277,12 @@ class AsyncClient:
         topic: str = "",
         key: IdLike | int | None = None,
         sender: IdLike = "",
+        start: KindLike | None = None,
+        task: Any = None,
+        labels: LabelsLike | None = None,
     ) -> int:
         """Send a message to an agent; see :meth:`Client.send`."""
-        send = self._client.send
+        send = partial(self._client.send, start=start, task=task, labels=labels)
         return await in_thread(send, agent_id, payload, topic=topic, key=key, sender=sender)
 
     async def inbox(self, agent_id: IdLike) -> list[Message]:

@@ -82,9 +82,11 @@ class AgentLives:
         former: Collection[str] = (),
         *,
         parent_version: ParentVersion | None = None,
+        send: Callable[[Document], None] | None = None,
     ) -> bool:
         """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
-        names.
+        names. ``send`` is called with the state before a new agent is routed, so that its first
+        step finds the messages; a stopped agent then stays stopped.
         """
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
@@ -109,11 +111,14 @@ class AgentLives:
         # A node writes the present name of a renamed kind into the route.
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
             raise AgentExists(f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}")
+        if send is not None:
+            send(document)
         if outcome_of(document) is not None:
             return False
+        may_resume = start.parent is None and send is None
         if first is not None and present is None and (created or head.epoch <= first.epoch):
             self._derive_start(agent_id, first, route)
-        elif start.parent is None and (present is None or _is_resumable(present, first, head)):
+        elif may_resume and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
 
@@ -193,7 +198,7 @@ class AgentLives:
     def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
         context, who = self._context(), same_session(found)
         if found.head.owned:  # by a program, which may have died
-            return own(context, who, "wait", _patience_s(found))
+            return own(context, who, "wait", patience_s(found))
         return UnclaimedSession(context, who, found)
 
     def has_version(self, agent_id: str, version: int) -> bool:
@@ -354,7 +359,7 @@ class AgentLives:
         while True:
             found = context.recovery.recover(agent_id)
             seen = found.version if seen is None else seen
-            left_s = min(deadline_s - time.monotonic(), _patience_s(found))
+            left_s = min(deadline_s - time.monotonic(), patience_s(found))
             try:
                 return own(context, same_session(found), "steal", left_s, seen)
             except AgentOwned:
@@ -368,7 +373,7 @@ def done_reason(document: Document) -> str:
     return "" if outcome is None or outcome.error is None else FAILED_REASON
 
 
-def _patience_s(found: Recovered) -> float:
+def patience_s(found: Recovered) -> float:
     """Long enough to see the lease of a dead owner expire."""
     return _ASK_AGAIN_S + (found.head.lease_ms / 500 if found.head.owned else 0.0)
 

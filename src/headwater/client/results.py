@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from headwater.agent.context import Context
+from headwater.agent.steps import is_asked_again
 from headwater.client.lives import present_route
 from headwater.client.selecting import resting
 from headwater.errors import AgentFailed, AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
@@ -53,6 +54,8 @@ class ResultWatch(FollowedAgent):
         self._route: Route | None = None
         self._wait: StoredWait | None = None
         self._has_changed = self._is_released = self._is_late = False
+        self._is_asked_again = False
+        """Whether the outcome that was read is about to be removed."""
 
     def wait(self) -> Any:
         """See ``Client.result``."""
@@ -112,7 +115,8 @@ class ResultWatch(FollowedAgent):
             if not (self.is_loaded or is_route_due):
                 self._glance()
             self.read_arrived(block=True)
-            if self._is_released and self._has_state and outcome_of(self.agent.document):
+            is_final = self._is_released and self._has_state and not self._is_asked_again
+            if is_final and outcome_of(self.agent.document):
                 self._context.causality.recovered(self.partition, self.next_offset)
                 self._done = self._outcome(self.agent.document)
             elif self._is_released:
@@ -194,6 +198,10 @@ class ResultWatch(FollowedAgent):
 
     def _result(self, found: Recovered) -> Done | None:
         document = found.agent.document
+        place = self._agent_id, document, found.next_offset
+        self._is_asked_again = bool(is_asked_again(self._context, *place))
+        if self._is_asked_again:
+            return None
         if (done := self._outcome(document)) is not None:
             return done
         route = present_route(self._route, document)

@@ -114,3 +114,5 @@ def _do_duties(client: Client, found: Recovered, life: LifeEntry, last: Deletion
         session = UnclaimedSession(context, Claimant(agent_id=found.agent_id, **ids), found)
         with suppress(Conflict, AgentOwned), releasing(session):
             complete_step(session)
+    if life.kind and life.outcome and {Duty.REOPEN, Duty.REVIEW} & set(life.owed):
+        client._deliveries.reopen(found.agent_id, life.kind)

@@ -39,6 +39,7 @@ from headwater.client.arguments import (
     wake_ids,
 )
 from headwater.client.deleting import AgentDeleter
+from headwater.client.delivering import Deliveries, first_start
 from headwater.client.green import check_real_threads
 from headwater.client.history import AgentHistories
 from headwater.client.lifetime import WeakRegistry, follow_process, never_free
@@ -141,6 +142,7 @@ class Client:
         self._directory = AgentDirectory(config, self._recovery.scans, self.partitions)
         self._statuses = StatusReader(self._recovery, self._directory)
         self._lives = AgentLives(lambda: self._context)
+        self._deliveries = Deliveries(lambda: self._context, self._lives)
         self._deleter = AgentDeleter(lambda: self._context)
         self._context: Context = Context(
             config=config,
@@ -354,16 +356,25 @@ class Client:
         topic: str = "",
         key: IdLike | int | None = None,
         sender: IdLike = "",
+        start: KindLike | None = None,
+        task: Any = None,
+        labels: LabelsLike | None = None,
     ) -> int:
         """Send a message to an agent, running or not; returns its id once it is stored. The agent
         takes it exactly once, by ``state.inbox.take``. A repeated ``key`` sends nothing, and
         returns the first id.
+
+        With a kind as ``start``, the agent is started if it does not exist, with ``task`` and
+        ``labels``, and reopened if it has finished or finishes without taking the message. Raises
+        :class:`AgentExists` if it is of another kind, and :class:`AgentCancelled`.
 
         Raises :class:`AgentNotFound`, :class:`InboxFull`, :class:`TooLarge` and
         :class:`Unavailable` if nothing was stored, and :class:`InDoubt` if that is not known.
         """
         self._check()
         agent_id = check_agent_id(agent_id)
+        if (first := first_start(start, task, labels)) is not None:
+            return self._deliveries.send(agent_id, first, payload, topic, key, sender)
         return self._inboxes.send(agent_id, payload, topic=topic, key=key, sender=sender)
 
     def inbox(self, agent_id: IdLike) -> list[Message]:

@@ -6,7 +6,9 @@
 ``messages`` the fields of each `StoredMessage`, oldest first; senders remove taken ones
 ``data``     by the digest of a key, the id and time of the message that was sent with it
 ``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``;
-             ``reused``: True if the id had an inbox, or another life, before
+             ``reused``: True if the id had an inbox, or another life, before;
+             ``runs``: the ids of the messages that ask for a run; `RUN_REQUEST`: the agent's
+             id and the newest of those; ``sources``: the highest offset of each stream
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -39,6 +41,32 @@ MAX_KEYS = 10_000
 
 _KEY_PREFIX = INBOX_PREFIX.encode()
 _WAKE, _REDELIVER, _REUSED = "wake", "redeliver", "reused"
+_RUNS, _SOURCES = "runs", "sources"
+RUN_REQUEST = ["metadata", "headwater.run"]
+"""The path that a patch sets if it adds a message which asks for a run."""
+RUN_MARK = RUN_REQUEST[1].encode()
+
+
+class SourcePosition(NamedTuple):
+    """Where a message comes from. An inbox stores none at or below the highest ``offset`` that it
+    has had of this ``stream``.
+    """
+
+    stream: str
+    offset: int
+
+
+Letter = tuple[StoredMessage, SourcePosition | None]
+
+
+class InboxReceipt(NamedTuple):
+    """The ``ids`` of the first letters, which are in the log below the offset ``until``; 0 for one
+    whose position was known. ``full`` says why the others are not.
+    """
+
+    ids: list[int]
+    full: InboxFull | None
+    until: int = 0
 
 
 class InboxRequest(StoredMessage):
@@ -84,6 +112,21 @@ def messages_of(inbox: Document) -> list[StoredMessage]:
 def wake_of(inbox: Document) -> WakeRequest:
     """The newest request for a step; its id is 0 if there was none."""
     return WakeRequest(*inbox["metadata"].get(_WAKE, ()))
+
+
+def run_requests(inbox: Document) -> list[StoredMessage]:
+    """The messages that were sent with a start. Some may have been taken."""
+    runs = inbox["metadata"].get(_RUNS)
+    return [each for each in messages_of(inbox) if str(each.id) in runs] if runs else []
+
+
+def run_request_in(ops: Iterable[Op]) -> tuple[str, int] | None:
+    """If a patch adds messages that ask for a run: their agent, and the id of the newest."""
+    for op in ops:
+        match op:
+            case (code, path, [str(agent_id), int(newest)]) if (code, path) == (SET, RUN_REQUEST):
+                return agent_id, newest
+    return None
 
 
 def id_of_key(inbox: Document, key: str) -> int | None:
@@ -132,8 +175,11 @@ class InboxChange:
         self._cursor = cursor
         unread = [each for each in messages_of(inbox.document) if cursor.is_unread(each.id)]
         self._keys = {each.key: each.id for each in unread}
+        self._unread_ids = [each.id for each in unread]
         self._added: list[StoredMessage] = []
         self._requests: dict[str, Any] = {}
+        self._runs: list[int] = []
+        self._positions: dict[str, int] = {}
         self.count = len(unread)
         self.size_bytes = sum(len(each.payload) for each in unread)
 
@@ -158,6 +204,29 @@ class InboxChange:
         self.count, self.size_bytes = self.count + 1, size_bytes
         return message_id
 
+    def add_all(
+        self, letters: Iterable[Letter], limits: InboxLimits | None, *, asks_run: bool
+    ) -> InboxReceipt:
+        """Add letters in order, until one finds the inbox full."""
+        ids: list[int] = []
+        for message, position in letters:
+            if position is not None and position.offset <= self._highest_offset(position.stream):
+                ids.append(0)
+                continue
+            count = len(self._added)
+            if isinstance(message_id := self.add(message, limits), InboxFull):
+                return InboxReceipt(ids, message_id)
+            ids.append(message_id)
+            if asks_run and len(self._added) > count:
+                self._runs.append(message_id)
+            if position is not None:
+                self._positions[position.stream] = position.offset
+        return InboxReceipt(ids, None)
+
+    def _highest_offset(self, stream: str) -> int:
+        stored: int = self._inbox.document["metadata"].get(_SOURCES, {}).get(stream, -1)
+        return self._positions.get(stream, stored)
+
     def _request(self, name: str, value: Any) -> int:
         """Merge a request with those before it, so that a late one undoes none."""
         request_id = self._inbox.head.version + 1
@@ -177,10 +246,11 @@ class InboxChange:
 
     def ops(self, agent_version: int = 0) -> list[Op]:
         """The patch; empty if nothing was added."""
-        if not (self._added or self._requests):
+        if not (self._added or self._requests or self._positions):
             return []
         ops = self._without_taken() + (self._without_old_keys(self._added) if self._added else [])
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
+        ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
         if not self._inbox.document["session_id"]:
             fields = {"session_id": "inbox", "status": "inbox", "task": self._agent_id}
             ops += [(SET, (name,), value) for name, value in fields.items()]
@@ -190,6 +260,20 @@ class InboxChange:
             ops.append((APPEND, ("messages",), list(message[:-1])))
             if message.key is not None:
                 ops.append((SET, ("data", _digest(message.key)), [message.id, message.sent_at]))
+        return ops
+
+    def _entries_set(self, name: str, entries: Mapping[str, Any]) -> list[Op]:
+        if entries and name not in self._inbox.document["metadata"]:
+            return [(SET, ("metadata", name), dict(entries))]
+        return [(SET, ("metadata", name, key), value) for key, value in entries.items()]
+
+    def _run_ops(self) -> list[Op]:
+        known = self._inbox.document["metadata"].get(_RUNS, ())
+        kept = {str(each) for each in self._unread_ids} if known else set()
+        ops: list[Op] = [(REMOVE, ("metadata", _RUNS, each)) for each in known if each not in kept]
+        if self._runs:
+            ops += self._entries_set(_RUNS, dict.fromkeys(map(str, self._runs), True))
+            ops.append((SET, tuple(RUN_REQUEST), [self._agent_id, self._runs[-1]]))
         return ops
 
     def _without_taken(self) -> list[Op]:

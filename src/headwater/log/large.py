@@ -15,6 +15,7 @@ import msgspec
 
 from headwater.errors import UndecodableRecord, Unprovable
 from headwater.log.fold import PATCHING, Admission, Head, admit, is_in_parts
+from headwater.log.inboxes import RUN_REQUEST
 from headwater.log.lives import acts_in
 from headwater.log.records import NO_PATCH, StateChange, parse
 from headwater.state.patch import SET, decode_patch, encode_patch
@@ -72,7 +73,8 @@ def _summary(patch: bytes) -> bytes:
     fields = [op for op in ops if op[0] == SET and op[1] in _SUMMARY_FIELDS]
     acts = {op[1][-1]: op for op in acts_in(ops)}
     fits = len(encode_patch(fields)) <= _SUMMARY_BYTES
-    return encode_patch([*(fields if fits else ()), *acts.values()])
+    asks = [op for op in ops if op[0] == SET and op[1] == RUN_REQUEST]
+    return encode_patch([*(fields if fits else ()), *acts.values(), *asks])
 
 
 def decode_large(patch: bytes, offset: int) -> LargePatch | None:

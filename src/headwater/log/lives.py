@@ -19,7 +19,7 @@ from headwater.log.deletions import ERASES
 from headwater.log.fold import Head
 from headwater.log.records import StateChange
 from headwater.state.inbox import CURSOR
-from headwater.state.life import REPORTED, START
+from headwater.state.life import REOPENED, REPORTED, START
 from headwater.state.patch import REMOVE, SET, Op, decode_patch
 from headwater.state.runtime import NEXT, RUNTIME
 from headwater.state.spawns import OUTBOX
@@ -40,7 +40,7 @@ DONE, FAILED = "done", "failed"
 _RUNNING, _STOPPED, _QUARANTINED, _FINISHED = "RUNNING", "STOPPED", "QUARANTINED", "DONE"
 _STATUSES = (_RUNNING, "PAUSED", _STOPPED, _QUARANTINED, _FINISHED)
 _PATH = ["tool_contexts", RUNTIME]
-_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR)
+_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR, REOPENED)
 
 
 class Duty(StrEnum):
@@ -50,6 +50,8 @@ class Duty(StrEnum):
     REPORT = "report"
     REVIEW = "review"
     """Whatever the state says: after a RESTORE."""
+    REOPEN = "reopen"
+    """The agent has finished, and a message that asks for a run may be unread."""
     INBOX = "inbox"
     """The inbox of a deleted agent exists."""
     UNDO = "undo"
@@ -132,6 +134,9 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
     ``status_at`` and ``labels_at`` are the latest times of such notes, counted or not. ``revision``
     rises with each duty, so that two entries are equal only if none was added in between.
+
+    ``asked`` is the id of the newest message that asks for a run, until the agent has taken all up
+    to it. ``reopened`` is the runtime entry.
     """
 
     born_version: int = 0
@@ -152,6 +157,8 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     undo: UndoNote | None = None
     sleep: SleepNote | None = None
     revision: int = 0
+    asked: int = 0
+    reopened: int = 0
 
     @property
     def is_finished(self) -> bool:
@@ -327,7 +334,18 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
             life = life.without(Duty.REPORT)
         elif name == CURSOR:
             life = replace(life, has_set_aside=bool(value and value[3]))
+            if value and 0 < life.asked <= value[0]:
+                life = replace(life.without(Duty.REOPEN), asked=0)
+        elif name == REOPENED and value and value > life.reopened:
+            life = replace(life, reopened=value)
+            life = replace(life, status=_RUNNING) if life.status == _FINISHED else life
     return life
+
+
+def after_run_request(life: LifeEntry, message_id: int) -> LifeEntry:
+    """The entry after a message that asks for a run."""
+    life = replace(life, asked=message_id)
+    return life.owing(Duty.REOPEN) if life.outcome else life
 
 
 def with_runtime(life: LifeEntry, runtime: Mapping[str, Any]) -> LifeEntry:
@@ -350,9 +368,10 @@ def _started(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
 
 def _with_outcome(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
     if entry is None:
-        return replace(life, outcome="") if life.outcome else life
+        return replace(life.without(Duty.REOPEN), outcome="") if life.outcome else life
     outcome = DONE if entry.get("error") is None else FAILED
     life = replace(life, outcome=outcome)
+    life = life.owing(Duty.REOPEN) if life.asked > life.reopened else life
     return life.owing(Duty.REPORT) if life.is_child else life
 
 
@@ -393,7 +412,9 @@ def _reduced(name: str, value: Any) -> Any:
     if name == NEXT:
         error = None if value.get("error") is None else ""
         return None if "topics" in value else {"error": error}
-    return [0, [], [], [0] * bool(value[3])] if name == CURSOR else bool(value)
+    if name == CURSOR:  # with an id up to which all messages were taken
+        return [0 if value[1] else int(value[0]), [], [], [0] * bool(value[3])]
+    return int(value) if name == REOPENED else bool(value)
 
 
 class _Start(msgspec.Struct):

@@ -11,20 +11,21 @@ reported   True once the parent has the outcome
 fresh      the version of the start, if that left the state version to the node
 strict     True once a kind with upgrades has had it: no kind ignores its state version
 blocks     how many steps in a row have cost a node its event loop
+reopened   the id of the last message for which its outcome was removed
 ========== ===========================================================================
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from headwater.errors import AgentFailed, ChangeRejected, ConfigError, HeadwaterError, describe
 from headwater.state.ids import IdLike, as_id, check_agent_id
-from headwater.state.inbox import WakeRequest, has_set_aside
+from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest, has_set_aside
 from headwater.state.model import Document
-from headwater.state.reports import await_report
+from headwater.state.reports import FORMER, await_report
 from headwater.state.runtime import (
     NEXT,
     RUNTIME,
@@ -35,9 +36,12 @@ from headwater.state.runtime import (
 )
 from headwater.state.spawns import OUTBOX as OUTBOX
 from headwater.state.spawns import VERSIONS
+from headwater.state.types import Stored
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS = "fresh", "strict", "blocks"
+REOPENED = "reopened"
+CANCELLED = "cancelled"
 
 NODES_VERSION = 0
 """As the state version of a new agent: that of the node that takes its first step."""
@@ -187,6 +191,24 @@ def outcome_of(document: Document) -> AgentOutcome | None:
     if entry is None or "topics" in entry:
         return None
     return AgentOutcome(entry.get("value"), entry.get("error"), entry.get("at", 0))
+
+
+def reopening_message(document: Document, requests: Iterable[StoredMessage]) -> int:
+    """Of the messages that ask for a run, the id of the oldest unread one for which the agent was
+    not reopened yet; 0 if there is none.
+    """
+    runtime = runtime_of(document)
+    unread = InboxCursor.of(runtime).select(requests, ())
+    return next((each.id for each in unread if each.id > runtime.get(REOPENED, 0)), 0)
+
+
+def reopen(draft: RuntimeDraft, message_id: int) -> None:
+    """Remove the outcome. A child keeps the one that it has reported."""
+    runtime = runtime_of(draft.document)
+    if REPORTED in runtime and FORMER not in runtime:
+        set_runtime(draft, FORMER, Stored(runtime[NEXT]))
+    set_runtime(draft, NEXT, None)
+    set_runtime(draft, REOPENED, message_id)
 
 
 def set_next(draft: RuntimeDraft, following: NextStep) -> None:

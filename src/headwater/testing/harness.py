@@ -19,8 +19,10 @@ from msgspec.structs import replace
 from headwater.agent.async_session import AsyncSession
 from headwater.agent.current import as_current
 from headwater.agent.owning import releasing
+from headwater.agent.steps import is_asked_again
 from headwater.client import Client
 from headwater.client.arguments import wake_ids
+from headwater.client.delivering import first_start
 from headwater.client.migrations import upgrade_session
 from headwater.client.results import describe_wait
 from headwater.clock import wall_ms
@@ -174,12 +176,20 @@ class Harness:
         topic: str = "",
         key: str | None = None,
         sender: str = "",
+        start: KindLike | None = None,
+        task: Any = None,
+        labels: LabelsLike | None = None,
         run: bool = True,
     ) -> int:
         """As ``Client.send``. Without ``run``, no step is taken yet."""
-        message_id = self._caller.context.inboxes.send(
-            check_agent_id(agent_id), payload, topic=topic, key=key, sender=sender
-        )
+        agent_id, caller = check_agent_id(agent_id), self._caller
+        if (first := first_start(start, task, labels)) is None:
+            inboxes = caller.context.inboxes
+            message_id = inboxes.send(agent_id, payload, topic=topic, key=key, sender=sender)
+        else:
+            if agent_id not in self._slots:
+                self._check_kind(agent_id, kind_name(first.kind))
+            message_id = caller.deliveries.send(agent_id, first, payload, topic, key, sender)
         if run:
             self.advance(0)
         return message_id
@@ -334,7 +344,7 @@ class Harness:
         """The agent's result. Raises ``AgentFailed``, and AssertionError if it has not finished."""
         agent_id = check_agent_id(agent_id)
         document = self._cluster.existing(agent_id).document
-        if (outcome := outcome_of(document)) is None:
+        if (outcome := outcome_of(document)) is None or self._is_asked_again(agent_id):
             slot = held.slot if (held := self._slots.get(agent_id)) else None
             if slot and slot.pause_reason:
                 raise AgentFailed(agent_id, f"it is paused: {slot.pause_reason}")
@@ -362,6 +372,10 @@ class Harness:
         if kind not in self._kinds:
             raise ConfigError(f"agent {agent_id!r} is of kind {kind!r}: pass it to Harness()")
 
+    def _is_asked_again(self, agent_id: str) -> bool:
+        document = self._cluster.agents[agent_id].document
+        return bool(is_asked_again(self._outside.context, agent_id, document, 0))
+
     def _due_ms(self, agent_id: str) -> float:
         """When the next step is due. Claims a started agent that has no session."""
         start = start_of(self._cluster.agents[agent_id].document)
@@ -370,7 +384,8 @@ class Harness:
             return math.inf
         self._check_kind(agent_id, start.kind)
         kind = self._kinds[start.kind]
-        if (held := self._slots.get(agent_id)) is None:
+        held = self._slots.get(agent_id)
+        if held is None or (held.due_ms == math.inf and self._is_asked_again(agent_id)):
             held = self._slots[agent_id] = _HarnessSlot(AgentSlot(agent_id, kind))
         if held.due_ms == math.inf:
             return math.inf

@@ -17,11 +17,21 @@ from headwater.agent.pending import Pending
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
 from headwater.client.children import ParentVersion
+from headwater.client.delivering import Deliveries, FirstStart
 from headwater.client.lives import AgentLives
 from headwater.config import Config
-from headwater.errors import AgentExists, AgentNotFound, ConfigError, InboxFull
+from headwater.errors import AgentExists, AgentNotFound, ConfigError
 from headwater.log.fold import Agent, Head, apply_all, fold, new_agent
-from headwater.log.inboxes import InboxChange, InboxLimits, has_key, messages_of, wake_of
+from headwater.log.inboxes import (
+    InboxChange,
+    InboxLimits,
+    InboxReceipt,
+    Letter,
+    has_key,
+    messages_of,
+    run_requests,
+    wake_of,
+)
 from headwater.log.large import joined
 from headwater.log.records import READERS, StateChange, parse
 from headwater.recovery import Recovered
@@ -141,6 +151,7 @@ class MemoryProcess:
         self.is_dead = False
         self._dies_at = dies_at
         self.lives = _MemoryLives(self)
+        self.deliveries = _MemoryDeliveries(self)
         process: Any = self
         recovery: Any = cluster
         self.context = Context(
@@ -311,6 +322,7 @@ class _MemoryLives(AgentLives):
         former: Collection[str] = (),
         *,
         parent_version: ParentVersion | None = None,
+        send: Callable[[Document], None] | None = None,
     ) -> bool:
         process, cluster = self._process, self._process.cluster
         process.reach(f"before agent {agent_id!r} is started")
@@ -326,7 +338,23 @@ class _MemoryLives(AgentLives):
             if found.head.deleted:
                 cluster.inboxes.pop(agent_id, None)
         process.reach(f"after agent {agent_id!r} is started")
+        if send is not None:
+            send(cluster.agents[agent_id].document)
         return first is None
+
+
+class _MemoryDeliveries(Deliveries):
+    """Leaves the reopening to the Harness, as a sender that dies leaves it to the compactor."""
+
+    def __init__(self, process: MemoryProcess) -> None:
+        super().__init__(lambda: process.context, process.lives)
+        self._cluster = process.cluster
+
+    def _now_ms(self) -> int:
+        return self._cluster.now_ms
+
+    def _deliver(self, agent_id: str, first: FirstStart, letters: Sequence[Letter]) -> InboxReceipt:
+        return self._start_and_store(agent_id, first, letters)
 
 
 class _MemoryInboxes:
@@ -355,6 +383,15 @@ class _MemoryInboxes:
         limits = None if unlimited else limits_for(cluster.config, agent_id, message)
         return self._add(agent_id, message, limits)
 
+    def deliver(
+        self, agent_id: str, letters: Sequence[Letter], limits: InboxLimits, life: int | None
+    ) -> InboxReceipt:
+        return self._add_all(agent_id, letters, limits, asks_run=True)
+
+    def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
+        inbox = self._cluster.inboxes.get(agent_id)
+        return () if inbox is None else run_requests(inbox.document)
+
     def has_key(self, agent_id: str, key: str) -> bool:
         inbox = self._cluster.inboxes.get(agent_id)
         return inbox is not None and has_key(inbox.document, key)
@@ -366,18 +403,30 @@ class _MemoryInboxes:
         self._add(agent_id, request, None)
 
     def _add(self, agent_id: str, message: StoredMessage, limits: InboxLimits | None) -> int:
+        receipt = self._add_all(agent_id, [(message, None)], limits, asks_run=False)
+        if receipt.full is not None:
+            raise receipt.full
+        return receipt.ids[0]
+
+    def _add_all(
+        self,
+        agent_id: str,
+        letters: Sequence[Letter],
+        limits: InboxLimits | None,
+        *,
+        asks_run: bool,
+    ) -> InboxReceipt:
         cluster = self._cluster
         self._process.reach(f"before a message is sent to agent {agent_id!r}")
         with cluster.lock:
             agent = cluster.existing(agent_id)
             inbox = cluster.inboxes.setdefault(agent_id, new_agent(agent_id))
             change = InboxChange(agent_id, inbox, InboxCursor.of(runtime_of(agent.document)))
-            if isinstance(message_id := change.add(message, limits), InboxFull):
-                raise message_id
+            receipt = change.add_all(letters, limits, asks_run=asks_run)
             apply_all(inbox, [change.ops(agent.head.version)])
             inbox.head = structs.replace(inbox.head, version=inbox.head.version + 1)
         self._process.reach(f"after a message is sent to agent {agent_id!r}")
-        return message_id
+        return receipt
 
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         self._cluster.inboxes.pop(agent_id, None)

@@ -1,0 +1,265 @@
+"""Messages that ask for a run: each starts its agent, or reopens it if it has finished.
+
+The inbox's record is the act, and its partition orders it against the agent's outcome. Whichever
+comes second is followed by a read of the other: the node's in `reopen_if_asked`, the sender's here.
+If that process dies, the reconciler calls :meth:`Deliveries.reopen`.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from typing import Any, NamedTuple
+
+from headwater.agent.claim import same_session
+from headwater.agent.context import Context
+from headwater.agent.group_commit import TryAgain, repeat
+from headwater.agent.inbox_writer import portions
+from headwater.agent.inboxes import limits_for, new_message
+from headwater.agent.owning import own, releasing
+from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
+from headwater.client.lives import AgentLives, patience_s
+from headwater.clock import wall_ms
+from headwater.crash import crash_point
+from headwater.errors import AgentCancelled, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
+from headwater.fleet.records import RouteStatus
+from headwater.log.inboxes import InboxReceipt, Letter, SourcePosition
+from headwater.log.records import StateChange
+from headwater.recovery import Recovered, Recovery
+from headwater.recovery.followed import FollowedAgent
+from headwater.state.inbox import StoredMessage
+from headwater.state.life import (
+    CANCELLED,
+    KindLike,
+    LabelsLike,
+    StartRecord,
+    as_labels,
+    former_names,
+    kind_name,
+    outcome_of,
+    start_of,
+    state_version_of,
+)
+from headwater.state.model import Document
+from headwater.state.runtime import runtime_of
+from headwater.threads import check_cancelled
+
+log = logging.getLogger("headwater.client")
+
+_RELEASE_S = 1.0
+"""How long a sender waits for the owner of a finished agent, which normally releases it at once."""
+_STEP_S = 0.1
+
+
+class FirstStart(NamedTuple):
+    """The arguments of ``start``, for an agent that may need it."""
+
+    kind: KindLike
+    task: Any = None
+    labels: LabelsLike | None = None
+
+
+def first_start(kind: KindLike | None, task: Any, labels: LabelsLike | None) -> FirstStart | None:
+    """The arguments of a send; None if it starts nothing. Raises :class:`ConfigError`."""
+    if kind is None and not (task is None and labels is None):
+        raise ConfigError("task and labels belong to a start: pass start= with the agent's kind")
+    return None if kind is None else FirstStart(kind, task, labels)
+
+
+class Deliveries:
+    """Sends with start for one client. Thread-safe."""
+
+    def __init__(self, context: Callable[[], Context], lives: AgentLives) -> None:
+        self._context = context
+        self._lives = lives
+
+    def send(
+        self,
+        agent_id: str,
+        first: FirstStart,
+        payload: Any,
+        topic: str,
+        key: object,
+        sender: object,
+    ) -> int:
+        """See ``Client.send``."""
+        types = self._context().recovery.types
+        message = new_message(types, payload, topic, key, sender, self._now_ms())
+        receipt = self._deliver(agent_id, first, [(message, None)])
+        if receipt.full is not None:
+            raise receipt.full
+        return receipt.ids[0]
+
+    def deliver(
+        self,
+        agent_id: str,
+        kind: KindLike,
+        letters: Sequence[tuple[StoredMessage, SourcePosition]],
+        labels: Mapping[str, Any] | None = None,
+    ) -> int:
+        """:meth:`send` for several messages in order, in as few records as possible. Returns how
+        many of the first are stored now or were before: all, unless the inbox is full.
+
+        After an error some of the first may be stored, and the same call can be made again. If one
+        is too large, none is.
+        """
+        count = 0
+        for message, _ in letters:
+            limits_for(self._context().config, agent_id, message)
+        for portion in portions(letters):
+            receipt = self._deliver(agent_id, FirstStart(kind, labels=labels), portion)
+            count += len(receipt.ids)
+            if receipt.full is not None:
+                break
+        return count
+
+    def _now_ms(self) -> int:
+        return wall_ms()
+
+    def _deliver(self, agent_id: str, first: FirstStart, letters: Sequence[Letter]) -> InboxReceipt:
+        recovery, kind = self._context().recovery, kind_name(first.kind)
+        as_labels(first.labels)
+        found = recovery.glance(agent_id) or recovery.look(agent_id)
+        if _has_run_as(found, (kind, *former_names(first.kind))):
+            # That life may have ended since, or expire now. Its inbox ends with it: send again.
+            with suppress(AgentNotFound), closing(_AgentWatch(recovery, found)) as watch:
+                receipt = self._store(agent_id, letters, found.version)
+                with _leaving_to_compactor(agent_id):
+                    watch.read_through(receipt.until - 1)
+                    watch.has_messages = True
+                    self._reopen(watch, kind)
+                if not watch.was_deleted:
+                    return receipt
+        receipt = self._start_and_store(agent_id, first, letters)
+        with (
+            _leaving_to_compactor(agent_id),
+            closing(self._watch(agent_id, receipt.until)) as watch,
+        ):
+            self._reopen(watch, kind)
+        return receipt
+
+    def _start_and_store(
+        self, agent_id: str, first: FirstStart, letters: Sequence[Letter]
+    ) -> InboxReceipt:
+        start = StartRecord(kind_name(first.kind), as_labels(first.labels))
+        version, former = state_version_of(first.kind), former_names(first.kind)
+        limits_for(self._context().config, agent_id, letters[0][0])  # before anything is written
+        receipts: list[InboxReceipt] = []
+
+        def store(document: Document) -> None:
+            if CANCELLED in runtime_of(document):
+                raise AgentCancelled(agent_id, "it was cancelled, and never runs again")
+            receipts.append(self._store(agent_id, letters, None))
+
+        def attempt() -> InboxReceipt:
+            try:
+                self._lives.start(agent_id, start, first.task, version, former, send=store)
+            except AgentNotFound as error:  # it was deleted just now
+                raise TryAgain(error) from None
+            except HeadwaterError as error:
+                if not receipts:
+                    raise
+                log.info("agent %s gets its route from the compactor: %s", agent_id, error)
+            return receipts[0]
+
+        return repeat(attempt, self._context().config.send_timeout.total_seconds())
+
+    def _store(self, agent_id: str, letters: Sequence[Letter], life: int | None) -> InboxReceipt:
+        context = self._context()
+        limits = limits_for(context.config, agent_id, letters[0][0])
+        crash_point("delivery.before_message")
+        receipt = context.inboxes.deliver(agent_id, letters, limits, life)
+        crash_point("delivery.after_message")
+        return receipt
+
+    def reopen(self, agent_id: str, kind: str) -> None:
+        """Reopen an agent if it has finished, and a message asks for that. Waits for the lease of a
+        dead owner, and raises :class:`AgentOwned` if a live one keeps the agent.
+        """
+        with suppress(AgentNotFound), closing(self._watch(agent_id, None)) as watch:
+            self._reopen(watch, kind, patience_s(watch.found))
+
+    def _watch(self, agent_id: str, until: int | None) -> _AgentWatch:
+        recovery = self._context().recovery
+        found = recovery.glance(agent_id, until) or recovery.look(agent_id)
+        return _AgentWatch(recovery, found)
+
+    def _reopen(self, watch: _AgentWatch, kind: str, lease_s: float = 0) -> None:
+        """Under a claim, so that the new route outranks the last owner's, which may be late."""
+        context, deadline_s = self._context(), time.monotonic() + _RELEASE_S
+        while is_asked_again(context, watch.agent_id, watch.agent.document, watch.next_offset):
+            is_late = time.monotonic() >= deadline_s
+            if watch.head.owned and not is_late:
+                watch.await_record(deadline_s)
+                continue
+            try:
+                self._claim_and_reopen(watch, kind, lease_s if is_late else 0)
+                return
+            except (AgentOwned, AgentNotFound):
+                if is_late:
+                    raise
+                watch.await_record(deadline_s)
+
+    def _claim_and_reopen(self, watch: _AgentWatch, kind: str, timeout_s: float) -> None:
+        context, who = self._context(), same_session(watch.found)
+        session = own(
+            context, who, "wait" if timeout_s else "refuse", timeout_s, watch.head.version
+        )
+        with releasing(session):
+            complete_step(session)
+            is_reopened = reopen_if_asked(session)
+        if is_reopened:
+            crash_point("reopen.before_route")
+            context.directory.set_status(who.agent_id, kind, RouteStatus.RUNNING, session.epoch)
+
+
+class _AgentWatch(FollowedAgent):
+    """The agent of one delivery. It subscribes only if it has to read more than ``found``."""
+
+    def __init__(self, recovery: Recovery, found: Recovered) -> None:
+        self._arrived = threading.Event()
+        super().__init__(recovery, found.agent_id, self._arrived.set)
+        self.agent_id, self.found = found.agent_id, found
+        self.agent, self.next_offset, self.is_loaded = found.agent, found.next_offset, True
+        self.has_messages = self._could_take = False
+        self.was_deleted = False
+        """Whether it was deleted before it could take the messages."""
+
+    def await_record(self, deadline_s: float) -> None:
+        """Take in the next records, if they arrive in time."""
+        before = self.head
+        while self.head is before and (left_s := deadline_s - time.monotonic()) > 0:
+            self._arrived.clear()
+            self.read_arrived(block=True)
+            if self.head is before:
+                check_cancelled()
+                self._arrived.wait(min(left_s, _STEP_S))
+
+    def adopt(self, found: Recovered) -> None:
+        self.was_deleted |= found.head.deleted and not self.has_messages
+        super().adopt(found)
+
+    def _take(self, change: StateChange, offset: int) -> None:
+        self._could_take |= self.has_messages and outcome_of(self.agent.document) is None
+        self.was_deleted |= change.kind == "DELETE" and not self._could_take
+        super()._take(change, offset)
+
+
+def _has_run_as(found: Recovered, kinds: Sequence[str]) -> bool:
+    """Whether it was started as one of these kinds and claimed since, and may run again."""
+    document = found.agent.document
+    if (start := start_of(document)) is None or CANCELLED in runtime_of(document):
+        return False
+    return start.kind in kinds and found.head.epoch > start.epoch
+
+
+@contextmanager
+def _leaving_to_compactor(agent_id: str) -> Iterator[None]:
+    """For what follows a stored message: an error would tell the sender that nothing was stored."""
+    try:
+        yield
+    except HeadwaterError as error:
+        log.info("agent %s is reopened by the compactor, if need be: %s", agent_id, error)
