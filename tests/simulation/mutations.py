@@ -492,7 +492,7 @@ _OF_LIVES = (
     Mutation(
         name="report-names-an-id",
         module="headwater.agent.inbox_writer",
-        replace={"if letter.life is not None and": "if False and"},
+        replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
         only=("lives", "erasures", "pauses"),
         focus="report.",

@@ -30,6 +30,7 @@ class Stage:
             number for number, topic in enumerate(self.unread) if not topics or topic in topics
         ]
         session._wake_request = WakeRequest
+        session._context.inboxes.run_requests = lambda *_: ()
         self.cycle = StepCycle(session, pause_s=60)
         return self.cycle
 
