@@ -21,10 +21,10 @@ from headwater.kafka.topics import connect_topics
 from tests.support.postgres import postgres
 
 _BARS = {
-    "turn_known_ratio": 1.1,
+    "turn_known_ratio": 1.0,
     "turn_elsewhere_ratio": 1.5,
     "turn_new_ratio": 2,
-    "turn_concurrent_ratio": 1.2,
+    "turn_concurrent_ratio": 1.1,
     "turn_long_ratio": 0.9,
     "put_1mb_ratio": 0.5,
     "get_1mb_ratio": 0.5,
