@@ -157,11 +157,7 @@ _ALL = (
         name="report-awaited",
         # A delivery report that an exception took away is waited for, on a whole core.
         module="headwater.agent.publisher",
-        replace={
-            "if not self._producer.flush(_STEP_S):\n                    return done()\n": (
-                "self._producer.flush(_STEP_S)\n"
-            )
-        },
+        replace={"if not self._flush():\n                    return done()\n": "self._flush()\n"},
         seeds=60,
         only=("signals",),
     ),

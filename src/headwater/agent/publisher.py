@@ -51,6 +51,8 @@ class Publisher:
         """While this holds anything, records are sent at once instead of lingering for company, and
         the publisher's own thread reports deliveries: for tasks, which cannot call :meth:`wait`.
         """
+        self._flushing: threading.Lock | None = None
+        """Locked until the flush in progress has ended."""
         self._sent = 0
         self._thread = threading.Thread(target=self._run, name="headwater-publisher", daemon=True)
         self._thread.start()
@@ -152,12 +154,30 @@ class Publisher:
                 now = time.monotonic()
                 if now >= deadline:
                     return False
-                if not self._producer.flush(_STEP_S):
+                if not self._flush():
                     return done()
                 self._search.waited(self._topic, now - started)
         finally:
             self._waiting.discard(caller)
         return True
+
+    def _flush(self) -> bool:
+        """Flush, or wait for the thread that does; False if nothing is in flight any more.
+
+        Of several threads in librdkafka's flush one takes the reports; the others time out.
+        """
+        other = self._flushing
+        if other is not None and other.acquire(timeout=2 * _STEP_S):
+            other.release()
+            if self._flushing is not other:  # else a signal's exception has left it behind
+                return True
+        own = threading.Lock()
+        with own:
+            try:
+                self._flushing = own
+                return self._producer.flush(_STEP_S) > 0
+            finally:
+                self._flushing = None
 
     async def wait_async(self, pending: Pending, timeout_s: float) -> None:
         """:meth:`wait` for a task, until the wait for a record is over."""

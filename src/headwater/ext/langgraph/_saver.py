@@ -17,6 +17,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from concurrent.futures import Future
 from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
@@ -59,6 +60,7 @@ from headwater.ext.langgraph._checkpoints import (
     load_tuple,
     place_of,
 )
+from headwater.threads import waker
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import DeltaChannelHistory
@@ -392,7 +394,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     # The same for asyncio. A call that is cancelled still ends, in the background.
 
     async def _call(self, call: Callable[..., T], *args: Any, **options: Any) -> T:
-        return await asyncio.wrap_future(self._store.workers.submit(call, *args, **options))
+        return await _result_of(self._store.workers.submit(call, *args, **options))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """See :meth:`get_tuple`."""
@@ -434,7 +436,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """See :meth:`put`."""
         thread, write = self._putting(config, checkpoint, metadata, new_versions)
-        await asyncio.wrap_future(thread.write_soon(write))
+        await _result_of(thread.write_soon(write))
         return config_of(*place_of(config)[:2], checkpoint["id"])
 
     async def aput_writes(
@@ -447,7 +449,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         """See :meth:`put_writes`."""
         thread, write = self._putting_writes(config, writes, task_id, task_path)
         if write is not None:
-            await asyncio.wrap_future(thread.write_soon(write))
+            await _result_of(thread.write_soon(write))
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """See :meth:`copy_thread`."""
@@ -487,6 +489,17 @@ class _OptionalCoroutine(Coroutine[Any, Any, None]):
 
     def close(self) -> None:
         self._started.close()
+
+
+async def _result_of(future: Future[T]) -> T:
+    """As ``asyncio.wrap_future``, but calls that end together wake the event loop once."""
+    ended, wake = asyncio.Event(), waker().wake
+    future.add_done_callback(lambda _: wake(ended))
+    try:
+        await ended.wait()
+    finally:
+        future.cancel()  # unless it has begun
+    return future.result()
 
 
 def as_names(given: Iterable[object] | UUID) -> list[str]:

@@ -1,0 +1,66 @@
+"""Threads that wait for acknowledgements at the same time."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from headwater.agent import publisher as module
+from headwater.config import Config
+
+LONG_S = 60
+
+
+class SlowProducer:
+    """Its first flush lasts until ``answered`` is set."""
+
+    def __init__(self, *_, **__):
+        self.entered, self.answered = threading.Event(), threading.Event()
+        self.overlaps = 0
+
+    def flush(self, timeout_s):
+        if not self.entered.is_set():
+            self.entered.set()
+            self.answered.wait(LONG_S)
+        elif not self.answered.is_set():
+            self.overlaps += 1
+        return 0
+
+    poll = __len__ = list_topics = lambda *_, **__: 0
+
+
+@pytest.fixture
+def flushing(monkeypatch):
+    """A publisher in which a thread flushes, its producer, and another thread."""
+    producer = SlowProducer()
+    monkeypatch.setattr(module.clients, "LastingProducer", lambda *_, **__: producer)
+    publisher = module.Publisher(Config(bootstrap_servers="unused:9092"))
+    with ThreadPoolExecutor(2) as threads:
+        threads.submit(publisher.wait, producer.answered.is_set, LONG_S)
+        assert producer.entered.wait(LONG_S)
+        yield publisher, producer, threads
+        producer.answered.set()
+    monkeypatch.undo()
+    publisher.close(0)
+
+
+def test_one_thread_flushes_for_all(flushing, monkeypatch):
+    publisher, producer, threads = flushing
+    monkeypatch.setattr(module, "_STEP_S", LONG_S)
+    asked = threading.Event()
+
+    def done():
+        is_done = producer.answered.is_set()
+        asked.set()
+        return is_done
+
+    second = threads.submit(publisher.wait, done, LONG_S)
+    assert asked.wait(LONG_S)
+    producer.answered.set()
+    assert second.result()
+    assert producer.overlaps == 0
+
+
+def test_a_flush_that_does_not_end_stops_no_other_thread(flushing):
+    publisher, producer, _ = flushing
+    assert publisher.wait(lambda: producer.overlaps > 0, LONG_S)
