@@ -45,7 +45,7 @@ FOLLOWERS = ("src/headwater/recovery/followed.py", "src/headwater/recovery/follo
 UNCLAIMED_WRITERS = tuple(
     f"src/headwater/{name}.py"
     for name in (
-        *("agent/append", "agent/inbox_writer", "agent/unclaimed", "shared"),
+        *("agent/append", "agent/inbox_writer", "agent/permits", "agent/unclaimed", "shared"),
         *("ext/_unclaimed", "ext/graph_threads/store", "ext/pydantic_ai/store"),
     )
 )

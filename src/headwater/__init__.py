@@ -61,6 +61,8 @@ from headwater.errors import (
 if TYPE_CHECKING:
     from headwater.agent.async_session import AsyncSession
     from headwater.agent.current import current_agent
+    from headwater.agent.limit import Limit
+    from headwater.agent.retry_after import RetryAfter
     from headwater.agent.session import Session
     from headwater.agent.steps import Wait
     from headwater.client import Client
@@ -122,6 +124,7 @@ __all__ = [
     "KeyNotFound",
     "Level",
     "LifeStatus",
+    "Limit",
     "LocalKafkaError",
     "Message",
     "Migrations",
@@ -131,6 +134,7 @@ __all__ = [
     "PointNotFound",
     "Recovered",
     "ResultTimeout",
+    "RetryAfter",
     "RetryableError",
     "SchemaTooNew",
     "Session",
@@ -177,6 +181,8 @@ _HOMES = {
     "Done": "headwater.state.life",
     "Failed": "headwater.state.life",
     "Wait": "headwater.agent.steps",
+    "Limit": "headwater.agent.limit",
+    "RetryAfter": "headwater.agent.retry_after",
     "HostedAgent": "headwater.node.hosted",
     "Recovered": "headwater.recovery",
     "checkpoint_on_signals": "headwater.client.signals",

@@ -406,6 +406,7 @@ class MemoryProcess:
         self.claims: MemoryClaims = claims
         publisher = Publisher(log.config)
         self.context = Context(
+            permits=None,
             config=log.config,
             recovery=made,
             replica=Replica(made),

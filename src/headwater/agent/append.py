@@ -16,6 +16,7 @@ from headwater.agent.publisher import NOT_SENT
 from headwater.clock import wall_ms
 from headwater.errors import InDoubt
 from headwater.kafka.errors import to_headwater
+from headwater.kafka.follower import Notify
 from headwater.log.chain import record_digest
 from headwater.log.fold import PATCHING, Admission, Head
 from headwater.log.records import Encoder, StateChange
@@ -71,8 +72,10 @@ class Appender(FollowedAgent):
     at any instruction, the same caller or another one can ask for its outcome.
     """
 
-    def __init__(self, context: Context, who: Claimant, patience_s: float) -> None:
-        super().__init__(context.recovery, who.agent_id)
+    def __init__(
+        self, context: Context, who: Claimant, patience_s: float, notify: Notify | None = None
+    ) -> None:
+        super().__init__(context.recovery, who.agent_id, notify)
         self._context = context
         self._patience_s = patience_s
         self._encoder = AttemptEncoder(context.lease, who)

@@ -8,6 +8,7 @@ and each partition is read once.
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import time
 from collections import defaultdict, deque
@@ -28,6 +29,7 @@ from headwater.fleet.records import AgentReport, CommandKind
 from headwater.kafka import topics
 from headwater.log.chain import record_digest
 from headwater.log.fold import Head
+from headwater.log.limits import PermitHolder
 from headwater.log.records import Encoder
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import look_many
@@ -220,6 +222,38 @@ class _Probe:
     offset: int
 
 
+class ExpiryProbes:
+    """Proves that the leases of other processes have expired. For one thread."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+        self._probes: dict[int, _Probe] = {}
+
+    def has_expired(
+        self, head: Head | PermitHolder, tracker: HeartbeatTracker, not_before_s: float = -math.inf
+    ) -> bool:
+        """Whether the lease of an owner or a holder has expired. A probe that was written and read
+        after that, and after ``not_before_s``, proves that no heartbeat was missed: a leader that
+        lost its quorum would show an old end of the partition.
+        """
+        expires_s = max(_expires_s(head, tracker), not_before_s)
+        if self._lease.clock.now() < expires_s:
+            return False
+        partition = heartbeat_partition(head.node_id)
+        probe = self._probes.get(partition)
+        if probe is None or probe.sent_s < expires_s:
+            sent_s = self._lease.clock.now()
+            try:
+                probe = _Probe(sent_s, self._lease.send_probe(partition))
+            except RetryableError as error:  # other owners may have other partitions
+                log.info("the lease of process %r is not probed yet: %s", head.node_id, error)
+                return False
+            self._probes[partition] = probe
+        # In this order: a position that covers the probe covers what came before it.
+        reached = tracker.reached(partition, probe.offset)
+        return reached and probe.sent_s >= _expires_s(head, tracker)
+
+
 class Takeover:
     """Claims agents as they become free. ``tracker``: one that the caller feeds; None: this reads
     the heartbeats itself. ``objection`` says why an agent is not to be claimed; no other claim
@@ -240,7 +274,7 @@ class Takeover:
         self._claimer = claimer
         self._tracker = tracker
         self._reader: HeartbeatReader | None = None
-        self._probes: dict[int, _Probe] = {}
+        self._probes = ExpiryProbes(lease)
         self.tried: defaultdict[str, list[bytes]] = defaultdict(list)
         """The nonces of all claims that were sent, by agent."""
 
@@ -341,28 +375,11 @@ class Takeover:
 
     def _is_free(self, head: Head) -> bool:
         """Whether a claim may be written: no session owns the agent, or the owner's lease has
-        expired. A probe that was written and read after that proves that no heartbeat was missed: a
-        leader that lost its quorum would show an old end of the partition.
+        expired.
         """
         if not self._claimer.is_owned(head):
             return True
-        tracker = self._heartbeats()
-        expires_s = _expires_s(head, tracker)
-        if self._lease.clock.now() < expires_s:
-            return False
-        partition = heartbeat_partition(head.node_id)
-        probe = self._probes.get(partition)
-        if probe is None or probe.sent_s < expires_s:
-            sent_s = self._lease.clock.now()
-            try:
-                probe = _Probe(sent_s, self._lease.send_probe(partition))
-            except RetryableError as error:  # other agents' owners may have other partitions
-                log.info("agent %r is not claimed yet: %s", head.agent_id, error)
-                return False
-            self._probes[partition] = probe
-        # In this order: a position that covers the probe covers what came before it.
-        reached = tracker.reached(partition, probe.offset)
-        return reached and probe.sent_s >= _expires_s(head, tracker)
+        return self._probes.has_expired(head, self._heartbeats())
 
     def _claim(self, free: list[_Wanted]) -> Iterator[Taken]:
         """Claim all of these; an agent that another process claimed first stays wanted."""
@@ -468,6 +485,6 @@ def _report(who: Claimant, epoch: int) -> AgentReport:
     return AgentReport(agent_id=who.agent_id, kind=who.kind, epoch=epoch)
 
 
-def _expires_s(head: Head, tracker: HeartbeatTracker) -> float:
+def _expires_s(head: Head | PermitHolder, tracker: HeartbeatTracker) -> float:
     """When the owner's lease has certainly expired, unless another heartbeat of it is read."""
     return tracker.last_s(head.incarnation) + head.lease_ms / 1000 * _CLOCK_DRIFT

@@ -15,6 +15,7 @@ from headwater.agent.publisher import Publisher
 from headwater.agent.receiving import InboxStore
 from headwater.agent.releasing import Claims
 from headwater.agent.restored import Restored
+from headwater.agent.tickets import PermitStore
 from headwater.config import Config
 from headwater.fleet.directory import AgentDirectory
 from headwater.recovery import Recovered, Recovery
@@ -57,6 +58,7 @@ class Context:
     directory: AgentDirectory
     lives: Lives
     inboxes: InboxStore
+    permits: PermitStore
     delete: Callable[[Any, bool], None] = lambda session, erase: session._write_deletion(erase)
     """Deletes or erases a session's agent, with what belongs to it; called with the turn."""
     restore: Callable[[Any, Recovered, str], Restored] | None = None

@@ -35,6 +35,7 @@ from headwater.log.inboxes import (
     is_inbox,
     messages_of,
 )
+from headwater.log.limits import LIMIT_PREFIX
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, after_deletion, encode_life
 from headwater.log.records import Encoder, StateChange, parse
 from headwater.log.sealing import seal
@@ -138,7 +139,7 @@ class LossSurvey:
                 self._versions[name] = max(self._versions[name], _version(item))
 
     def _take(self, head: Head, document: Document) -> None:
-        if not head.exists:
+        if not head.exists or head.agent_id.startswith(LIMIT_PREFIX):
             return
         if is_inbox(head.agent_id):
             self._owners[head.agent_id] = str(document["task"])
@@ -182,7 +183,8 @@ class LossSurvey:
         """All that is known to be lost."""
         gone = {name for name in self._gone if not is_inbox(name)}
         outdated = {name for name in self._behind if not is_inbox(name)}
-        inboxes = {self._owners.get(n, n) for n in self._gone | self._behind if is_inbox(n)}
+        damaged = (n for n in self._gone | self._behind if not n.startswith(LIMIT_PREFIX))
+        inboxes = {self._owners.get(n, n) for n in damaged if is_inbox(n)}
         children = {
             name: tuple(sorted(lost))
             for name, each in sorted(self._survivors.items())

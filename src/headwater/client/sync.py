@@ -23,6 +23,7 @@ from headwater.agent.lease import Lease
 from headwater.agent.notes import Emergency, Metadata, new_note, send_emergency, send_policy
 from headwater.agent.operations import OperationRecorder
 from headwater.agent.owning import own, release_or_log, releasing
+from headwater.agent.permits import Permits
 from headwater.agent.publisher import Publisher
 from headwater.agent.releasing import Claims
 from headwater.agent.session import Opened, Restored, Session
@@ -139,6 +140,7 @@ class Client:
         self._claims = Claims(config, self.partitions, self._lease)
         self._lease.report = self._claims.report
         self._inboxes = Inboxes(lambda: self._context)
+        self._permits = Permits(lambda: self._context)
         self._directory = AgentDirectory(config, self._recovery.scans, self.partitions)
         self._statuses = StatusReader(self._recovery, self._directory)
         self._lives = AgentLives(lambda: self._context)
@@ -155,6 +157,7 @@ class Client:
             directory=self._directory,
             lives=self._lives,
             inboxes=self._inboxes,
+            permits=self._permits,
             operations=OperationRecorder(config, self._lease.incarnation, self._publisher),
             delete=self._deleter.delete_owned,
             restore=restore_owned,
@@ -957,6 +960,7 @@ class Client:
             rest.callback(self._claims.close, self.config.timing.lease.total_seconds())
             for session in self._sessions if release else ():
                 rest.callback(session.release_soon)
+            self._permits.close(min(timeout_s, self.config.timing.lease.total_seconds()))
             if left := self._publisher.close(timeout_s):
                 log.error("%d changes were never acknowledged", left)
 

@@ -16,11 +16,13 @@ from typing import Any
 from headwater.agent.current import as_current
 from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
+from headwater.agent.tickets import Ticket
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
 from headwater.config.levels import EVENTUAL
 from headwater.errors import CodeMismatch, HeadwaterError, StateTooNew, UpgradeFailed
 from headwater.fleet.records import AgentMode, RouteStatus
 from headwater.node.hosted import AgentKind, HostedAgent
+from headwater.node.limited import PermitWaits, RunningPlace, needs_place
 from headwater.state.ledger import RecordedEffect, unknown_effects
 from headwater.text import clean_text
 
@@ -56,7 +58,9 @@ class AgentRun:
     ``interrupted`` says that it was abandoned during a step.
     """
 
-    __slots__ = ("_agent", "_make", "cycle", "handle", "interrupted", "session", "task", "timer")
+    __slots__ = (
+        "_agent", "_make", "cycle", "handle", "interrupted", "place", "session", "task", "timer",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -69,6 +73,7 @@ class AgentRun:
         self.session = session
         self.handle = handle
         self.interrupted = False
+        self.place: RunningPlace | None = None
         self.task: Any = None
         self.timer: Any = None
         self._make = make
@@ -149,6 +154,8 @@ class AgentSlot:
         "_clock",
         "_lock",
         "_position",
+        "_retry_s",
+        "_waits",
         "abandoned",
         "active_s",
         "agent_id",
@@ -189,6 +196,8 @@ class AgentSlot:
         self._clock = clock
         self._lock = threading.Condition()
         self._position = (0, 0, 0)
+        self._retry_s = 0.0
+        self._waits: PermitWaits | None = None
         self.run: AgentRun | None = None
         self.abandoned: Session | None = None
         """The session of the last run, if there is no newer one."""
@@ -225,7 +234,8 @@ class AgentSlot:
     def mode(self) -> AgentMode:
         """The agent's state, as heartbeats report it."""
         if not (self.gone or self.done or self.read_only or self.paused or self.backing_off):
-            return AgentMode.WAITING if self.waiting else AgentMode.RUNNING
+            is_waiting = self.waiting or self._awaits_permit or self._is_queued
+            return AgentMode.WAITING if is_waiting else AgentMode.RUNNING
         if self.gone:
             return AgentMode.GONE
         if self.done:
@@ -233,6 +243,14 @@ class AgentSlot:
         if self.read_only:
             return AgentMode.READ_ONLY
         return AgentMode.PAUSED if self.paused else AgentMode.BACKING_OFF
+
+    @property
+    def _awaits_permit(self) -> bool:
+        return self.stepping and (waits := self._waits) is not None and bool(waits.waiting)
+
+    @property
+    def _is_queued(self) -> bool:
+        return (run := self.run) is not None and run.place is not None and run.place.is_queued
 
     @property
     def was_claimed(self) -> bool:
@@ -268,7 +286,7 @@ class AgentSlot:
                 return False
             self.run, self.abandoned = run, None
             self.waiting = run.cycle.due_in_s() > 0
-            self.backing_off = False
+            self.backing_off = self._clock() < self._retry_s
             if self.counted_version is None:
                 self.counted_version = run.session.version
             return True
@@ -315,13 +333,16 @@ class AgentSlot:
             wait_s = run.cycle.due_in_s()
             self.waiting = wait_s > 0
             if self.waiting:
+                self._leave_place()
                 return wait_s if wait_s == NEVER else min(wait_s, _LONGEST_TIMER_S)
             now_s = self._clock()
             if (wait_s := self._due_s() - now_s) > 0:
-                return wait_s
+                return min(wait_s, _LONGEST_TIMER_S)
             if not self.lease_holds():  # after a suspension, the watchdog may not have run yet
                 return _FENCING_S
-            self.backing_off = False
+            self.backing_off, self._waits = False, None
+            if run.place is not None and needs_place(run.cycle) and not run.place.take():
+                return NEVER
             self.step_started_s = now_s
             self.step_started_at = wall_ms()
             self.stepping = True  # last: other threads read it without the lock
@@ -346,12 +367,19 @@ class AgentSlot:
             else:
                 self.next_step_s = now_s + pause_s
                 self.waiting = run.cycle.due_in_s() > 0
+            if self.done or self.waiting or self.paused or self.read_only:
+                self._leave_place()
             self._lock.notify_all()
             return took_s
 
     def is_overdue(self, now_s: float) -> bool:
         """Whether the step in progress has exceeded its deadline."""
-        return self.stepping and now_s - self.step_started_s > self.kind.deadline_s
+        if not self.stepping or now_s - self.step_started_s <= self.kind.deadline_s:
+            return False
+        with self._lock:
+            if self._waits is not None and self._awaits_permit:
+                return self._waits.stuck_s(now_s) > self.kind.deadline_s
+            return self.stepping and now_s - self.step_started_s > self.kind.deadline_s
 
     def extend_deadline(self, seconds: float) -> None:
         """Extend the deadline of the step in progress, since it could not run for so long."""
@@ -359,11 +387,36 @@ class AgentSlot:
             if self.stepping:
                 self.step_started_s += seconds
                 self.step_started_at += round(seconds * 1000)
+                if self._waits is not None:
+                    self._waits.ignore(seconds)
+
+    def begin_wait(self, run: AgentRun, ticket: Ticket) -> None:
+        """Stop the deadline of the step in progress, which waits for a permit."""
+        with self._lock:
+            if run is self.run and self.stepping:
+                self._waits = self._waits or PermitWaits()
+                self._waits.begin(ticket, self._clock())
+
+    def end_wait(self, ticket: Ticket) -> None:
+        """Undo :meth:`begin_wait`."""
+        with self._lock:
+            if self._waits is not None and ticket in self._waits.waiting:
+                self.extend_deadline(self._waits.end(ticket, self._clock()))
+
+    @property
+    def deadline_from(self) -> int:
+        """The time from which the deadline counts, in ms since 1970; 0 while none does."""
+        return 0 if self._awaits_permit else self.step_started_at
+
+    def _leave_place(self) -> None:
+        if self.run is not None and self.run.place is not None:
+            self.run.place.leave()
 
     def missed_start(self, now_s: float) -> bool:
         """Whether a step has been due for a while and has not started."""
         idle = self.held or self.paused or self.read_only or self.done or self.stepping
-        return not idle and self.run is not None and now_s > self._due_s() + _MISSED_START_S
+        is_late = not idle and self.run is not None and now_s > self._due_s() + _MISSED_START_S
+        return is_late and not self._is_queued
 
     def _due_s(self) -> float:
         return max(self.next_step_s, self.step_started_s + self.step_interval_s)
@@ -384,6 +437,7 @@ class AgentSlot:
             if if_overdue and not self.is_overdue(self._clock()):
                 return None
             self.position()
+            self._leave_place()
             self.run, self.abandoned = None, ended.session
             ended.interrupted = self.stepping
             self.stepping, self.step_started_at = False, 0
@@ -398,6 +452,15 @@ class AgentSlot:
                     self.next_step_s = 0.0
             self._lock.notify_all()
             return ended
+
+    def defer(self, run: AgentRun, error: str, seconds: float) -> bool:
+        """End a run whose step has said when to try again; False if it had ended before."""
+        with self._lock:
+            if self.abandon(run) is None:
+                return False
+            self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
+            self.next_step_s = self._retry_s = self._clock() + seconds
+            return True
 
     def yield_loop(self, blocked_s: float = _LONGEST_YIELD_S) -> None:
         """Begin the back-off anew, and let it last as long as the agent has blocked the event loop,
@@ -443,6 +506,8 @@ class AgentSlot:
                 self.paused, self.pause_reason = paused, reason
                 self.failed_steps = self.terminal_steps = 0
             self.read_only = self.read_only if read_only is None else read_only
+            if (self.paused or self.read_only) and not self.stepping:
+                self._leave_place()
 
     def throttle(self, steps_per_s: float) -> None:
         """Limit the rate of steps; 0 removes the limit."""
@@ -453,4 +518,5 @@ class AgentSlot:
         """Mark the agent as removed from this node."""
         with self._lock:
             self.gone = True
+            self._leave_place()
             self._lock.notify_all()

@@ -6,7 +6,8 @@ import heapq
 import itertools
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from headwater.clock import suspended_clock
@@ -18,6 +19,7 @@ Task = Callable[[], object]
 
 _RETRY_S = 0.5
 _RETRIES = 120
+_MOST_SPARE = 2000
 
 
 class DueTasks:
@@ -33,7 +35,7 @@ class DueTasks:
         self._due: list[tuple[float, int]] = []
         self._tasks: dict[int, Callable[[], bool]] = {}
         self._numbers = itertools.count()
-        self._idle = self._threads = 0
+        self._idle = self._threads = self._spare = 0
         self._stopped = False
 
     def schedule(self, due_s: float, task: Callable[[], bool]) -> int:
@@ -58,6 +60,23 @@ class DueTasks:
             self._threads -= 1
             self._call_thread()
 
+    @contextmanager
+    def spare_thread(self) -> Iterator[None]:
+        """Allow one more thread within the block, in which a task only waits."""
+        with self.lock:
+            self._spare += 1
+        try:
+            with self.lock:
+                self._call_thread()
+            yield
+        finally:
+            with self.lock:
+                self._spare -= 1
+
+    @property
+    def _room(self) -> int:
+        return self._limit + min(self._spare, _MOST_SPARE) - self._threads
+
     def stop(self) -> None:
         """Start no more tasks."""
         with self.lock:
@@ -70,7 +89,7 @@ class DueTasks:
             return
         if self._idle:
             self.lock.notify()
-        elif self._threads < self._limit:
+        elif self._room > 0:
             threading.Thread(target=self._run, name=self._name, daemon=True).start()
             self._threads += 1
 
@@ -86,6 +105,10 @@ class DueTasks:
     def _take(self) -> Callable[[], bool] | None:
         with self.lock:
             while not self._stopped:
+                if self._room < 0:
+                    self._threads -= 1
+                    self._call_thread()  # this one may have been woken for a task
+                    return None
                 now_s = suspended_clock()
                 if self._due and self._due[0][0] <= now_s:
                     if (task := self._tasks.pop(heapq.heappop(self._due)[1], None)) is None:

@@ -21,7 +21,7 @@ from headwater.agent.session import Session
 from headwater.client import Client
 from headwater.client.aio import AsyncSession
 from headwater.client.lives import done_reason
-from headwater.clock import suspended_clock
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config.levels import EVENTUAL
 from headwater.errors import (
     AgentNotFound,
@@ -40,6 +40,7 @@ from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentRun, AgentSlot, needs_other_code
 from headwater.node.background import TaskPool
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
+from headwater.node.limited import RunningPlace, deferral_s
 from headwater.node.outbox import Outbox
 from headwater.node.routing import RouteChecks
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
@@ -354,6 +355,8 @@ class AgentHost:
         if _is_too_new(session) and not slot.paused and slot.ending is None:
             return self._leave_to_newer(slot, session)
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
+        if slot.kind.max_running:
+            run.place = RunningPlace(self.client._permits, slot.kind, partial(self._wake, slot))
         session._on_message(partial(self._wake, slot))
         if self._receives(slot):
             session._inbox.feed.arrived()  # loads it together with others, and not in the step
@@ -590,12 +593,16 @@ class AgentHost:
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
         cause = _terminal_cause(problem) or problem
         text = error_text(cause)
-        if slot.abandon(run, text) is None:
+        retry_s = deferral_s(problem, wall_ms())
+        if not (slot.abandon(run, text) if retry_s is None else slot.defer(run, text, retry_s)):
             log.debug("agent %s: a step that had been abandoned raised %s", slot.agent_id, text)
             return
-        slot.kind.statistics.failed()
         self.changed.add(slot)
         run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
+        if retry_s is not None:
+            log.info("agent %s: its step is repeated in %.1f s: %s", slot.agent_id, retry_s, text)
+            return
+        slot.kind.statistics.failed()
         if isinstance(problem, Fenced):
             log.warning("agent %s is now owned by another process: %s", slot.agent_id, problem)
             self.remove(slot)

@@ -13,6 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from headwater.agent.limit import as_most
 from headwater.agent.session import Session
 from headwater.agent.steps import DONE as DONE
 from headwater.agent.steps import DoneType as DoneType
@@ -46,7 +47,9 @@ class HostedAgent:
     resumes from its last acknowledged change, with a new object of its class, after a back-off. The
     constructor gets no arguments and counts as part of the first step. The agent is paused after
     three steps in a row that raise a :class:`~headwater.TerminalError`, and after ``max_attempts``
-    that fail in any way; by default there is no such limit.
+    that fail in any way; by default there is no such limit. A :class:`~headwater.RetryAfter` is no
+    failure. At most ``max_running`` agents of the kind run at once in the fleet; waiting ones do
+    not count.
 
     An agent with effects whose outcome is unknown gets them by :meth:`decide_effects` before its
     first step. If some stay undecided, the node stops the agent, and reports that to a person.
@@ -62,6 +65,7 @@ class HostedAgent:
     pause: ClassVar[DurationLike] = timedelta(0)
     transitions: ClassVar[Mapping[str, Sequence[str]]] = {}
     max_attempts: ClassVar[int | None] = None
+    max_running: ClassVar[int | None] = None
     types: ClassVar[Sequence[Any]] = ()
     migrations: ClassVar[Migrations | None] = None
     former_kinds: ClassVar[Sequence[str]] = ()
@@ -133,6 +137,7 @@ class AgentKind:
     max_attempts: int | None = None
     transitions: dict[str, list[str]] = field(default_factory=dict)
     former_names: tuple[str, ...] = ()
+    max_running: int = 0
     migrations: Migrations | None = None
     statistics: StepStatistics = field(default_factory=StepStatistics)
 
@@ -179,6 +184,7 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         pause_s=min(pause.total_seconds(), LONGEST_PAUSE_S),
         max_attempts=_max_attempts(cls),
         former_names=former_names(cls),
+        max_running=as_most(cls.max_running, f"{cls.__name__}.max_running"),
         migrations=_migrations(cls),
         transitions={
             clean_text(status): [clean_text(each) for each in after]

@@ -151,6 +151,8 @@ class Node:
         self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
         self.watchdog.is_needed = lambda: self.commands.is_busy
         self.commands.on_open = self.watchdog.wake
+        self.client._permits.waiting = self.watchdog.waiting_for_permit
+        self.client._permits.heartbeats = self.fleet.heartbeats
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )

@@ -191,7 +191,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
         "version": version,
         # An agent that only waits here is not to be blamed for a crash of the node.
         "step": slot.steps or int(slot.waiting),
-        "step_started_at": slot.step_started_at,
+        "step_started_at": slot.deadline_from,
         "state": mode.value,
         "restarts": slot.restarts,
         "last_error": slot.last_error,

@@ -335,6 +335,10 @@ class ThreadStepDriver:
             for run in runs:
                 self._pool.cancel(run.timer)
 
+    def spare_thread(self) -> contextlib.AbstractContextManager[None]:
+        """Within the block, in which a step only waits, another step may run in its place."""
+        return self._pool.spare_thread()
+
     def stop(self) -> None:
         """Begin no more steps."""
         self._pool.stop()

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 
 from headwater.agent.lease import Lease
+from headwater.agent.tickets import Ticket
 from headwater.clock import suspended_clock
 from headwater.errors import SessionClosed
 from headwater.fleet.components import agent_component
@@ -75,6 +77,22 @@ class NodeWatchdog:
     def wake(self) -> None:
         """Check now. Thread-safe."""
         self._wake.set()
+
+    @contextmanager
+    def waiting_for_permit(self, ticket: Ticket) -> Iterator[None]:
+        """Surrounds a wait for a limit: if it is a step's, that step's deadline is stopped, and its
+        thread does not count.
+        """
+        slot = None if ticket.owner is None else self._host.slots.get(ticket.owner.agent_id)
+        if slot is None or (run := slot.run) is None or run.session is not ticket.owner:
+            yield
+            return
+        try:
+            slot.begin_wait(run, ticket)
+            with nullcontext() if slot.kind.is_async else self._host.thread_steps.spare_thread():
+                yield
+        finally:
+            slot.end_wait(ticket)
 
     def may_beat(self) -> bool:
         """Whether this thread runs in time, so that the node may send heartbeats."""

@@ -50,6 +50,7 @@ from headwater.log.records import IdLike, check_agent_id
 from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s, needs_other_code
 from headwater.node.host import _terminal_cause
 from headwater.node.hosted import HostedAgent, by_every_name, kind_of
+from headwater.node.limited import deferral_s, needs_place
 from headwater.state.inbox import InboxCursor, Message
 from headwater.state.life import (
     KindLike,
@@ -83,6 +84,8 @@ class _HarnessSlot:
     slot: AgentSlot
     run: AgentRun | None = None
     due_ms: float = 0
+    is_running: bool = False
+    """Whether it counts towards ``max_running``."""
 
 
 class Harness:
@@ -90,7 +93,8 @@ class Harness:
 
     :meth:`start`, :meth:`send` and :meth:`advance` return when no step is due, and raise
     AssertionError after ``max_steps``. They raise a step's exception, too; with ``retry``, it is
-    handled as on a node and added to ``errors``. The clock begins at ``now``. The process dies at
+    handled as on a node and added to ``errors``, as one that says when to try again always is.
+    A wait for the rate or the pause of a ``Limit`` moves the clock. The clock begins at ``now``. The process dies at
     its point number ``crash_at``, counted from 0. ``types`` and ``settings``: see ``connect``.
     ``hw`` is a connection of the test itself, as for ``HeadwaterSaver(harness.hw)``.
     """
@@ -239,6 +243,7 @@ class Harness:
                     )
                 if self._due_ms(agent_id) == next_ms:  # also after a crash in another's step
                     self._step(self._slots[agent_id])
+                    end_ms = max(end_ms, cluster.now_ms)  # it may have waited for a limit
 
     def call(self, agent_id: IdLike, program: Callable[[Any], Any]) -> Any:
         """Return ``program(agent)``, called as in the block of ``hw.agent()``, and again after a
@@ -394,6 +399,10 @@ class Harness:
             handle = AsyncSession(session) if kind.is_async else session
             cycle = kind.cycle(session, held.slot.failure)
             held.run = AgentRun(session, partial(self._make, kind.cls), handle, cycle)
+        if kind.max_running and not held.is_running and needs_place(held.run.cycle):
+            running = (e for e in self._slots.values() if e.is_running and e.slot.kind is kind)
+            if sum(1 for _ in running) >= kind.max_running:
+                return math.inf
         return max(held.due_ms, self._cluster.now_ms + round(held.run.cycle.due_in_s() * 1000, 0))
 
     def _make(self, cls: type[HostedAgent]) -> HostedAgent:
@@ -407,9 +416,11 @@ class Harness:
         assert run is not None
 
         def attempt() -> None:
+            held.is_running = False
             pause = run.step()
             if slot.kind.is_async:
                 pause = self._complete(asyncio.wait_for(pause, slot.kind.deadline_s))
+            held.is_running = isinstance(pause, timedelta) and not run.cycle.due_in_s()
             slot.failed_steps, slot.terminal_steps, slot.last_error = 0, 0, ""
             self._pause(held, pause.total_seconds() if isinstance(pause, timedelta) else math.inf)
 
@@ -418,6 +429,11 @@ class Harness:
         except Exception as error:
             run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
             held.run = None
+            if (pause_s := deferral_s(error, self._cluster.now_ms)) is not None:
+                self.errors.append(error)
+                slot.last_error = error_text(error)
+                self._pause(held, pause_s)
+                return
             if not self._retry:
                 slot.last_error = error_text(error)
                 raise

@@ -42,6 +42,7 @@ from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
 from headwater.state.values import copy_value
+from headwater.testing.limits import MemoryPermits
 
 
 class Crash(BaseException):
@@ -66,6 +67,7 @@ class MemoryCluster:
         self.inboxes: dict[str, Agent] = {}
         self.lock = threading.RLock()
         self.records: list[_Record] = []
+        self.permits = MemoryPermits(self)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -165,6 +167,7 @@ class MemoryProcess:
             claimer=Claimer(recovery, process, process),
             operations=OperationRecorder(cluster.config, self.incarnation, process),
             inboxes=_MemoryInboxes(self),
+            permits=cluster.permits,
             lives=self.lives,
             delete=self._delete,
         )

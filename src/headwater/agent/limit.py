@@ -1,0 +1,186 @@
+"""``headwater.Limit``: a block that only so many callers in the fleet may be in, or enter."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Self
+
+from headwater.agent.current import current_agent
+from headwater.agent.retry_after import LONGEST_RETRY_AFTER_S, retry_after_s
+from headwater.agent.tickets import PermitStore, Ticket
+from headwater.config.convert import as_count
+from headwater.config.durations import parse_duration
+from headwater.errors import ConfigError, describe
+from headwater.log.limits import Allowance, limit_address
+from headwater.state.ids import IdLike, as_id
+from headwater.threads import Caller, current_caller, waker
+
+_MOST = 2**31
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _OpenBlock:
+    caller: Caller
+    store: PermitStore
+    ticket: Ticket
+
+
+class Limit:
+    """A limit for all processes that use its ``name``: ``with limit:`` or ``async with limit:``
+    waits for a permit, first come first served. Safe for threads and tasks.
+
+    At most ``concurrency`` callers are in their blocks at once. ``rate``, such as ``"300/min"`` or
+    ``"10/5s"``, is the most blocks that begin in any such period. An error with ``Retry-After``
+    from the OpenAI or Anthropic SDK, or a :class:`~headwater.RetryAfter`, that leaves a block
+    pauses the limit. Outside of a step or an ``hw.agent()`` block, see :meth:`using`.
+    """
+
+    def __init__(
+        self, name: str, *, concurrency: int | None = None, rate: str | None = None
+    ) -> None:
+        self.name = as_id(name, "the name of a limit")
+        if not self.name:
+            raise ConfigError("the name of a limit must not be empty")
+        if concurrency is None and rate is None:
+            raise ConfigError(f"limit {self.name!r} limits nothing: pass concurrency, rate or both")
+        most = as_most(concurrency, "concurrency")
+        self._allowance = Allowance(most) if rate is None else Allowance(most, *_as_rate(rate))
+        self._address = limit_address(self.name)
+        self._client: Any = None
+        self._open: list[_OpenBlock] = []
+
+    def key(self, key: IdLike | int) -> Self:
+        """The limit of one key, such as a customer: with the same settings, and its own permits."""
+        if self._address.key:
+            raise ConfigError(f"limit {self.name!r} has a key already; join the two into one text")
+        made = self._copy()
+        made._address = limit_address(
+            self.name, as_id(str(key) if type(key) is int else key, "key")
+        )
+        return made
+
+    def using(self, hw: Any) -> Self:
+        """This limit through a ``Client`` or an ``AsyncClient``, for code outside of agents."""
+        client = getattr(hw, "client", hw)
+        if not hasattr(client, "_check"):
+            raise ConfigError(f"using() takes an open connection, not {describe(hw)}")
+        made = self._copy()
+        made._client = client
+        return made
+
+    def _copy(self) -> Self:
+        made = copy.copy(self)
+        made._open = []
+        return made
+
+    def __enter__(self) -> None:
+        granted = threading.Event()
+        block = self._new_block(granted.set)
+        block.store.check_may_block()
+        with self._entering(block):
+            if block.ticket.is_waiting:
+                granted.wait()
+
+    async def __aenter__(self) -> None:
+        granted = asyncio.Event()
+        block = self._new_block(partial(waker().wake, granted))
+        with self._entering(block):
+            if block.ticket.is_waiting:
+                await granted.wait()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        block = self._take_block()
+        try:
+            now_ms = block.store.now_ms()
+            if error is not None and (pause_s := retry_after_s(error, now_ms, replayed=False)):
+                pause_ms = math.ceil(1000 * min(pause_s, LONGEST_RETRY_AFTER_S))
+                block.ticket.pause_until = now_ms + pause_ms
+        finally:
+            block.store.end(block.ticket)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, error, traceback)
+
+    def _new_block(self, notify: Callable[[], object]) -> _OpenBlock:
+        session = current_agent()
+        if self._client is not None:
+            self._client._check()
+            context = self._client._context
+            if session is not None and (
+                session.ended or session._context.lease is not context.lease
+            ):
+                session = None
+        elif session is None:
+            raise ConfigError(
+                f"limit {self.name!r} has no connection here: outside of a step, and on threads "
+                "that a step starts itself, write `with limit.using(hw)`"
+            )
+        elif session._blocked is not None:
+            raise session._blocked
+        else:
+            context = session._context
+        ticket = Ticket(self._address, self._allowance, notify, session)
+        return _OpenBlock(current_caller(), context.permits, ticket)
+
+    @contextmanager
+    def _entering(self, block: _OpenBlock) -> Iterator[None]:
+        """Ask for a permit, for which the body waits."""
+        store, ticket = block.store, block.ticket
+        try:
+            with store.waiting(ticket):
+                store.ask(ticket)
+                yield
+            if (error := ticket.error or (ticket.owner and ticket.owner._blocked)) is not None:
+                raise copy.copy(error)
+            store.begin(ticket)
+            self._open.append(block)
+        except BaseException:
+            store.end(ticket)
+            with suppress(ValueError):
+                self._open.remove(block)
+            raise
+
+    def _take_block(self) -> _OpenBlock:
+        """The caller's innermost block. A generator may be closed by another task or thread than
+        the one that entered it: then one of the same agent, if possible one whose caller has ended.
+        """
+        caller, session = current_caller(), current_agent()
+
+        def fit(block: _OpenBlock) -> tuple[bool, bool]:
+            other = block.caller
+            has_ended = other.done() if isinstance(other, asyncio.Task) else not other.is_alive()
+            return block.ticket.owner is session, has_ended
+
+        while True:
+            blocks = self._open[::-1]
+            block = next((b for b in blocks if b.caller is caller), None) or max(blocks, key=fit)
+            with suppress(ValueError):  # another thread took it
+                self._open.remove(block)
+                return block
+
+
+def as_most(value: object, name: str) -> int:
+    """A number of permits; 0 for None, which means any number."""
+    if value is None:
+        return 0
+    if not 1 <= (most := as_count(value, name)) < _MOST:
+        raise ConfigError(f"{name} must be from 1 to {_MOST - 1:,}, or None for no limit")
+    return most
+
+
+def _as_rate(rate: object) -> tuple[int, int]:
+    """The number of starts, and their period in ms."""
+    with suppress(ValueError, ConfigError):
+        count, _, period = (part.strip() for part in str(rate).partition("/"))
+        if period[-1:].isalpha():
+            span = parse_duration(f"1{period}" if period[0].isalpha() else period)
+            if (period_ms := round(span.total_seconds() * 1000)) > 0:
+                return as_most(int(count), "rate"), period_ms
+    raise ConfigError(f"rate must be like '300/min', '5/s' or '10/30s', not {describe(rate)}")

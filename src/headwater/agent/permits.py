@@ -1,0 +1,399 @@
+"""A connection's permits: for each state of a limit, a thread makes the log agree with the tickets.
+
+It writes by compare-and-set whatever differs, until nothing does. So a release, a withdrawal and a
+record in doubt need no handling of their own. One more thread watches the leases of other holders.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable
+from functools import cached_property
+
+from headwater.agent.append import Appender
+from headwater.agent.claim import Claimant, ExpiryProbes, owned_by
+from headwater.agent.context import Context
+from headwater.agent.group_commit import give_way
+from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
+from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
+from headwater.clock import back_off, wall_ms
+from headwater.errors import ConfigError, HeadwaterError, SessionClosed, TerminalError, Unavailable
+from headwater.log.limits import PermitHolder, PermitQueue
+from headwater.state.patch import Op, encode_patch
+from headwater.text import Throttle, error_text
+
+log = logging.getLogger("headwater.limits")
+
+_MOST_LISTED = 32
+"""Of a process's waiters for one key, the log has only the first: as many as there are permits."""
+_WATCH_S, _SWEEP_S, _LINGER_S = 0.1, 2.0, 10.0
+_FIRST_RETRY_S, _LONGEST_RETRY_S = 0.05, 1.0
+_LONGEST_TIMER_S = 60.0
+"""Due times are of the wall clock, which may be set; timers are not."""
+_WARN_EVERY_S = 30.0
+_SLOW_PROBE = 0.25
+"""A share of the lease."""
+
+
+class Permits(PermitStore):
+    """Implements :class:`PermitStore` on the log. Its threads run only while limits are in use.
+
+    ``heartbeats`` is a tracker that a node feeds; without one, they are read when needed.
+    """
+
+    def __init__(self, context: Callable[[], Context]) -> None:
+        self._get_context = context
+        self.heartbeats: HeartbeatTracker | None = None
+        self.lock = threading.RLock()
+        """For all tickets and writers. Reentrant: a generator's block may end in a destructor."""
+        self.writers: dict[str, LimitWriter] = {}
+        self.expired: frozenset[PermitHolder] = frozenset()
+        self.is_closing = False
+        self.closed = threading.Event()
+        self._asked_us = 0
+        self._watcher: threading.Thread | None = None
+
+    @cached_property
+    def context(self) -> Context:
+        """The connection's resources, of which this is one."""
+        return self._get_context()
+
+    def now_ms(self) -> int:
+        """See :class:`PermitStore`."""
+        return wall_ms()
+
+    def check_may_block(self) -> None:
+        """See :class:`PermitStore`."""
+        if asyncio._get_running_loop() is not None:
+            raise ConfigError("`with limit` would block the event loop; write `async with`")
+
+    def ask(self, ticket: Ticket) -> None:
+        """See :class:`PermitStore`."""
+        state_id = ticket.address.state_id
+        with self.lock:
+            if self.is_closing:
+                ticket.error, ticket.is_ended = _closed(), True
+                return
+            writer = self.writers.get(state_id)
+            if writer is None:
+                writer = LimitWriter(self, state_id)
+                writer.thread.start()
+                self.writers[state_id] = writer
+            if self._watcher is None:
+                watcher = threading.Thread(None, self._watch, "headwater-holders", daemon=True)
+                watcher.start()
+                self._watcher = watcher
+            self._asked_us = max(self._asked_us + 1, 1000 * wall_ms())
+            ticket.entry_id = f"{self.context.lease.incarnation[:8].hex()}{self._asked_us:x}"
+            ticket.arrival = writer.version, self._asked_us
+            writer.tickets.setdefault(ticket.address.key, {})[ticket] = None
+            writer.wake.set()
+
+    def end(self, ticket: Ticket) -> None:
+        """See :class:`PermitStore`."""
+        with self.lock:
+            ticket.is_ended = True
+            if (writer := self.writers.get(ticket.address.state_id)) is not None:
+                writer.wake.set() if ticket.is_listed else writer.forget(ticket)
+
+    def fail(self, tickets: Iterable[Ticket], error: HeadwaterError) -> None:
+        """End those of the tickets that still wait, with an error."""
+        for ticket in tickets:
+            with self.lock:
+                if not ticket.is_waiting:
+                    continue
+                ticket.error = error
+                self.end(ticket)
+            ticket.notify()
+
+    def close(self, timeout_s: float) -> None:
+        """Give up all tickets, and wait so long for the log to have that."""
+        with self.lock:
+            self.is_closing = True
+            writers, watcher = list(self.writers.values()), self._watcher
+        until_s = time.monotonic() + timeout_s
+        try:
+            for writer in writers:
+                self.fail(tickets := writer.all_tickets(), _closed())
+                for ticket in tickets:
+                    self.end(ticket)
+                writer.wake.set()
+            for writer in writers:
+                writer.thread.join(max(0.0, until_s - time.monotonic()))
+        finally:
+            self.closed.set()
+        if watcher is not None:
+            watcher.join(timeout_s)
+
+    def _watch(self) -> None:
+        holders, generation = HolderWatch(self.context, self.heartbeats), 0
+        try:
+            while not self.closed.wait(_WATCH_S):
+                with self.lock:
+                    if not (writers := list(self.writers.values())):
+                        self._watcher = None
+                        return
+                self._end_abandoned(t for writer in writers for t in writer.all_tickets())
+                before = generation, self.expired
+                self.expired = holders.expired({h for writer in writers for h in writer.others})
+                generation = self.context.lease.clock.term.generation
+                if (generation, self.expired) != before:
+                    for writer in writers:
+                        writer.sweep_soon()
+        finally:
+            holders.close()
+
+    def _end_abandoned(self, tickets: Iterable[Ticket]) -> None:
+        """A block whose session has ended may still be in its call, and gets a lease to end it."""
+        now_s = time.monotonic()
+        for ticket in tickets:
+            if ticket.is_ended or ticket.owner is None or ticket.owner._blocked is None:
+                continue
+            self.fail([ticket], ticket.owner._blocked)
+            ticket.abandoned_s = min(ticket.abandoned_s, now_s)
+            if now_s - ticket.abandoned_s >= self.context.lease.lease_ms / 1000:
+                self.end(ticket)
+
+
+def _closed() -> SessionClosed:
+    return SessionClosed("this connection was closed")
+
+
+class HolderWatch:
+    """Finds the holders whose leases have expired. For one thread.
+
+    Silence counts only while the brokers answer this process promptly: after a stall, the holder
+    has a whole lease to show that it lives.
+    """
+
+    def __init__(self, context: Context, tracker: HeartbeatTracker | None) -> None:
+        self._config, self._lease = context.config, context.lease
+        self._tracker = tracker
+        self._reader: HeartbeatReader | None = None
+        self._probes = ExpiryProbes(context.lease)
+        self._seen_s: dict[PermitHolder, float] = {}
+        self._expired: frozenset[PermitHolder] = frozenset()
+        self._prompt_since_s = self._lease.clock.now()
+        self._generation = self._lease.clock.term.generation
+        self._warnings = Throttle(_WARN_EVERY_S)
+
+    def expired(self, holders: set[PermitHolder]) -> frozenset[PermitHolder]:
+        """Those of the holders that are known to have expired. A generation does so for good."""
+        now_s = self._lease.clock.now()
+        self._seen_s = {each: self._seen_s.get(each, now_s) for each in sorted(holders)}
+        self._expired &= holders
+        try:
+            if holders or self._reader is not None:
+                tracker = self._read()
+                self._expired |= {each for each in self._seen_s if self._has_expired(each, tracker)}
+        except Exception as error:  # noqa: BLE001 - no permit would return without this thread
+            self.close()
+            if self._warnings.allow() is not None:
+                log.warning("the holders of permits are not checked now: %s", error_text(error))
+        return self._expired
+
+    def _read(self) -> HeartbeatTracker:
+        if self._tracker is not None:
+            return self._tracker
+        self._reader = self._reader or HeartbeatReader(self._config, self._lease.clock.now)
+        self._reader.read(0)
+        return self._reader.tracker
+
+    def _has_expired(self, holder: PermitHolder, tracker: HeartbeatTracker) -> bool:
+        lease, began_s = self._lease, self._lease.clock.now()
+        if lease.strained or not lease.holds(self._generation):
+            self._prompt_since_s, self._generation = began_s, lease.clock.term.generation
+        # Only a probe that follows the entry also follows the first heartbeat of its generation.
+        not_before_s = max(self._seen_s[holder], self._prompt_since_s + holder.lease_ms / 1000)
+        has_expired = self._probes.has_expired(holder, tracker, not_before_s)
+        if lease.clock.now() - began_s > _SLOW_PROBE * holder.lease_ms / 1000:
+            self._prompt_since_s = lease.clock.now()
+            return False
+        return has_expired
+
+    def close(self) -> None:
+        """Stop reading heartbeats."""
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            reader.close()
+
+
+class LimitWriter:
+    """Follows one state of a limit, and writes to it, on a thread of its own."""
+
+    def __init__(self, permits: Permits, state_id: str) -> None:
+        self._permits = permits
+        self._state_id = state_id
+        self._timeout_s = permits.context.config.send_timeout.total_seconds()
+        self.wake = threading.Event()
+        who = Claimant(agent_id=state_id, session_id="limit", request_id=None)
+        self._state = Appender(permits.context, who, self._timeout_s, self.wake.set)
+        self.tickets: dict[str, dict[Ticket, None]] = {}
+        """By key, in the order of arrival."""
+        self.version = -1
+        """Of the state, as far as it was read."""
+        self.others: frozenset[PermitHolder] = frozenset()
+        """The other processes that have entries."""
+        self._losses = 0
+        self._sweep_s = -math.inf
+        self._used_s = time.monotonic()
+        self._warnings = Throttle(_WARN_EVERY_S)
+        self.thread = threading.Thread(target=self._run, name="headwater-limit", daemon=True)
+
+    def all_tickets(self) -> list[Ticket]:
+        """Those of all keys."""
+        with self._permits.lock:
+            return [each for tickets in list(self.tickets.values()) for each in list(tickets)]
+
+    def forget(self, ticket: Ticket) -> None:
+        """Drop a ticket of which the log has nothing."""
+        with self._permits.lock:
+            tickets = self.tickets.get(ticket.address.key, {})
+            tickets.pop(ticket, None)
+            if not tickets:
+                self.tickets.pop(ticket.address.key, None)
+            self._used_s = time.monotonic()
+
+    def sweep_soon(self) -> None:
+        """Visit the queues of all keys."""
+        self._sweep_s = -math.inf
+        self.wake.set()
+
+    def _run(self) -> None:
+        failures, failing_since_s = 0, math.inf
+        try:
+            while not (self._permits.closed.is_set() or self._retire()):
+                began_s = time.monotonic()
+                try:
+                    self.wake.clear()
+                    pause_s = self._attempt()
+                except Exception as error:  # noqa: BLE001 - no permit would be released
+                    failures, failing_since_s = failures + 1, min(failing_since_s, began_s)
+                    self._report(error, time.monotonic() - failing_since_s)
+                    self._permits.closed.wait(back_off(failures, _FIRST_RETRY_S, _LONGEST_RETRY_S))
+                else:
+                    failures, failing_since_s = 0, math.inf
+                    if self.tickets or not self._permits.is_closing:
+                        self.wake.wait(min(pause_s, _LONGEST_TIMER_S if self.tickets else _SWEEP_S))
+        finally:
+            self._state.close()
+
+    def _retire(self) -> bool:
+        permits = self._permits
+        with permits.lock:
+            is_idle = permits.is_closing or time.monotonic() - self._used_s > _LINGER_S
+            if self.tickets or not is_idle:
+                return False
+            if permits.writers.get(self._state_id) is self:
+                del permits.writers[self._state_id]
+            return True
+
+    def _report(self, error: Exception, failing_s: float) -> None:
+        if self._warnings.allow() is not None and not self._permits.is_closing:
+            log.warning("%s is not written, trying again: %s", self._state_id, error_text(error))
+        causes = (each for each in (error, error.__cause__) if isinstance(each, TerminalError))
+        failure: HeadwaterError | None = next(causes, None)
+        if failure is None and failing_s >= self._timeout_s:
+            failure = Unavailable(
+                f"{self._state_id} could not be written for {failing_s:.0f} s, so no permit was "
+                f"granted; try again: {error_text(error)}"
+            )
+        if failure is not None:
+            self._permits.fail((t for t in self.all_tickets() if not t.is_patient), failure)
+
+    def _attempt(self) -> float:
+        """Write one record, if there is anything to write. Returns the seconds until the next."""
+        state = self._state
+        if state.sent is not None:
+            state.resolve()  # else it could still arrive, with an entry whose ticket is gone
+            state.sent = None
+        ops, again_ms = self._plan()
+        if ops and ((contention_s := state.contention_s()) or self._losses > 1):
+            give_way(self._losses, contention_s)
+            ops, again_ms = self._plan()
+        if not ops:
+            self._losses = 0
+            return max(0.0, again_ms - wall_ms()) / 1000
+        if state.head.owned:
+            raise owned_by(state.head, "it is a limit; open and release this id")
+        state.append("CHANGE", encode_patch(ops))
+        self._losses = 0 if state.outcome() else self._losses + 1
+        state.sent = None
+        return 0.0
+
+    def _plan(self) -> tuple[list[Op], float]:
+        """Read the log, and hand out what it grants. Returns what the log lacks, and when to look
+        again.
+        """
+        lease, state = self._permits.context.lease, self._state
+        me = PermitHolder(lease.incarnation, lease.start(), lease.node_id, lease.lease_ms)
+        state.glance()
+        state.read_arrived(block=True)
+        listed, data, now_ms = self._list_tickets(), state.agent.document["data"], wall_ms()
+        if sweeps := time.monotonic() >= self._sweep_s:
+            self._sweep_s = time.monotonic() + _SWEEP_S
+        ops: list[Op] = []
+        others, again_ms = set() if sweeps else set(self.others), math.inf
+        for key in {**listed, **data} if sweeps else listed:
+            queue = PermitQueue(data.get(key), now_ms)
+            tickets = self._hand_out(queue, me, listed.get(key, []))
+            others |= self._evict_expired(queue, me)
+            must_write, due_ms = reconcile(queue, me, tickets)
+            ops += queue.ops(key) if must_write else ()
+            again_ms = min(again_ms, due_ms)
+        self.others = frozenset(others)
+        if sweeps and ops:
+            self._sweep_s = -math.inf  # this record may be refused
+        return ops, again_ms
+
+    def _list_tickets(self) -> dict[str, list[Ticket]]:
+        """By key, the tickets that the log is to know of."""
+        with self._permits.lock:
+            if self.version < 0:
+                for ticket in self.all_tickets():
+                    ticket.arrival = self._state.head.version, ticket.arrival[1]
+            self.version = self._state.head.version
+            return {key: _first(list(tickets)) for key, tickets in list(self.tickets.items())}
+
+    def _hand_out(
+        self, queue: PermitQueue, me: PermitHolder, tickets: list[Ticket]
+    ) -> list[Ticket]:
+        """Notify the tickets that a queue grants. Returns those that are not settled."""
+        left = []
+        for ticket in tickets:
+            if is_settled(queue, ticket):
+                self.forget(ticket)
+                continue
+            left.append(ticket)
+            if ticket.is_waiting and is_granted(queue, me, ticket):
+                with self._permits.lock:
+                    holds = self._permits.context.lease.holds(me.generation)
+                    ticket.is_granted = holds and not ticket.is_ended
+                if ticket.is_granted:
+                    ticket.notify()
+                self.wake.set()  # another ticket may be listed now
+        return left
+
+    def _evict_expired(self, queue: PermitQueue, me: PermitHolder) -> set[PermitHolder]:
+        """Returns the other holders that the stored queue has."""
+        others = {e.holder for e in queue.entries.values() if e.holder[0] != me.incarnation}
+        if expired := others & self._permits.expired:
+            for name in [name for name, each in queue.entries.items() if each.holder in expired]:
+                queue.evict(name)
+        return others
+
+
+def _first(tickets: list[Ticket]) -> list[Ticket]:
+    """Mark and return the tickets up to the last waiter that the log needs to keep the order."""
+    waiting = 0
+    for number, ticket in enumerate(tickets):
+        most = min(ticket.allowance.concurrency or _MOST_LISTED, _MOST_LISTED)
+        if waiting >= most and not ticket.is_listed:
+            return tickets[:number]
+        ticket.is_listed = True
+        waiting += ticket.is_waiting
+    return tickets

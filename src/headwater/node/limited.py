@@ -1,0 +1,98 @@
+"""What limits mean for one agent on a node: waits that stop its deadline, ``max_running``, and
+errors that say when to try again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from headwater.agent.call_errors import causes_of
+from headwater.agent.retry_after import retry_after_s
+from headwater.agent.steps import StepCycle
+from headwater.agent.tickets import PermitStore, Ticket
+from headwater.errors import TerminalError
+from headwater.log.limits import Allowance, kind_address
+from headwater.node.hosted import LONGEST_PAUSE_S, AgentKind
+
+_SHORTEST_DEFERRAL_S = 0.1
+
+
+def deferral_s(error: BaseException, now_ms: int) -> float | None:
+    """When to repeat a step whose error says so; None if it counts as a failure."""
+    seconds = retry_after_s(error, now_ms)
+    if seconds is None or any(isinstance(each, TerminalError) for each in causes_of(error)):
+        return None
+    return min(max(seconds, _SHORTEST_DEFERRAL_S), LONGEST_PAUSE_S)
+
+
+def needs_place(cycle: StepCycle) -> bool:
+    """Whether the next step counts towards ``max_running``: not one that only ends the agent."""
+    return cycle._may_step()
+
+
+class PermitWaits:
+    """The tickets of one step. Its slot's lock protects them."""
+
+    def __init__(self) -> None:
+        self.waiting: set[Ticket] = set()
+        self._held: list[Ticket] = []
+        self.since_s = 0.0
+        """Since when any of them has waited."""
+        self._granted_s = 0.0
+
+    def begin(self, ticket: Ticket, now_s: float) -> None:
+        """A thread or task of the step begins to wait."""
+        if not self.waiting:
+            self.since_s = self._granted_s = now_s
+        self.waiting.add(ticket)
+
+    def end(self, ticket: Ticket, now_s: float) -> float:
+        """Its wait is over. Returns by how much to extend the deadline."""
+        self.waiting.discard(ticket)
+        self._held = [each for each in (*self._held, ticket) if not each.is_ended]
+        self._granted_s = now_s
+        return 0.0 if self.waiting else now_s - self.since_s
+
+    def ignore(self, seconds: float) -> None:
+        """The deadline was extended for another reason."""
+        self.since_s += seconds
+        self._granted_s += seconds
+
+    def stuck_s(self, now_s: float) -> float:
+        """For how long the step has only waited for limits of which it holds a permit itself. One
+        of its calls hangs then, or it is in a deadlock.
+        """
+        held = {each.address for each in self._held if not each.is_ended}
+        is_stuck = all(each.address in held for each in tuple(self.waiting))
+        return now_s - self._granted_s if is_stuck else 0.0
+
+
+class RunningPlace:
+    """An agent's place among the ``max_running`` of its kind; ``notify`` is called when it has got
+    one. Its slot's lock protects it.
+    """
+
+    def __init__(self, permits: PermitStore, kind: AgentKind, notify: Callable[[], object]) -> None:
+        self._permits = permits
+        self._kind = kind
+        self._notify = notify
+        self._ticket: Ticket | None = None
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the agent waits for a place."""
+        return (ticket := self._ticket) is not None and ticket.is_waiting
+
+    def take(self) -> bool:
+        """Whether the agent has a place. If not, it has asked for one."""
+        if self._ticket is None:
+            address, allowance = kind_address(self._kind.name), Allowance(self._kind.max_running)
+            self._ticket = Ticket(address, allowance, self._notify, is_patient=True)
+            self._permits.ask(self._ticket)
+        return self._ticket.is_granted
+
+    def leave(self) -> None:
+        """Give up the place, or the wait for it."""
+        if (ticket := self._ticket) is not None:
+            self._ticket = None
+            self._permits.end(ticket)

@@ -1,0 +1,81 @@
+"""Limits in memory, by the same rules as in the log."""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import Any, Protocol
+
+from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
+from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress
+
+_HOLDER = PermitHolder(bytes(16), 1, "harness", 0)
+
+
+class _VirtualClock(Protocol):
+    now_ms: int
+
+
+class MemoryPermits(PermitStore):
+    """Implements ``PermitStore``. A wait for a rate or a pause moves the clock to its end."""
+
+    def __init__(self, clock: _VirtualClock) -> None:
+        self._clock = clock
+        self._lock = threading.RLock()
+        self._queues: dict[QueueAddress, dict[str, Any]] = {}
+        self._tickets: list[Ticket] = []
+        self._asked = 0
+
+    def now_ms(self) -> int:
+        """The harness's time."""
+        return self._clock.now_ms
+
+    def check_may_block(self) -> None:
+        """A plain step may run on the thread of an asynchronous test."""
+
+    def ask(self, ticket: Ticket) -> None:
+        """See ``PermitStore``."""
+        with self._lock:
+            self._asked += 1
+            ticket.entry_id, ticket.arrival = str(self._asked), (0, self._asked)
+            self._tickets.append(ticket)
+            self._serve(ticket.address)
+
+    def begin(self, ticket: Ticket) -> None:
+        """See ``PermitStore``."""
+        with self._lock:
+            super().begin(ticket)
+            self._serve(ticket.address)
+
+    def end(self, ticket: Ticket) -> None:
+        """See ``PermitStore``."""
+        with self._lock:
+            ticket.is_ended = True
+            self._serve(ticket.address)
+
+    def _serve(self, address: QueueAddress) -> None:
+        for each in self._tickets:
+            each.is_ended |= each.owner is not None and each.owner._blocked is not None
+        while True:
+            queue = PermitQueue(self._queues.get(address), self._clock.now_ms)
+            tickets = [each for each in self._tickets if each.address == address]
+            _, again_ms = reconcile(queue, _HOLDER, tickets)
+            self._queues[address] = queue.store()
+            for each in tickets:
+                if is_settled(queue, each):
+                    self._tickets.remove(each)
+                if not each.is_granted and (each.is_ended or is_granted(queue, _HOLDER, each)):
+                    each.is_granted = not each.is_ended
+                    each.notify()
+            # A block that has its permit begins before the clock moves.
+            in_use = (each for each in tickets if each.is_granted and not each.is_ended)
+            is_beginning = any(each.started_at is None for each in in_use)
+            if is_beginning or again_ms == math.inf or not _waits_for_time(queue, tickets):
+                return
+            self._clock.now_ms = int(again_ms)
+
+
+def _waits_for_time(queue: PermitQueue, tickets: list[Ticket]) -> bool:
+    first = next((each for each in tickets if each.is_waiting), None)
+    held = sum(each.is_granted and each.entry_id in queue.entries for each in tickets)
+    return first is not None and not 0 < first.allowance.concurrency <= held
