@@ -6,8 +6,8 @@ import asyncio
 import copy
 import math
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Self
@@ -23,6 +23,7 @@ from headwater.state.ids import IdLike, as_id
 from headwater.threads import Caller, current_caller, waker
 
 _MOST = 2**31
+_CHECK_S = 0.05
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -137,8 +138,9 @@ class Limit:
             with store.waiting(ticket):
                 store.ask(ticket)
                 yield
-            if (error := ticket.error or (ticket.owner and ticket.owner._blocked)) is not None:
-                raise copy.copy(error)
+            error = ticket.error or (None if ticket.owner is None else ticket.owner._blocked)
+            if error is not None:
+                raise copy.copy(error)  # many waiters may get it
             store.begin(ticket)
             self._open.append(block)
         except BaseException:
@@ -164,6 +166,33 @@ class Limit:
             with suppress(ValueError):  # another thread took it
                 self._open.remove(block)
                 return block
+
+
+@asynccontextmanager
+async def timeout_besides_waits(ends_s: float | None) -> AsyncIterator[None]:
+    """``asyncio.timeout_at`` in a step, later by the time that the step waits for permits."""
+    session, loop = current_agent(), asyncio.get_running_loop()
+    if ends_s is None or session is None:
+        async with asyncio.timeout_at(ends_s):
+            yield
+        return
+
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        left_s = ends_s + session._context.permits.waited_s(session) - loop.time()
+        if left_s > 0:
+            timer = loop.call_later(max(left_s, _CHECK_S), check)
+        else:
+            timeout.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_at(ends_s, check)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 def as_most(value: object, name: str) -> int:

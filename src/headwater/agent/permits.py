@@ -46,6 +46,7 @@ class Permits(PermitStore):
     """
 
     def __init__(self, context: Callable[[], Context]) -> None:
+        super().__init__()
         self._get_context = context
         self.heartbeats: HeartbeatTracker | None = None
         self.lock = threading.RLock()

@@ -26,8 +26,11 @@ _LATEST_START_MS = 1000
 class TicketOwner(Protocol):
     """The session for which a permit is used."""
 
-    agent_id: str
     _blocked: HeadwaterError | None
+
+    @property
+    def agent_id(self) -> str:
+        """The id of its agent."""
 
 
 @dataclass(slots=True, eq=False)
@@ -62,8 +65,11 @@ class Ticket:
 class PermitStore(ABC):
     """A connection's access to limits. Thread-safe; no method blocks."""
 
-    waiting: Callable[[Ticket], AbstractContextManager[object]] = staticmethod(nullcontext)
-    """Surrounds a caller's wait for a ticket."""
+    def __init__(self) -> None:
+        self.waiting: Callable[[Ticket], AbstractContextManager[object]] = lambda _: nullcontext()
+        """Surrounds a caller's wait for a ticket."""
+        self.waited_s: Callable[[TicketOwner], float] = lambda _: 0.0
+        """For how long such waits have stopped the deadline of a session's step."""
 
     @abstractmethod
     def ask(self, ticket: Ticket) -> None:

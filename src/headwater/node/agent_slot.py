@@ -379,7 +379,7 @@ class AgentSlot:
         with self._lock:
             if self._waits is not None and self._awaits_permit:
                 return self._waits.stuck_s(now_s) > self.kind.deadline_s
-            return self.stepping and now_s - self.step_started_s > self.kind.deadline_s
+            return now_s - self.step_started_s > self.kind.deadline_s  # a wait may have just ended
 
     def extend_deadline(self, seconds: float) -> None:
         """Extend the deadline of the step in progress, since it could not run for so long."""
@@ -402,6 +402,11 @@ class AgentSlot:
         with self._lock:
             if self._waits is not None and ticket in self._waits.waiting:
                 self.extend_deadline(self._waits.end(ticket, self._clock()))
+
+    def waited_s(self) -> float:
+        """For how long the step in progress has waited for permits."""
+        with self._lock:
+            return 0.0 if self._waits is None else self._waits.waited_s(self._clock())
 
     @property
     def deadline_from(self) -> int:

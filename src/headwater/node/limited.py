@@ -36,14 +36,14 @@ class PermitWaits:
     def __init__(self) -> None:
         self.waiting: set[Ticket] = set()
         self._held: list[Ticket] = []
-        self.since_s = 0.0
+        self._since_s = 0.0
         """Since when any of them has waited."""
-        self._granted_s = 0.0
+        self._granted_s = self._earlier_s = 0.0
 
     def begin(self, ticket: Ticket, now_s: float) -> None:
         """A thread or task of the step begins to wait."""
         if not self.waiting:
-            self.since_s = self._granted_s = now_s
+            self._since_s = self._granted_s = now_s
         self.waiting.add(ticket)
 
     def end(self, ticket: Ticket, now_s: float) -> float:
@@ -51,11 +51,17 @@ class PermitWaits:
         self.waiting.discard(ticket)
         self._held = [each for each in (*self._held, ticket) if not each.is_ended]
         self._granted_s = now_s
-        return 0.0 if self.waiting else now_s - self.since_s
+        waited_s = 0.0 if self.waiting else now_s - self._since_s
+        self._earlier_s += waited_s
+        return waited_s
+
+    def waited_s(self, now_s: float) -> float:
+        """For how long the step has waited in all."""
+        return self._earlier_s + (now_s - self._since_s if self.waiting else 0.0)
 
     def ignore(self, seconds: float) -> None:
         """The deadline was extended for another reason."""
-        self.since_s += seconds
+        self._since_s += seconds
         self._granted_s += seconds
 
     def stuck_s(self, now_s: float) -> float:

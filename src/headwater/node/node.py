@@ -151,8 +151,6 @@ class Node:
         self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
         self.watchdog.is_needed = lambda: self.commands.is_busy
         self.commands.on_open = self.watchdog.wake
-        self.client._permits.waiting = self.watchdog.waiting_for_permit
-        self.client._permits.heartbeats = self.fleet.heartbeats
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )
@@ -189,6 +187,8 @@ class Node:
         self.reporter.peers = self.health.peers
         self.lease.report = self.reporter
         loops.start("resources", self._measure)
+        self.watchdog.watch_waits(self.client._permits)
+        self.client._permits.heartbeats = self.fleet.heartbeats
         loops.start("watchdog", self.watchdog.run)
         self.lease.may_beat = self.watchdog.may_beat
         self.lease.start()

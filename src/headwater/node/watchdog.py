@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 
 from headwater.agent.lease import Lease
-from headwater.agent.tickets import Ticket
+from headwater.agent.tickets import PermitStore, Ticket, TicketOwner
 from headwater.clock import suspended_clock
 from headwater.errors import SessionClosed
 from headwater.fleet.components import agent_component
@@ -78,8 +78,16 @@ class NodeWatchdog:
         """Check now. Thread-safe."""
         self._wake.set()
 
+    def watch_waits(self, permits: PermitStore) -> None:
+        """Stop the deadlines of steps while they wait for these permits."""
+        permits.waiting, permits.waited_s = self._waiting_for_permit, self._waited_s
+
+    def _waited_s(self, session: TicketOwner) -> float:
+        slot = self._host.slots.get(session.agent_id)
+        return 0.0 if slot is None else slot.waited_s()
+
     @contextmanager
-    def waiting_for_permit(self, ticket: Ticket) -> Iterator[None]:
+    def _waiting_for_permit(self, ticket: Ticket) -> Iterator[None]:
         """Surrounds a wait for a limit: if it is a step's, that step's deadline is stopped, and its
         thread does not count.
         """

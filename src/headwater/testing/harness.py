@@ -94,7 +94,7 @@ class Harness:
     :meth:`start`, :meth:`send` and :meth:`advance` return when no step is due, and raise
     AssertionError after ``max_steps``. They raise a step's exception, too; with ``retry``, it is
     handled as on a node and added to ``errors``, as one that says when to try again always is.
-    A wait for the rate or the pause of a ``Limit`` moves the clock. The clock begins at ``now``. The process dies at
+    The clock begins at ``now``; a wait for a ``Limit``'s rate moves it. The process dies at
     its point number ``crash_at``, counted from 0. ``types`` and ``settings``: see ``connect``.
     ``hw`` is a connection of the test itself, as for ``HeadwaterSaver(harness.hw)``.
     """

@@ -20,6 +20,7 @@ class MemoryPermits(PermitStore):
     """Implements ``PermitStore``. A wait for a rate or a pause moves the clock to its end."""
 
     def __init__(self, clock: _VirtualClock) -> None:
+        super().__init__()
         self._clock = clock
         self._lock = threading.RLock()
         self._queues: dict[QueueAddress, dict[str, Any]] = {}

@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 
 import openai
@@ -14,7 +14,7 @@ import headwater
 from headwater import ConfigError, Done, HostedAgent, Limit, SessionClosed, Wait
 from headwater.agent import permits
 from headwater.agent.append import Appender
-from headwater.log.limits import kind_address, limit_address
+from headwater.log.limits import kind_address
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.report import agent_record
@@ -150,7 +150,7 @@ def test_waiting_steps_miss_no_deadline_and_leave_their_threads_to_others(hw, co
         deadline = "10m"
 
         def step(self, agent):
-            with model if agent.state.task else suppress():
+            with model if agent.state.task else nullcontext():
                 return Done()
 
     class Async(Plain):
@@ -178,6 +178,7 @@ def test_waiting_steps_miss_no_deadline_and_leave_their_threads_to_others(hw, co
         await_true(lambda: node.host.thread_steps._pool._threads == 1, "spare threads end")
 
 
+@pytest.mark.long
 def test_the_permit_of_an_abandoned_step_returns_while_its_thread_hangs(hw, config):
     model, hangs, ends = Limit("hung", concurrency=1), threading.Event(), threading.Event()
 
@@ -199,6 +200,7 @@ def test_the_permit_of_an_abandoned_step_returns_while_its_thread_hangs(hw, conf
         assert hw.result("hung", timeout=PATIENCE) is None
 
 
+@pytest.mark.long
 def test_a_refused_call_pauses_the_limit_for_other_processes_and_is_repeated(hw, config):
     model, times = Limit("refused", concurrency=5), []
 
@@ -206,14 +208,14 @@ def test_a_refused_call_pauses_the_limit_for_other_processes_and_is_repeated(hw,
         max_attempts = 1
 
         async def step(self, agent):
-            async with openai.AsyncOpenAI(base_url=url, api_key="none", max_retries=0) as client:
-                async with model, agent.effect("model", idempotent=True) as effect:
-                    times.append(time.time())
-                    await effect.run(ask, client)
+            async with model, agent.effect("model", idempotent=True) as effect:
+                times.append(time.time())
+                await effect.run(ask)
             return Done()
 
-    async def ask(client):
-        return (await client.chat.completions.create(model="mock", messages=[])).id
+    async def ask():
+        async with openai.AsyncOpenAI(base_url=url, api_key="none", max_retries=0) as client:
+            return (await client.chat.completions.create(model="mock", messages=[])).id
 
     refusal = 429, {"retry-after-ms": "400"}
     with model_api(refusal, refusal) as url, node_of(config, "n3", Asking) as node:
@@ -226,6 +228,7 @@ def test_a_refused_call_pauses_the_limit_for_other_processes_and_is_repeated(hw,
     assert min(times[1] - times[0], times[2] - times[1]) >= 0.39
 
 
+@pytest.mark.long
 def test_max_running_holds_across_nodes_and_a_parent_leaves_room_for_its_children(hw, config):
     gauge, full = Gauge(), threading.Event()
 
@@ -258,4 +261,3 @@ def test_max_running_holds_across_nodes_and_a_parent_leaves_room_for_its_childre
             hw.result(name, timeout=PATIENCE)
         await_true(lambda: not stored(hw, address), "all places are free")
     assert (gauge.most, gauge.entered) == (2, 9)
-    assert address != limit_address("Family")

@@ -34,12 +34,14 @@ from headwater import (
     current_agent,
     plain,
 )
+from headwater.agent.limit import timeout_besides_waits
 from headwater.config.convert import as_duration
 from headwater.ext.langgraph._calls import Calls
 from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
 from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
+from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
@@ -192,7 +194,7 @@ class HostedGraph(HostedAgent):
 
         async def invoke(value: Any) -> Any:
             context = self.context(agent)
-            async with asyncio.timeout_at(ends_s if self.follow_up else None):
+            async with timeout_besides_waits(ends_s if self.follow_up else None):
                 # With "sync", a repeated task has the same id, and so have its effects.
                 output = await graph.ainvoke(
                     value, config, context=context, durability="sync", version="v2"
@@ -235,7 +237,7 @@ class HostedGraph(HostedAgent):
             error, EmptyInputError | GraphRecursionError | _InputRefused | _QuestionDropped
         ):
             return True
-        if not (self.follow_up and is_turn_error(error)):
+        if not (self.follow_up and is_turn_error(error)) or deferral_s(error, 0) is not None:
             return False
         # Before the node would pause the agent.
         limit = min(self.turn_attempts, self.max_attempts or self.turn_attempts)
