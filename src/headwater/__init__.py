@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from headwater.client.aio import AsyncClient
     from headwater.client.connection import connect
     from headwater.client.migrations import Migrations
+    from headwater.client.schedules import Schedule
     from headwater.client.signals import checkpoint_on_signals
     from headwater.client.watching import Update
     from headwater.config import Config
@@ -136,6 +137,7 @@ __all__ = [
     "ResultTimeout",
     "RetryAfter",
     "RetryableError",
+    "Schedule",
     "SchemaTooNew",
     "Session",
     "SessionClosed",
@@ -184,6 +186,7 @@ _HOMES = {
     "Limit": "headwater.agent.limit",
     "RetryAfter": "headwater.agent.retry_after",
     "HostedAgent": "headwater.node.hosted",
+    "Schedule": "headwater.client.schedules",
     "Recovered": "headwater.recovery",
     "checkpoint_on_signals": "headwater.client.signals",
     "Update": "headwater.client.watching",

@@ -14,6 +14,7 @@ from headwater.fleet.records import (
     RecoveryStatus,
     Resources,
 )
+from headwater.state.ids import is_built_in
 
 
 class KindCounts(msgspec.Struct, frozen=True, array_like=True):
@@ -106,6 +107,7 @@ def sample_beat(beat: Heartbeat, at_ms: int) -> NodeSample | None:
                 kind.failing,
             )
             for kind in beat.kinds
+            if not is_built_in(kind.kind)
         },
         {} if beat.resources is None else _values(beat.resources),
         beat.lease_ms,

@@ -41,6 +41,7 @@ SECTIONS = {
         "pause": ("control", "Pause agents: they take no further steps."),
         "resume": ("control", "Resume paused agents."),
         "wake": ("control", "Call the step of waiting agents now."),
+        "schedules": ("schedules", "List, set, pause, resume and delete schedules."),
         "migrate": ("control", "Move agents to another node."),
         "demo": ("local", "Watch agents survive SIGKILL without losing a step."),
     },

@@ -137,7 +137,7 @@ def _rows(
         with reading(follow_index=predicting) as recovery:
             reader, kinds = StatusReader(recovery), () if kind is None else [kind]
             selection = Selection(
-                labels=as_selector(labels), kinds=kinds, stages=stages_of(statuses)
+                labels=as_selector(labels), kinds=kinds, stages=stages_of(statuses), built_in=False
             )
             listed = reader.in_order(reader.finder.sorted(selection, after))
             matches = (each for each in listed if not statuses or each.status in statuses)

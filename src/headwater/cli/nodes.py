@@ -27,6 +27,7 @@ from headwater.cli.output import (
 from headwater.errors import HeadwaterError
 from headwater.fleet.processes import ProcessView, live_by_role, read_nodes, read_processes
 from headwater.fleet.records import AgentReport, ProcessRole
+from headwater.state.ids import is_built_in
 
 if TYPE_CHECKING:
     from headwater.fleet.records import PeerReport, Route
@@ -129,7 +130,7 @@ def _node_cells(node: ProcessView) -> dict[str, object]:
         "NODE": node.node_id,
         "MODE": node.mode,
         "AGENTS": len(node.agents()),
-        "KINDS": ", ".join(sorted(kinds)) or "-",
+        "KINDS": ", ".join(sorted(kind for kind in kinds if not is_built_in(kind))) or "-",
     }
     if node.silent_ms is not None:
         cells["LAST_SEEN"] = f"{age(node.silent_ms)} ago"
@@ -178,7 +179,9 @@ def _process_json(node: ProcessView) -> dict[str, Any]:
             "agents": [
                 record_json(each) | {"state": node.state_of(each)} for each in node.agents()
             ],
-            "kinds": [record_json(each) for each in process.kinds.values()],
+            "kinds": [
+                record_json(each) for each in process.kinds.values() if not is_built_in(each.kind)
+            ],
             "peers": [record_json(each) for each in process.peers.values()],
             "resources": process.resources and record_json(process.resources),
         },

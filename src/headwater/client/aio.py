@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from datetime import tzinfo
 from typing import Any, Unpack, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade
@@ -23,6 +24,7 @@ from headwater.client import Client
 from headwater.client.arguments import CLAIM_TIMEOUT, EMERGENCY_TIMEOUT
 from headwater.client.reads import ReadOptions, ReadResult
 from headwater.client.repair import Reconstructed, Repaired
+from headwater.client.schedules import MissedPolicy, OverlapPolicy, Schedule
 from headwater.client.watching import Update
 from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
 from headwater.config.convert import DurationLike
@@ -245,6 +247,38 @@ class AsyncClient:
     async def status(self, agent_id: IdLike) -> LifeStatus:
         """Where an agent is in its life; see :meth:`Client.status`."""
         return await in_thread(self._client.status, agent_id)
+
+    async def schedule(
+        self,
+        name: IdLike,
+        *,
+        kind: KindLike,
+        cron: str,
+        zone: str | tzinfo = "UTC",
+        task: Any = None,
+        labels: LabelsLike | None = None,
+        missed: MissedPolicy = "latest",
+        overlap: OverlapPolicy = "allow",
+    ) -> bool:
+        """Have an agent started at each due time; see :meth:`Client.schedule`."""
+        define = self._client._schedules.define
+        return await in_thread(define, name, kind, cron, zone, task, labels, missed, overlap)
+
+    async def schedules(self) -> list[Schedule]:
+        """All schedules by name, with their next and last runs."""
+        return await in_thread(self._client.schedules)
+
+    async def pause_schedule(self, name: IdLike) -> bool:
+        """Start no runs until it is resumed; see :meth:`Client.pause_schedule`."""
+        return await in_thread(self._client.pause_schedule, name)
+
+    async def resume_schedule(self, name: IdLike) -> bool:
+        """Continue with the first due time from now on; see :meth:`Client.resume_schedule`."""
+        return await in_thread(self._client.resume_schedule, name)
+
+    async def delete_schedule(self, name: IdLike) -> None:
+        """Delete a schedule; see :meth:`Client.delete_schedule`."""
+        await in_thread(self._client.delete_schedule, name)
 
     async def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""

@@ -32,9 +32,9 @@ from headwater.state.types import Stored
 
 log = logging.getLogger("headwater.client")
 
-ParentVersion = Callable[[Recovered], int]
+ParentVersion = Callable[[Recovered], int | None]
 """Given the child as it was read, a version of its parent's life. Raises `AgentNotFound` if the
-spawn is done, or void.
+spawn is done, or void. A schedule checks its runs this way, and returns None.
 """
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import islice, takewhile
+from itertools import filterfalse, islice, takewhile
 from typing import Self, TypeVar
 
 from msgspec.structs import replace
@@ -31,6 +31,7 @@ from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_lives, noted_agent, noted_life
 from headwater.recovery.pages import IndexLists, PagesOutdated
+from headwater.state.ids import is_built_in
 
 T = TypeVar("T")
 
@@ -47,13 +48,14 @@ _Recorded = Callable[[], tuple[dict[str, Route], dict[str, dict[str, str]]]]
 class Selection:
     """Agents with all ``labels``, where None matches any value, of one of the ``kinds``, and at one
     of the ``stages``; empty ones select all. Labels alone also select ids without an agent. The
-    ids begin with ``prefix``.
+    ids begin with ``prefix``. Without ``built_in``, only a kind or prefix selects schedules.
     """
 
     labels: Mapping[str, str | None] = field(default_factory=dict)
     kinds: Collection[str] = ()
     stages: Collection[LifeStage] = ()
     prefix: str = ""
+    built_in: bool = True
 
     def matches(self, head: Head, life: LifeEntry) -> bool:
         """Whether it has an agent, whatever its id."""
@@ -121,7 +123,9 @@ class AgentFinder:
             self._in_partition(selection, number, start, recorded)
             for number in range(self._recovery.partitions)
         )
-        return [map(bytes.decode, takewhile(lambda k: k.startswith(prefix), p)) for p in parts]
+        ids = [map(bytes.decode, takewhile(lambda k: k.startswith(prefix), p)) for p in parts]
+        shows_all = selection.built_in or selection.kinds or prefix
+        return [part if shows_all else filterfalse(is_built_in, part) for part in ids]
 
     def counts(self, *, listed_only: bool = False) -> Counter[LifeStage]:
         """The numbers of agents by stage, as of the compactors' last commits. With ``listed_only``,

@@ -8,7 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Literal, Unpack, overload
@@ -50,6 +50,7 @@ from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.repair import Reconstructed, Repaired, Repairer
 from headwater.client.restoring import restore_owned
 from headwater.client.results import ResultWatch
+from headwater.client.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules
 from headwater.client.selecting import Selection
 from headwater.client.status import StatusReader
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
@@ -145,6 +146,7 @@ class Client:
         self._statuses = StatusReader(self._recovery, self._directory)
         self._lives = AgentLives(lambda: self._context)
         self._deliveries = Deliveries(lambda: self._context, self._lives)
+        self._schedules = Schedules(self)
         self._deleter = AgentDeleter(lambda: self._context)
         self._context: Context = Context(
             config=config,
@@ -585,6 +587,7 @@ class Client:
             labels={} if labels is None else as_selector(labels),
             kinds=() if kind is None else {kind_name(kind), *former_names(kind)},
             stages=stages_of(statuses or ()),
+            built_in=False,
         )
         start = "" if after is None else as_id(after, "after")
         parts = self._statuses.finder.by_partition(selection, start)
@@ -593,6 +596,49 @@ class Client:
         if selection.labels or limit is not None:
             return iter(list(islice(heapq.merge(*parts), limit)))
         return chain(*parts) if after is None else heapq.merge(*parts)
+
+    def schedule(
+        self,
+        name: IdLike,
+        *,
+        kind: KindLike,
+        cron: str,
+        zone: str | tzinfo = "UTC",
+        task: Any = None,
+        labels: LabelsLike | None = None,
+        missed: MissedPolicy = "latest",
+        overlap: OverlapPolicy = "allow",
+    ) -> bool:
+        """Have one agent of ``kind`` started at each time of ``cron`` in ``zone``, with ``task``
+        and ``labels``. Creates the schedule, or replaces its definition; False if it is as given.
+
+        Of due times that are a minute late, ``missed`` runs the "latest", "all", or none ("skip").
+        ``overlap`` decides about a run while the last one has not finished: "allow" it, "skip" it,
+        or "wait". Raises :class:`ConfigError`.
+        """
+        return self._schedules.define(name, kind, cron, zone, task, labels, missed, overlap)
+
+    def schedules(self) -> list[Schedule]:
+        """All schedules by name, with their next and last runs."""
+        return self._schedules.listed()
+
+    def pause_schedule(self, name: IdLike) -> bool:
+        """Start no runs until :meth:`resume_schedule`; False if it is paused already. Raises
+        :class:`AgentNotFound`.
+        """
+        return self._schedules.set_paused(name, True)
+
+    def resume_schedule(self, name: IdLike) -> bool:
+        """Continue with the first due time from now on; False if it is not paused. Raises
+        :class:`AgentNotFound`.
+        """
+        return self._schedules.set_paused(name, False)
+
+    def delete_schedule(self, name: IdLike) -> None:
+        """Delete a schedule; its runs stay. Raises :class:`AgentNotFound`. After any other error,
+        call it again.
+        """
+        self._schedules.delete(name)
 
     def predict(self, agent_id: IdLike) -> Prediction:
         """What recovering the agent now would read, and the time that this predicts.

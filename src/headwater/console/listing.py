@@ -93,6 +93,7 @@ class AgentQuery:
             labels={name: value} if equals else {},
             kinds=[self.kind] if self.kind else (),
             stages=stages_of(self.statuses),
+            built_in=False,
         )
 
     def matches(self, agent: ListedAgent) -> bool:

@@ -63,6 +63,7 @@ def _order(directory: Path, agent_id: str) -> Path:
 class ShadowAgent(HostedAgent):
     """Appends a number to its state with each step, and logs it outside of Kafka."""
 
+    _is_shadow = True
     kind = "headwater.drill.Shadow"
     pause = timedelta(milliseconds=100)
     deadline = timedelta(seconds=30)

@@ -43,6 +43,7 @@ from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
 from headwater.node.limited import RunningPlace, deferral_s
 from headwater.node.outbox import Outbox
 from headwater.node.routing import RouteChecks
+from headwater.node.schedules import built_in_kinds
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
@@ -96,7 +97,7 @@ class AgentHost:
     ) -> None:
         self.client = client
         self.kinds = kinds
-        self.kinds_by_name = by_every_name(kinds)
+        self.kinds_by_name = by_every_name(kinds) | built_in_kinds(kinds)
         self.outbox = outbox
         self.fenced = self.draining = self.restarting = False
         # The failures for which the node is read-only; "" for a person's command.

@@ -101,7 +101,7 @@ class HeartbeatReporter:
             self._count_changes(slot)
         agents = Counter(slot.kind.name for slot in slots if slot.was_claimed)
         failing = Counter(slot.kind.name for slot in awake if slot.restarts)
-        # Former names are listed so that their agents are placed here.
+        # Former names and built-in kinds are listed so that their agents are placed here.
         return [
             kind_report(kind, agents[name], failing[name])
             if name in self._host.kinds

@@ -50,6 +50,7 @@ from headwater.log.snapshots import (
 )
 from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovered, Recovery
+from headwater.state.ids import is_built_in
 from headwater.state.model import new_document
 from headwater.tracing import span
 
@@ -149,7 +150,8 @@ def recover_many(
     for portion in _begun_early(reads):
         for found in _recover(recovery, portion, asked_for=agent_ids is not None):
             # Inboxes are not agents, but one that is damaged has to be reported.
-            if agent_ids is not None or isinstance(found, Failed) or not is_inbox(found.agent_id):
+            is_hidden = is_inbox(found.agent_id) or is_built_in(found.agent_id)
+            if agent_ids is not None or isinstance(found, Failed) or not is_hidden:
                 yield found
 
 

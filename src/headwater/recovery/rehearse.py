@@ -28,6 +28,7 @@ from headwater.recovery.recover import Failed, OnProgress, Recovery
 from headwater.recovery.replay import Replay, begin_at_oldest
 from headwater.state.compare import Difference, compare
 from headwater.state.describe import describe
+from headwater.state.ids import is_built_in
 from headwater.state.model import FIELDS, AgentState, Document, document_of, state_hash
 from headwater.state.patch import Op, apply_patch, decode_patch
 from headwater.state.tags import MARK_BYTES
@@ -133,7 +134,7 @@ def _partition(
     erased = {name: e.version for name, e in recovery.deletions.erasures(number, wanted).items()}
     for event in recovery.events(number, wanted, first, end, on_progress):
         key = event.key() or b""
-        if wanted is None and is_inbox(key):
+        if wanted is None and (is_inbox(key) or is_built_in(key.decode(errors="replace"))):
             continue
         run = runs.get(key)
         if run is None:

@@ -11,6 +11,8 @@ MAX_AGENT_ID_BYTES = 512
 _LONGEST_NAME_BYTES = 400
 _HASHED = "sha256:"
 
+SCHEDULE_KIND = "headwater.schedule"
+
 IdLike = str | UUID
 """The id of an agent, a session or a request; a UUID stands for its text."""
 
@@ -43,6 +45,11 @@ def check_agent_id(agent_id: IdLike) -> str:
     if size > MAX_AGENT_ID_BYTES:
         raise ConfigError(f"agent id has {size} bytes; the limit is {MAX_AGENT_ID_BYTES}")
     return agent_id
+
+
+def is_built_in(name: str) -> bool:
+    """Whether a kind, or the id of an agent, is Headwater's own. Users' listings leave it out."""
+    return name.partition(":")[0] == SCHEDULE_KIND
 
 
 def prefixed_id(prefix: str, text: str) -> str:

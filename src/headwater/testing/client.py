@@ -8,9 +8,11 @@ from typing import Any, NoReturn
 from headwater.agent.claim import Claimant
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client import Client
+from headwater.client.schedules import Schedules
 from headwater.errors import ConfigError, SessionClosed
 from headwater.log.records import IdLike, check_agent_id
 from headwater.recovery import Recovered
+from headwater.state.inbox import StoredMessage
 from headwater.state.life import LabelsLike, as_labels
 from headwater.testing.memory import Crash, MemoryProcess
 
@@ -24,6 +26,7 @@ class MemoryClient(Client):
         self._migrations = self._blocked = None
         publisher: Any = _ReportingPublisher(process)
         self._context = replace(process.context, publisher=publisher)
+        self._lives, self._schedules = process.lives, _MemorySchedules(self)
         for name in ("start", "send", "wake", "inbox", "redeliver", "agents", "labels", "status"):
             setattr(self, name, getattr(harness, name))
 
@@ -56,6 +59,19 @@ class MemoryClient(Client):
     def close(self) -> None:
         """Refuse further sessions."""
         self._blocked = SessionClosed("this connection of a Harness has ended")
+
+
+class _MemorySchedules(Schedules):
+    _client: MemoryClient
+
+    def _now_ms(self) -> int:
+        return self._client._cluster.now_ms
+
+    def _messages(self, agent_id: str) -> list[StoredMessage]:
+        return self._client._cluster.messages(agent_id)
+
+    def _delete(self, agent_id: str) -> None:
+        self._client.delete(agent_id)
 
 
 class _NotInMemory(ConfigError, AttributeError):

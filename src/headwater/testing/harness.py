@@ -51,6 +51,8 @@ from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s, needs_oth
 from headwater.node.host import _terminal_cause
 from headwater.node.hosted import HostedAgent, by_every_name, kind_of
 from headwater.node.limited import deferral_s, needs_place
+from headwater.node.schedules import built_in_kinds
+from headwater.state.ids import is_built_in
 from headwater.state.inbox import InboxCursor, Message
 from headwater.state.life import (
     KindLike,
@@ -133,6 +135,7 @@ class Harness:
             if HostedAgent not in getattr(cls, "__mro__", ()):
                 raise ConfigError(f"a Harness takes subclasses of HostedAgent, not {describe(cls)}")
         self._kinds = by_every_name({kind.name: kind for kind in map(kind_of, kinds)})
+        self._kinds |= built_in_kinds(self._kinds)
         classes = [*self._types, *(each for cls in kinds for each in cls.types)]
         self._cluster.types = Types(classes, max_bytes=self.config.max_state_bytes)
         self._cluster.state_versions |= {n: each.state_version for n, each in self._kinds.items()}
@@ -301,6 +304,7 @@ class Harness:
     ) -> list[str]:
         """The ids of all agents, oldest first; with a filter, as ``Client.agents``."""
         found = [name for name, agent in self._cluster.agents.items() if agent.head.exists]
+        found = [name for name in found if kind is not None or not is_built_in(name)]
         for label, value in as_selector({} if labels is None else labels).items():
             found = [name for name in sorted(found) if label in self.labels(name)]
             found = [name for name in found if value in (None, self.labels(name)[label])]

@@ -1,0 +1,298 @@
+"""Schedules, as a client defines, lists, pauses and deletes them.
+
+A schedule is a hosted agent of a built-in kind (`headwater.node.schedules`), whose task is its
+`SchedulePlan`. A change is a message to it, so it needs no node. Readers apply the unread ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, Literal, Protocol, Self, get_args
+
+import msgspec
+
+from headwater.agent.context import Context
+from headwater.agent.inboxes import limits_for, new_message
+from headwater.agent.owning import releasing
+from headwater.client.arguments import CLAIM_TIMEOUT
+from headwater.client.lives import AgentLives
+from headwater.client.reporting import inbox_of
+from headwater.clock import wall_ms
+from headwater.config.convert import as_choice
+from headwater.config.cron import Cron
+from headwater.errors import AgentNotFound, ConfigError
+from headwater.fleet.status import LifeStatus
+from headwater.log.inboxes import messages_of
+from headwater.state.ids import SCHEDULE_KIND, IdLike, as_id
+from headwater.state.inbox import InboxCursor, Message, StoredMessage
+from headwater.state.life import (
+    KindLike,
+    LabelsLike,
+    StartRecord,
+    as_labels,
+    kind_name,
+    outcome_of,
+    start_of,
+    state_version_of,
+)
+from headwater.state.model import Document
+from headwater.state.runtime import runtime_of
+from headwater.state.values import unpack
+
+MissedPolicy = Literal["latest", "all", "skip"]
+OverlapPolicy = Literal["allow", "skip", "wait"]
+
+CHANGES = "changes"
+"""The topic of messages with new values for fields of a `SchedulePlan`."""
+MISSED_AFTER_S = 60
+"""A due time is missed once it is so late. A takeover takes less, and so loses no run."""
+
+_PREFIX = f"{SCHEDULE_KIND}:"
+_LONGEST_NAME_BYTES = 400
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """A schedule, with the arguments of ``Client.schedule``. Times are in its zone.
+
+    ``next_run`` is the first due time that it has not dealt with: None while it is paused, and in
+    the past while it is behind. ``last_run`` is the due time of the agent ``last_run_id``.
+    ``status`` is that of the schedule's own agent, normally "waiting".
+    """
+
+    name: str
+    kind: str
+    cron: str
+    zone: str
+    task: Any
+    labels: dict[str, str]
+    missed: str
+    overlap: str
+    paused: bool
+    status: LifeStatus
+    next_run: datetime | None
+    last_run: datetime | None
+    last_run_id: str | None
+
+
+class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule's whole state. Times are seconds since 1970."""
+
+    kind: str
+    cron: str
+    zone: str
+    task: bytes
+    """Packed, so that a node needs none of its classes."""
+    state_version: int | None
+    labels: dict[str, str]
+    missed: str
+    overlap: str
+    paused: bool = False
+    after_s: int
+    """Due times up to this one have been dealt with. It never decreases."""
+    last_s: int | None = None
+    is_starting: bool = False
+    """The run of ``last_s`` is decided, and may not have been started yet."""
+
+    @classmethod
+    def of(cls, document: Document) -> Self:
+        """From the state of a schedule's agent. Ignores the fields of later releases."""
+        return msgspec.convert(document["task"], cls)
+
+    @property
+    def times(self) -> Cron:
+        """Its due times."""
+        return Cron(self.cron, self.zone)
+
+    def with_(self, fields: Mapping[str, Any]) -> Self:
+        """With other values for some fields."""
+        return msgspec.convert({**msgspec.structs.asdict(self), **fields}, type(self))
+
+    def changed_by(self, messages: Iterable[Message]) -> Self:
+        """After messages of `CHANGES`. New times, and a resumption, count from their message on."""
+        plan = self
+        for message in messages:
+            before, plan = plan, plan.with_(message.payload)
+            if (before.times, before.paused) != (plan.times, plan.paused):
+                plan = plan.with_({"after_s": max(plan.after_s, int(message.sent_at.timestamp()))})
+        return plan
+
+    def next_due(self, now_s: int) -> int:
+        """The due time to deal with next, without those that ``missed`` leaves out."""
+        times, missed_s = self.times, now_s - MISSED_AFTER_S
+        first_s = times.next_after(self.after_s)
+        if first_s > missed_s or self.missed == "all":
+            return first_s
+        timely_s = times.next_after(missed_s)
+        if timely_s <= now_s or self.missed == "skip":
+            return timely_s
+        return times.last_in(self.after_s, missed_s)
+
+
+def name_of(agent_id: str) -> str:
+    """The name of the schedule that is this agent."""
+    return agent_id.removeprefix(_PREFIX)
+
+
+def run_id(name: str, due_s: int) -> str:
+    """The id of a schedule's run. In UTC, where no hour is repeated."""
+    return f"{name}@{datetime.fromtimestamp(due_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def agent_of(name: IdLike) -> str:
+    """The id of the agent that is a schedule. Raises :class:`ConfigError` for a bad name."""
+    name = as_id(name, "a schedule's name")
+    if not (name.strip() and name.isprintable()) or len(name.encode()) > _LONGEST_NAME_BYTES:
+        raise ConfigError(
+            f"a schedule's name must be printable text of 1 to {_LONGEST_NAME_BYTES} bytes, "
+            f"not {name[:80]!r}"
+        )
+    if name.startswith(("!", "headwater.")):
+        raise ConfigError(f"schedule {name!r}: names that begin with ! or headwater. are reserved")
+    return _PREFIX + name
+
+
+class ScheduleClient(Protocol):
+    """What this module needs of a `Client`."""
+
+    _context: Context
+    _lives: AgentLives
+
+    def _check(self) -> None: ...
+
+    def agents(self, *, kind: str) -> Iterable[str]:
+        """The agents of a kind."""
+
+    def status(self, agent_id: str) -> LifeStatus:
+        """An agent's status."""
+
+
+class Schedules:
+    """The schedules, for one client. Thread-safe."""
+
+    def __init__(self, client: ScheduleClient) -> None:
+        self._client = client
+
+    @property
+    def _context(self) -> Context:
+        self._client._check()
+        return self._client._context
+
+    def define(
+        self,
+        name: IdLike,
+        kind: KindLike,
+        cron: object,
+        zone: object,
+        task: Any,
+        labels: LabelsLike | None,
+        missed: object,
+        overlap: object,
+    ) -> bool:
+        """See ``Client.schedule``."""
+        context, agent_id, now_s = self._context, agent_of(name), self._now_ms() // 1000
+        times, version = Cron.checked(cron, zone, now_s), state_version_of(kind)
+        definition = {
+            "kind": kind_name(kind),
+            "cron": times.expression,
+            "zone": times.zone,
+            "task": context.recovery.types.store(task, ("task",))[1],
+            "state_version": version or context.state_version or version,
+            "labels": as_labels({**as_labels(labels), SCHEDULE_KIND: name_of(agent_id)}),
+            "missed": as_choice(missed, "missed", get_args(MissedPolicy)),
+            "overlap": as_choice(overlap, "overlap", get_args(OverlapPolicy)),
+        }
+        # Also for a new schedule: a definition that is too large must not fail only as a change.
+        as_message = new_message(context.recovery.types, definition, CHANGES, None, "", 0)
+        limits_for(context.config, agent_id, as_message)
+        first = definition | {"after_s": now_s}
+        while not self._client._lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):
+            with suppress(AgentNotFound):
+                return self._change(agent_id, definition)
+            document = context.recovery.look(agent_id).agent.document
+            if start_of(document) and not _has_plan(document):
+                with suppress(AgentNotFound):
+                    self._delete(agent_id)
+        return True
+
+    def set_paused(self, name: IdLike, paused: bool) -> bool:
+        """See ``Client.pause_schedule``."""
+        return self._change(agent_of(name), {"paused": paused})
+
+    def delete(self, name: IdLike) -> None:
+        """See ``Client.delete_schedule``."""
+        agent_id = agent_of(name)
+        try:
+            self._delete(agent_id)
+        except AgentNotFound:
+            raise _not_found(agent_id) from None
+
+    def listed(self) -> list[Schedule]:
+        """See ``Client.schedules``."""
+        found = []
+        for agent_id in sorted(self._client.agents(kind=SCHEDULE_KIND)):
+            with suppress(AgentNotFound):
+                found.append(self._describe(agent_id))
+        return found
+
+    def _describe(self, agent_id: str) -> Schedule:
+        plan, name = self._read(agent_id), name_of(agent_id)
+        times, last_s = plan.times, plan.last_s
+        return Schedule(
+            name=name,
+            kind=plan.kind,
+            cron=plan.cron,
+            zone=plan.zone,
+            task=self._context.recovery.types.load(unpack(plan.task)),
+            labels={key: value for key, value in plan.labels.items() if key != SCHEDULE_KIND},
+            missed=plan.missed,
+            overlap=plan.overlap,
+            paused=plan.paused,
+            status=self._client.status(agent_id),
+            next_run=None if plan.paused else times.local(plan.next_due(self._now_ms() // 1000)),
+            last_run=None if last_s is None else times.local(last_s),
+            last_run_id=None if last_s is None else run_id(name, last_s),
+        )
+
+    def _change(self, agent_id: str, fields: dict[str, Any]) -> bool:
+        plan = self._read(agent_id)
+        if plan.with_(fields) == plan:
+            return False
+        self._context.inboxes.send(agent_id, fields, topic=CHANGES)
+        return True
+
+    def _read(self, agent_id: str) -> SchedulePlan:
+        """The inbox first: a message that has left it since is in the state."""
+        recovery, stored = self._context.recovery, self._messages(agent_id)
+        document = recovery.look(agent_id).agent.document
+        if not _has_plan(document):
+            raise _not_found(agent_id)
+        cursor = InboxCursor.of(runtime_of(document))
+        unread = (each for each in stored if each.topic == CHANGES and cursor.is_unread(each.id))
+        return SchedulePlan.of(document).changed_by(cursor.load(m, recovery.types) for m in unread)
+
+    # A Harness replaces these.
+
+    def _now_ms(self) -> int:
+        return wall_ms()
+
+    def _messages(self, agent_id: str) -> Iterable[StoredMessage]:
+        return messages_of(inbox_of(self._context, agent_id))
+
+    def _delete(self, agent_id: str) -> None:
+        self._client._check()
+        timeout_s = CLAIM_TIMEOUT.total_seconds()
+        with releasing(self._client._lives.seize(agent_id, timeout_s, "it is deleted")) as session:
+            session.delete()
+
+
+def _has_plan(document: Document) -> bool:
+    """False also for an agent that was cancelled, or restored to before its start."""
+    return document["task"] is not None and outcome_of(document) is None
+
+
+def _not_found(agent_id: str) -> AgentNotFound:
+    return AgentNotFound(f"schedule {name_of(agent_id)!r} does not exist")

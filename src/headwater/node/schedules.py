@@ -1,0 +1,111 @@
+"""The agent that is a schedule. Every node runs its kind.
+
+A run is first decided, by a change that only the owner can make, and then started by compare-and-set
+on an id that has no record at all. So any owner may repeat the start, however late.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+from msgspec.structs import asdict
+
+from headwater.agent.context import Context
+from headwater.agent.session import Session
+from headwater.agent.steps import Wait
+from headwater.client.schedules import CHANGES, SchedulePlan, name_of, run_id
+from headwater.config.levels import EVENTUAL
+from headwater.crash import crash_point
+from headwater.errors import AgentExists, Fenced, SessionClosed, TerminalError, Unavailable
+from headwater.node.hosted import AgentKind, HostedAgent, kind_of
+from headwater.recovery import Recovered
+from headwater.state.ids import SCHEDULE_KIND
+from headwater.state.life import StartRecord, outcome_of, start_of
+from headwater.state.types import Stored
+from headwater.state.values import unpack
+
+log = logging.getLogger("headwater.node")
+
+_CHECKS_S = (2, 60)
+"""The least and the most between two checks of a run for which the next one waits."""
+
+
+class ScheduleAgent(HostedAgent):
+    """Each step makes one change of its `SchedulePlan`, or waits."""
+
+    kind = SCHEDULE_KIND
+
+    def step(self, agent: Session) -> Wait | None:
+        """Raises no terminal error of its own, for which a node would pause it for good."""
+        try:
+            return self._step(agent, SchedulePlan.of(agent._document), name_of(agent.agent_id))
+        except (Fenced, SessionClosed):
+            raise
+        except TerminalError as error:
+            raise Unavailable(f"schedule {name_of(agent.agent_id)!r}: {error}") from error
+
+    def _step(self, agent: Session, plan: SchedulePlan, name: str) -> Wait | None:
+        if plan.is_starting and plan.last_s is not None:
+            self._start(agent._context, plan, run_id(name, plan.last_s))
+            crash_point("schedule.after_start")
+            _store(agent, is_starting=False)
+        elif agent.state.inbox.peek(CHANGES):
+            with agent.change(level=EVENTUAL) as state:
+                state.task.update(asdict(plan.changed_by(state.inbox.take(CHANGES))))
+        else:
+            return Wait(CHANGES) if plan.paused else self._decide(agent, plan, name)
+        return None
+
+    def _decide(self, agent: Session, plan: SchedulePlan, name: str) -> Wait | None:
+        now_s = int(agent.now().timestamp())
+        due_s = plan.next_due(now_s)
+        if due_s > now_s:
+            return _wait_until(due_s)
+        before = "" if plan.last_s is None or plan.overlap == "allow" else run_id(name, plan.last_s)
+        if not (before and _is_unfinished(agent._context.recovery.look(before))):
+            _store(agent, after_s=due_s, last_s=due_s, is_starting=True)
+        elif plan.overlap == "skip":
+            log.info("run %s is skipped: %s has not finished", run_id(name, due_s), before)
+            _store(agent, after_s=due_s)
+        else:
+            late_s = now_s - plan.times.next_after(plan.after_s)
+            return _wait_until(now_s + min(max(late_s // 10, _CHECKS_S[0]), _CHECKS_S[1]))
+        return None
+
+    def _start(self, context: Context, plan: SchedulePlan, agent_id: str) -> None:
+        if context.recovery.look(agent_id).head.epoch:
+            return  # it has been claimed; if that was to stop it, a start would resume it
+        with suppress(AgentExists):
+            start, task = StartRecord(plan.kind, plan.labels), Stored(unpack(plan.task))
+            lives = self.hw._lives
+            lives.start(agent_id, start, task, plan.state_version, parent_version=_refuse_used)
+
+
+def _refuse_used(run: Recovered) -> None:
+    """Called with the head that the start would extend. That of a deleted run stays in the log."""
+    if run.head.sequence:
+        raise AgentExists(f"agent {run.agent_id!r} has existed before")
+
+
+def _is_unfinished(run: Recovered) -> bool:
+    document = run.agent.document
+    return start_of(document) is not None and outcome_of(document) is None
+
+
+def _store(agent: Session, **fields: Any) -> None:
+    with agent.change(level=EVENTUAL) as state:
+        state.task.update(fields)
+
+
+def _wait_until(at_s: int) -> Wait:
+    return Wait(CHANGES, until=datetime.fromtimestamp(at_s, UTC))
+
+
+def built_in_kinds(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
+    """What a node runs beside ``kinds``. A drill's nodes, which it breaks, run nothing else."""
+    is_drilled = any(getattr(kind.cls, "_is_shadow", False) for kind in kinds.values())
+    return {} if is_drilled else {SCHEDULE_KIND: kind_of(ScheduleAgent)}

@@ -1,0 +1,296 @@
+"""Schedules under a Harness's clock."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from headwater import AgentNotFound, ConfigError, Done, HostedAgent, Migrations, TooLarge, Wait
+from headwater.config.cron import Cron
+from headwater.node.schedules import ScheduleAgent
+from headwater.state.values import pack
+from headwater.testing import Harness, crash_at_every_point
+
+NOW = datetime(2027, 1, 4, 0, 30, tzinfo=UTC)
+AGENT = "headwater.schedule:job"
+
+
+@dataclass
+class Order:
+    number: int
+
+
+class Quick(HostedAgent):
+    types = (Order,)
+
+    def step(self, agent):
+        return Done(agent.state.task)
+
+
+class Slow(HostedAgent):
+    def step(self, agent):
+        return Done() if agent.state.inbox.peek() else Wait()
+
+
+@pytest.fixture
+def harness():
+    with Harness(Quick, Slow, now=NOW) as made:
+        yield made
+
+
+def hours(harness):
+    return [int(name[-9:-7]) for name in harness.agents()]
+
+
+def outage(harness, **duration):
+    harness.crash()
+    harness._cluster.now_ms += timedelta(**duration) // timedelta(milliseconds=1)
+    harness.advance(0)
+
+
+def test_each_due_time_starts_one_agent_with_the_task_and_labels(harness):
+    given = {"kind": Quick, "cron": "0 2 * * *", "zone": "Europe/Berlin", "labels": {"team": 7}}
+    assert harness.hw.schedule("job", task=Order(1), **given)
+    harness.advance("2d")
+    assert not harness.hw.schedule("job", task=Order(1), **given)
+    runs = ["job@2027-01-04T01:00:00Z", "job@2027-01-05T01:00:00Z"]
+    assert harness.agents() == harness.agents(labels={"headwater.schedule": "job"}) == runs
+    assert (harness.result(runs[1]), harness.labels(runs[1])["team"]) == (Order(1), "7")
+    (found,) = harness.hw.schedules()
+    assert (found.task, found.labels, found.status) == (Order(1), {"team": "7"}, "waiting")
+    assert found.next_run.isoformat() == "2027-01-06T02:00:00+01:00"
+    assert (found.last_run.isoformat(), found.last_run_id) == ("2027-01-05T02:00:00+01:00", runs[1])
+
+
+def test_no_crash_loses_or_repeats_a_run_even_if_it_was_deleted():
+    ran = []
+
+    class Vanishing(HostedAgent):
+        def step(self, agent):
+            with agent.change() as state:
+                state.step += 1
+            if agent.state.step == 1:
+                ran.append(agent.agent_id)
+            agent.delete()
+
+    def scenario(harness):
+        ran.clear()
+        harness.hw.schedule("job", kind=Vanishing, cron="@hourly")
+        harness.advance("2h")
+        looks = (harness._cluster.look(f"job@2027-01-04T0{n}:00:00Z").head for n in (1, 2))
+        assert all(head.deleted for head in looks) and len(set(ran)) == len(ran)
+
+    assert crash_at_every_point(scenario, Vanishing, now=NOW) > 10
+
+
+def test_a_start_that_is_repeated_late_revives_no_deleted_run(harness, monkeypatch):
+    """The run is started and deleted between the stalled node's look and its start."""
+    harness.hw.schedule("job", kind=Slow, cron="@hourly")
+    start = harness._process.lives.start
+
+    def overtaken(agent_id, *arguments, **options):
+        harness.hw.start(agent_id, kind=Slow, run=False)
+        harness.hw.delete(agent_id)
+        return start(agent_id, *arguments, **options)
+
+    monkeypatch.setattr(harness._process.lives, "start", overtaken)
+    monkeypatch.setattr(Harness, "_caller", property(lambda self: self._outside))
+    harness.advance("1h")
+    assert harness.agents() == [] and harness.hw.schedules()[0].last_run.hour == 1
+
+
+@pytest.mark.parametrize(
+    ("missed", "down", "expected"),
+    [
+        ("latest", {"hours": 3}, [3]),
+        ("all", {"hours": 3}, [1, 2, 3]),
+        ("skip", {"hours": 3}, []),
+        ("latest", {"hours": 2, "minutes": 30, "seconds": 59}, [3]),
+        ("skip", {"hours": 2, "minutes": 30, "seconds": 59}, [3]),
+        ("skip", {"hours": 2, "minutes": 31}, []),
+    ],
+)
+def test_missed_runs(harness, missed, down, expected):
+    harness.hw.schedule("job", kind=Quick, cron="@hourly", missed=missed)
+    outage(harness, **down)
+    assert hours(harness) == expected
+    harness.advance("1h")
+    assert hours(harness) == [*expected, 4]
+
+
+def test_a_takeover_misses_nothing_and_a_long_outage_costs_one_run(harness):
+    harness.hw.schedule("job", kind=Quick, cron="*/10 * * * * *")
+    outage(harness, seconds=35)
+    assert len(harness.agents()) == 3
+    harness.hw.schedule("job", kind=Quick, cron="*/5 * * * *")
+    outage(harness, days=3000, minutes=2)
+    assert harness.agents()[3:] == ["job@2035-03-23T00:30:00Z"]
+
+
+@pytest.mark.parametrize(
+    ("overlap", "missed", "during", "after"),
+    [
+        ("allow", "latest", [1, 2, 3], [1, 2, 3]),
+        ("skip", "latest", [1], [1]),
+        ("wait", "latest", [1], [1, 3]),
+        ("wait", "all", [1], [1, 2]),
+        ("wait", "skip", [1], [1]),
+    ],
+)
+def test_overlapping_runs(harness, overlap, missed, during, after):
+    harness.hw.schedule("job", kind=Slow, cron="@hourly", overlap=overlap, missed=missed)
+    harness.advance("3h")
+    assert hours(harness) == during
+    harness.send("job@2027-01-04T01:00:00Z", "end")
+    harness.advance("1m")
+    assert hours(harness) == after
+    harness.hw.delete(harness.agents()[-1])
+    harness.advance("30m")
+    assert hours(harness)[-1] == (3 if missed == "all" else 4)
+
+
+def test_a_pause_holds_through_a_new_definition_and_makes_up_for_nothing(harness):
+    hw = harness.hw
+    hw.schedule("job", kind=Quick, cron="@hourly", missed="all")
+    assert hw.pause_schedule("job") and not hw.pause_schedule("job")
+    assert hw.schedule("job", kind=Quick, cron="@hourly", missed="all", task="new")
+    (unread,) = hw.schedules()
+    assert (unread.paused, unread.next_run, unread.task) == (True, None, "new")
+    harness.advance("3h")
+    assert hw.resume_schedule("job") and not hw.resume_schedule("job")
+    harness.advance("1h")
+    assert hours(harness) == [4] and harness.result(harness.agents()[0]) == "new"
+
+
+def test_new_times_count_from_their_change_and_a_new_task_keeps_missed_runs(harness):
+    harness.hw.schedule("job", kind=Quick, cron="@yearly", missed="all")
+    harness.advance("3h")
+    harness.hw.schedule("job", kind=Quick, cron="@hourly", missed="all", task=1)
+    harness._cluster.now_ms += 7_200_000
+    assert harness.hw.schedule("job", kind=Quick, cron="@hourly", missed="all", task=True)
+    harness.advance(0)
+    assert hours(harness) == [4, 5]
+
+
+def test_a_deleted_schedule_leaves_its_runs_and_its_name_is_free(harness):
+    hw = harness.hw
+    hw.schedule("job", kind=Slow, cron="@hourly")
+    harness.advance("1h")
+    hw.pause_schedule("job")
+    hw.delete_schedule("job")
+    for call in (hw.delete_schedule, hw.pause_schedule, hw.resume_schedule):
+        with pytest.raises(AgentNotFound, match="schedule 'job' does not exist"):
+            call("job")
+    harness.advance("1h")
+    assert (hw.schedules(), hours(harness)) == ([], [1])
+    assert hw.schedule("job", kind=Slow, cron="@hourly")
+    harness.advance("1h")
+    assert hours(harness) == [1, 3]
+
+
+def test_a_schedule_whose_agent_has_ended_is_created_again(harness):
+    def end(agent):
+        with agent.change() as state:
+            state.then(Done())
+
+    harness.hw.schedule("job", kind=Quick, cron="@hourly")
+    harness.call(AGENT, end)
+    assert harness.hw.schedules() == []
+    assert harness.hw.schedule("job", kind=Quick, cron="@hourly")
+    harness.advance("1h")
+    assert hours(harness) == [1]
+
+
+def test_the_state_does_not_grow(harness):
+    harness.hw.schedule("job", kind=Quick, cron="@hourly")
+    sizes = []
+    for _ in range(2):
+        harness.advance("20h")
+        sizes.append(len(pack(harness._cluster.agents[AGENT].document)))
+    assert sizes[1] - sizes[0] < 5  # counters
+
+
+def test_a_task_is_upgraded_from_the_version_that_it_was_written_for(harness):
+    class Newer(Quick):
+        kind = "Quick"
+        migrations = Migrations()
+
+    @Newer.migrations.upgrade(from_version=1)
+    def to_cents(state):
+        state.task *= 100
+
+    harness.hw.schedule("old", kind=Quick, cron="@hourly", task=2)
+    harness.deploy(Newer)
+    harness.hw.schedule("new", kind=Newer, cron="@hourly", task=300)
+    harness.advance("1h")
+    assert sorted(map(harness.result, harness.agents())) == [200, 300]
+
+
+def test_errors_never_pause_a_schedule(monkeypatch):
+    def refuse(*_):
+        raise ConfigError("no right to write")
+
+    with Harness(Quick, now=NOW, retry=True) as harness:
+        harness.hw.schedule("job", kind=Quick, cron="@hourly")
+        with monkeypatch.context() as patched:
+            patched.setattr(ScheduleAgent, "_start", refuse)
+            harness.advance("35m")
+        assert harness.hw.schedules()[0].status == "failing"
+        harness.advance("2m")
+        assert hours(harness) == [1]
+
+
+@pytest.mark.parametrize(
+    ("cron", "after", "expected"),
+    [
+        ("30 2 * * *", "2027-03-27T12:00+01:00", ["28 03:00+0200", "29 02:30+0200"]),
+        ("0 30 2 * * *", "2027-03-27T12:00+01:00", ["28 03:00+0200", "29 02:30+0200"]),
+        ("0,30 2,3 * * *", "2027-03-28T01:00+01:00", ["28 03:00+0200", "28 03:30+0200"]),
+        ("30 * * * *", "2027-03-28T01:00+01:00", ["28 01:30+0100", "28 03:30+0200"]),
+        ("30 2 * * *", "2027-10-30T12:00+02:00", ["31 02:30+0200", "01 02:30+0100"]),
+        ("30 2 * * *", "2027-10-31T02:10+01:00", ["01 02:30+0100"]),
+        ("30 * * * *", "2027-10-31T02:00+02:00", ["31 02:30+0200", "31 02:30+0100"]),
+        ("@Weekly", "2027-01-04T00:00+01:00", ["10 00:00+0100"]),
+        (" 0  9 * jan mon-fri\n", "2027-01-08T10:00+01:00", ["11 09:00+0100"]),
+    ],
+)
+def test_due_times_and_daylight_saving(cron, after, expected):
+    first_s = at_s = int(datetime.fromisoformat(after).timestamp())
+    times = Cron.checked(cron, ZoneInfo("Europe/Berlin"), at_s)
+    for text in expected:
+        at_s = times.next_after(at_s)
+        assert f"{times.local(at_s):%d %H:%M%z}" == text
+        assert times.last_in(first_s, at_s) == times.last_in(first_s, at_s + 1500) == at_s
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"cron": "every day"}, "wrong number of fields; write minute"),
+        ({"cron": "0 24 * * *"}, "bad hour"),
+        ({"cron": "0 0 30 2 *"}, "bad day-of-month"),
+        ({"cron": "0 0 */20 * 1L"}, "never due"),
+        ({"cron": "@reboot"}, "@daily"),
+        ({"cron": None}, "cron is"),
+        ({"zone": "Berlin"}, "did you mean 'Europe/Berlin'"),
+        ({"zone": "Europe/Berln"}, "did you mean 'Europe/Berlin'"),
+        ({"zone": "localtime"}, "name of a time zone"),
+        ({"zone": timezone(timedelta(hours=2))}, "name of a time zone"),
+        ({"zone": None}, "name of a time zone"),
+        ({"name": ""}, "printable text"),
+        ({"name": "a\nb"}, "printable text"),
+        ({"name": "é" * 201}, "400 bytes"),
+        ({"name": "!a"}, "reserved"),
+        ({"name": 7}, "must be a string"),
+        ({"missed": "some"}, "latest, all, skip"),
+        ({"overlap": True}, "allow, skip, wait"),
+        ({"kind": None}, "kind must be"),
+        ({"labels": ["a"]}, "mapping"),
+        ({"task": "x" * 2_000_000}, "limit"),
+    ],
+)
+def test_bad_input_is_refused_and_stores_nothing(harness, given, message):
+    with pytest.raises((ConfigError, TooLarge), match=message):
+        harness.hw.schedule(**{"name": "job", "kind": Quick, "cron": "@daily", **given})
+    assert not harness._cluster.agents
