@@ -101,6 +101,7 @@ def run_customer(world):
     kernel.sim.sleep(max(0, kernel.START_S + world.scenario.length_s - kernel.sim.now) + 3)
     _persist(partial(check, hw))
     hw.close()
+    world.timetable.wait()
     for proc in list(kernel.sim.processes):
         if proc.name == NODE and proc.alive:  # an idle node only costs processor time
             kernel.sim.kill(proc)

@@ -563,6 +563,13 @@ _OF_SCALE = (
         only=("children", "sleep"),
     ),
     Mutation(
+        name="deleted-run-started-again",
+        module="headwater.node.schedules",
+        replace={"look(agent_id).head.epoch:": "look(agent_id).head.owned:", "head.sequence:": "head.exists:"},
+        seeds=30,
+        only=("children", "schedules", "crashes"),
+    ),
+    Mutation(
         name="agent-forgotten-before-its-page",
         module="streams.snapshots.recent",
         replace={"if self.older is None or not self.older.is_current:": "if self.older is None:"},

@@ -44,6 +44,7 @@ from tests.simulation.ledger import BrokenPromise, Ledger, State
 from tests.simulation.mail import CAPACITY, Mail
 from tests.simulation.outside import Board, Tool
 from tests.simulation.scenario import Scenario
+from tests.simulation.timetable import Timetable
 from tests.support.operations import contradictions
 from tests.support.registers import PROMISES, REGISTERS, Event, judge
 
@@ -102,6 +103,7 @@ class World:
         self.tool, self.board = Tool(), Board()
         self.decisions, self.deposits = Decisions(self.count), Deposits(lambda: self.closing)
         self.mail = Mail(self.count)
+        self.timetable = Timetable()
         together = scenario.has("transactions")
         self.registers = {
             name: agents for name, agents in REGISTERS.items() if together or len(agents) == 1
@@ -264,6 +266,7 @@ class World:
             self._launch(family.NODE, family.run_home)
         if scenario.has("children"):
             self.sim.process("customer", lambda: family.run_customer(self))
+            self.timetable.start(self)
         if scenario.has("retention"):
             self.sim.after(3.0, self.start, "retention", services.run_retention)
             self.sim.after(5.0, services.clean_logs, self)
@@ -309,6 +312,7 @@ class World:
             self.say("judge", self.mail.check(hw))
             if self.scenario.has("children"):
                 family.check(hw)
+            self.timetable.check(hw)
             self._check_hosted(hw)
             self._check_compactors()
             found = {each: self._check_state(hw, self.ledgers[each]) for each in self.agents}
