@@ -565,7 +565,10 @@ _OF_SCALE = (
     Mutation(
         name="deleted-run-started-again",
         module="headwater.node.schedules",
-        replace={"look(agent_id).head.epoch:": "look(agent_id).head.owned:", "head.sequence:": "head.exists:"},
+        replace={
+            "look(agent_id).head.epoch:": "look(agent_id).head.owned:",
+            "head.sequence:": "head.exists:",
+        },
         seeds=30,
         only=("children", "schedules", "crashes"),
     ),

@@ -11,7 +11,7 @@ from headwater.cli.connection import audit_request, connected
 from headwater.cli.life import label_option
 from headwater.cli.messages import parse_value
 from headwater.cli.options import change_options, json_option
-from headwater.cli.output import confirm, emit_columns, emit_json, record_json, say
+from headwater.cli.output import confirm, emit_columns, emit_json, record_json, say, utc
 from headwater.errors import AgentNotFound
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def _to_json(schedule: Schedule) -> dict[str, Any]:
     times = {"next_run": schedule.next_run, "last_run": schedule.last_run}
     return {
         **record_json(schedule, "name kind cron zone labels missed overlap paused last_run_id"),
-        **{name: at and at.isoformat() for name, at in times.items()},
+        **{name: at and utc(int(at.timestamp()) * 1000) for name, at in times.items()},
         "status": schedule.status.value,
         "task": to_tagged(schedule.task),
     }

@@ -7,8 +7,8 @@ import logging
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from datetime import tzinfo
+from functools import partial
 from typing import Any, Unpack, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade

@@ -1,7 +1,7 @@
 """The agent that is a schedule. Every node runs its kind.
 
-A run is first decided, by a change that only the owner can make, and then started by compare-and-set
-on an id that has no record at all. So any owner may repeat the start, however late.
+A run is first decided, by a change that only the owner can make, and then started by
+compare-and-set on an id without any record. So any owner may repeat the start, however late.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import pairwise
 
 import pytest
@@ -53,7 +53,7 @@ def test_a_node_starts_each_run_and_listings_show_only_the_runs(hw):
         asyncio.run(headwater.AsyncClient(hw).delete_schedule("tick"))
         runs = sorted(hw.agents())
         assert hw.result(runs[0], timeout=60) == {"found": 1}
-    times = [found.next_run.fromisoformat(name.rpartition("@")[2]) for name in runs]
+    times = [datetime.fromisoformat(name.rpartition("@")[2]) for name in runs]
     assert times[0] == found.next_run and hw.schedules() == []
     assert {later - earlier for earlier, later in pairwise(times)} == {timedelta(seconds=1)}
 
@@ -65,7 +65,7 @@ def test_the_command_line_needs_no_node(hw):
         made = command(hw, *words, "--zone", "asia/tokyo", "--json")
         assert json.loads(made.stdout) == [{"name": "night", "changed": changed}]
     (found,) = json.loads(command(hw, "schedules", "list", "--json").stdout)
-    assert (found["task"], found["next_run"][4:]) == ([1], "-01-01T00:00:00+09:00")
+    assert (found["task"], found["next_run"][4:19]) == ([1], "-12-31T15:00:00")
     assert "'day' does not" in command(hw, "schedules", "pause", "day", "night", code=3).output
     assert command(hw, "schedules", "list").stdout.split()[-1] == "paused"
     command(hw, "schedules", "resume", "night")
