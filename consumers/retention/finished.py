@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing
 from datetime import timedelta
 from functools import cached_property
 
+from headwater.agent.steps import is_asked_again
 from headwater.client import Client
 from headwater.config import Config
 from headwater.config.durations import format_duration
@@ -176,6 +177,8 @@ class _Expirer(ExitStack):
         life, document = noted_life(self._client._recovery, found.agent_id), found.agent.document
         # The status DONE outlives a restore of an unfinished version.
         is_current = life.epoch == found.head.epoch and not start_of(document)
+        if is_asked_again(self._client._context, found.agent_id, document, found.next_offset):
+            return False
         return bool(has_finished(life) and (outcome_of(document) or is_current))
 
     def _is_idle(self, found: Recovered, before_ms: int) -> bool:

@@ -556,6 +556,14 @@ _OF_SCALE = (
         only=("lives", "sleep", "slow"),
     ),
     Mutation(
+        name="run-request-not-owed",
+        # The compactor does not reopen an agent whose sender died after its message.
+        module="headwater.log.lives",
+        replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
+        seeds=60,
+        only=("lives", "reopening", "crashes"),
+    ),
+    Mutation(
         name="due-time-forgotten",
         module="streams.snapshots.ledger",
         replace={"self.lives.committed(batch.rows)": "pass"},

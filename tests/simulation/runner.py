@@ -77,8 +77,11 @@ def prepare(mutation: Mutation | None = None) -> None:
 
 def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.lives import LivesWorld
+    from tests.simulation.reopening import ReopeningWorld
     from tests.simulation.world import World
 
+    if scenario.has("reopening"):
+        return asdict(ReopeningWorld(scenario).run())
     return asdict((LivesWorld if scenario.has("lives") else World)(scenario).run())
 
 

@@ -303,8 +303,9 @@ class StepCycle:
 
     def _catch_up(self) -> None:
         complete_step(self._session)
-        if not self._failure:  # which would end the next run, too: the compactor reopens it
-            reopen_if_asked(self._session)
+        # A failure would end the next run, too: then the compactor reopens the agent.
+        if not self._failure and reopen_if_asked(self._session):
+            self._session._sync_inbox()  # its one run for the message must not miss it
         if self._upgrade is not None and self._needs_upgrade():
             self._upgrade(self._session)
         self._idle = True

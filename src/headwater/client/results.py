@@ -54,8 +54,6 @@ class ResultWatch(FollowedAgent):
         self._route: Route | None = None
         self._wait: StoredWait | None = None
         self._has_changed = self._is_released = self._is_late = False
-        self._is_asked_again = False
-        """Whether the outcome that was read is about to be removed."""
 
     def wait(self) -> Any:
         """See ``Client.result``."""
@@ -115,8 +113,8 @@ class ResultWatch(FollowedAgent):
             if not (self.is_loaded or is_route_due):
                 self._glance()
             self.read_arrived(block=True)
-            is_final = self._is_released and self._has_state and not self._is_asked_again
-            if is_final and outcome_of(self.agent.document):
+            has_ended = self._is_released and self._has_state and outcome_of(self.agent.document)
+            if has_ended and not self._is_asked_again(self.agent.document, self.next_offset):
                 self._context.causality.recovered(self.partition, self.next_offset)
                 self._done = self._outcome(self.agent.document)
             elif self._is_released:
@@ -189,6 +187,10 @@ class ResultWatch(FollowedAgent):
             if time.monotonic() >= self._began_s + _FIRST_ROUTE_S:
                 self._forget_state()
 
+    def _is_asked_again(self, document: Document, until: int) -> bool:
+        """Whether its outcome is about to be removed."""
+        return bool(is_asked_again(self._context, self._agent_id, document, until))
+
     def _outcome(self, document: Document) -> Done | None:
         if (outcome := outcome_of(document)) is None:
             return None
@@ -198,9 +200,7 @@ class ResultWatch(FollowedAgent):
 
     def _result(self, found: Recovered) -> Done | None:
         document = found.agent.document
-        place = self._agent_id, document, found.next_offset
-        self._is_asked_again = bool(is_asked_again(self._context, *place))
-        if self._is_asked_again:
+        if self._is_asked_again(document, found.next_offset):
             return None
         if (done := self._outcome(document)) is not None:
             return done

@@ -15,6 +15,7 @@ from headwater.recovery import Recovered
 from headwater.state.inbox import StoredMessage
 from headwater.state.life import LabelsLike, as_labels
 from headwater.testing.memory import Crash, MemoryProcess
+from headwater.testing.transactions import MemoryTransaction
 
 
 class MemoryClient(Client):
@@ -42,6 +43,11 @@ class MemoryClient(Client):
     def recover(self, agent_id: IdLike, **_: object) -> Recovered:
         """As ``Client.recover``."""
         return self._cluster.look(self._cluster.existing(check_agent_id(agent_id)).head.agent_id)
+
+    def transaction(self) -> MemoryTransaction:
+        """As ``Client.transaction``."""
+        self._check()
+        return MemoryTransaction(self._context, self._process)
 
     def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
         """As ``Client.set_labels``."""

@@ -73,6 +73,7 @@ from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryCluster, MemoryProcess
+from headwater.testing.transactions import SentRecord
 from headwater.text import error_text
 from headwater.threads import ElasticThreads, retire_threads
 
@@ -348,6 +349,10 @@ class Harness:
         cursor = InboxCursor.of(runtime_of(cluster.existing(agent_id).document))
         unread = (each for each in cluster.messages(agent_id) if cursor.is_unread(each.id))
         return [cursor.load(each, cluster.types) for each in unread]
+
+    def sent(self, topic: str) -> list[SentRecord]:
+        """The records that committed transactions have sent to a Kafka topic, oldest first."""
+        return list(self._cluster.sent.get(topic, ()))
 
     def result(self, agent_id: IdLike) -> Any:
         """The agent's result. Raises ``AgentFailed``, and AssertionError if it has not finished."""

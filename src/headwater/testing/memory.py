@@ -58,13 +58,15 @@ class MemoryCluster:
         self.config = config
         self.types = types
         self.now_ms = now_ms
-        self.formats = self.follower = self.transactions = self
+        self.formats = self.follower = self.transactions = self.undecided = self
         self.skips = ()
         self.labels: dict[str, dict[str, str]] = {}
         """Those of ``set_labels``, which replace the labels of the start."""
         self.state_versions: dict[str, int | None] = {}
         self.agents: dict[str, Agent] = {}
         self.inboxes: dict[str, Agent] = {}
+        self.sent: dict[str, list[Any]] = {}
+        """By topic, the records of committed transactions."""
         self.lock = threading.RLock()
         self.records: list[_Record] = []
         self.permits = MemoryPermits(self)
@@ -110,6 +112,14 @@ class MemoryCluster:
 
     def check(self) -> None:
         """The follower never fails."""
+
+    def topic(self, name: str) -> MemoryCluster:
+        """Stands in for the topic ``events``, too."""
+        return self
+
+    def batches(self, partition: int, start: int, until: int) -> list[list[_Record]]:
+        """As ``Topic.batches``."""
+        return [self.records[start:until]]
 
     def counted(self, partition: int, records: list[_Record]) -> list[_Record]:
         """No transaction is aborted."""

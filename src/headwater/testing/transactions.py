@@ -1,0 +1,108 @@
+"""Transactions in memory: the product's, with a writer that appends all records at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from headwater.agent.context import Context
+from headwater.agent.transaction import NamedWriter, Patches, Transaction, TransactionWriters
+from headwater.errors import ConfigError, UnsupportedValue, describe
+from headwater.kafka.writer import Headers
+from headwater.testing.memory import MemoryProcess
+
+_NAME = "headwater.harness"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SentRecord:
+    """A record of ``tx.send``. Text has become UTF-8; ``partition`` is -1 unless one was given."""
+
+    value: bytes | None
+    key: bytes | None
+    partition: int
+    headers: list[tuple[str, bytes | None]]
+
+
+class MemoryTransaction(Transaction):
+    """A transaction of ``process``. Other threads write before or after its commit."""
+
+    def __init__(self, context: Context, process: MemoryProcess) -> None:
+        super().__init__(context, _MemoryWriters(context, process), None)
+        self._cluster = process.cluster
+
+    def consume(self, *_: object) -> NoReturn:
+        """Raises :class:`ConfigError`."""
+        raise ConfigError("a Harness has no consumers: test this with the fixture headwater_kafka")
+
+    def _attempt(self, patches: Patches) -> bool:
+        with self._cluster.lock:
+            return super()._attempt(patches)
+
+
+class _MemoryWriters(TransactionWriters):
+    def __init__(self, context: Context, process: MemoryProcess) -> None:
+        super().__init__(context)
+        self._process = process
+
+    def take(self) -> NamedWriter:
+        writer: Any = _MemoryWriter(self._process)
+        return NamedWriter(_NAME, writer)
+
+    def discard(self, named: NamedWriter) -> None:
+        """Nothing was written before the commit."""
+
+
+class _MemoryWriter:
+    """Stands in for ``TransactionalWriter``, for one transaction."""
+
+    def __init__(self, process: MemoryProcess) -> None:
+        self._process, self._cluster = process, process.cluster
+        self._events: list[tuple[bytes, bytes, Callable[[int], object]]] = []
+        self._outputs: list[tuple[str, SentRecord]] = []
+
+    def put(
+        self,
+        topic: str,
+        partition: int,
+        key: Any,
+        value: Any,
+        written: Callable[[int], object],
+        *,
+        headers: Headers = None,
+    ) -> None:
+        if topic != self._cluster.config.topic("events"):
+            pairs = headers.items() if isinstance(headers, dict) else headers or ()
+            record = SentRecord(
+                value=_as_bytes(value), key=_as_bytes(key), partition=partition,
+                headers=[(name, _as_bytes(each)) for name, each in pairs],
+            )  # fmt: skip
+            self._outputs.append((topic, record))
+        elif key != _NAME.encode():  # the marker of a transaction that changes no agent
+            self._events.append((key, value, written))
+            written(len(self._cluster.records))
+
+    def commit(self) -> None:
+        self._process.reach("before a transaction is committed")
+        for key, value, written in self._events:
+            written(self._cluster.append(key, value))
+        for topic, record in self._outputs:
+            self._cluster.sent.setdefault(topic, []).append(record)
+        self._process.reach("after a transaction is committed")
+
+    def abort(self) -> bool:
+        return True
+
+    def begin(self) -> None:
+        """Nothing is written before the commit."""
+
+    settle = begin
+
+
+def _as_bytes(value: object) -> bytes | None:
+    if value is None or isinstance(value, bytes):
+        return value
+    if not isinstance(value, str):
+        raise UnsupportedValue(f"a record takes bytes, not {describe(value)}")
+    return value.encode()
