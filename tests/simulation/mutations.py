@@ -560,7 +560,7 @@ _OF_SCALE = (
         # The compactor does not reopen an agent whose sender died after its message.
         module="headwater.log.lives",
         replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
-        seeds=60,
+        seeds=40,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(

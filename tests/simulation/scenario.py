@@ -74,12 +74,11 @@ LIVES: Mapping[str, float] = {
     "crashes": 0.3,
     "routes": 0.25,  # a fault: this topic is deleted
     "sleep": 0.7,
+    "reopening": 0.12,  # only sends with start, in place of the calls above
 }
 """The activities of a run of lives, which has no others."""
 LIVES_SHARE = 0.3
 """Of all seeds."""
-REOPENING_SHARE = 0.12
-"""Of the runs of lives. These only send with start, as the activity "reopening"."""
 
 _LATER = (
     "splits",
@@ -157,8 +156,8 @@ def draw(
     if (of_lives.random() < LIVES_SHARE or lives) and "lives" not in without:
         drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"}
         drawn |= {name for name, share in LIVES.items() if of_lives.random() < share}
-        if random.Random(f"reopening {seed}").random() < REOPENING_SHARE:
-            drawn = drawn - {"routes", "backup", "cancellations"} | {"reopening"}
+        if "reopening" in drawn:
+            drawn -= {"routes", "backup", "cancellations"}
     active = frozenset(drawn if only is None else [*only, *["lives"] * lives]).difference(without)
     stalls = "stalls" in active
     drawn_focus = rng.choice(["", "", "events", "heartbeats", "index", "snapshots"])

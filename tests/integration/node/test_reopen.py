@@ -64,18 +64,22 @@ class Killed(BaseException):
     pass
 
 
+def kill():
+    raise Killed
+
+
 @contextmanager
-def killed_at(point):
-    caller = threading.current_thread()
+def at(point, then):
+    """Call ``then`` the first time that this thread reaches a point."""
+    caller, left = threading.current_thread(), [then]
 
     def hook(name):
-        if name == point and threading.current_thread() is caller:
-            raise Killed
+        if name == point and threading.current_thread() is caller and left:
+            left.pop()()
 
     crash.hook = hook
     try:
-        with pytest.raises(Killed):
-            yield
+        yield
     finally:
         crash.hook = None
 
@@ -127,8 +131,11 @@ def test_a_deleted_agent_begins_anew(hw, config):
     hw.result("t5", timeout=PATIENCE)
     with headwater.connect(config.with_(node_id="other")) as other:
         other.delete("t5")
-    hw.send("t5", "b", start=Ticket)
-    assert hw.result("t5", timeout=PATIENCE) == ["b"]
+        hw.send("t5", "b", start=Ticket)
+        assert hw.result("t5", timeout=PATIENCE) == ["b"]
+        with at("delivery.after_message", lambda: other.delete("t5")):  # as an expiry would
+            hw.send("t5", "c", start=Ticket)
+    assert hw.result("t5", timeout=PATIENCE) == ["c"]
 
 
 def test_a_stopped_agent_stays_stopped(hw):
@@ -171,7 +178,7 @@ def test_the_compactor_completes_what_a_killed_sender_has_left(hw, config):
         hw.send(name := f"killed-{number}", "a", start=Ticket)
         hw.result(name, timeout=PATIENCE)
         eventually(lambda: not hw.recover(name).head.owned, PATIENCE, "its release")
-        with killed_at(point):
+        with at(point, kill), pytest.raises(Killed):
             hw.send(name, text, start=Ticket)
         with pytest.raises(TimeoutError):  # and not the old result
             hw.result(name, timeout=0)
