@@ -130,7 +130,9 @@ class Deliveries:
                 with _leaving_to_compactor(agent_id):
                     watch.read_through(receipt.until - 1)
                     watch.has_messages = True
-                    self._reopen(watch, kind)
+                    if not self._reopen(watch, kind) and outcome_of(watch.agent.document):
+                        # The request may be missing because the inbox was deleted.
+                        watch.read_through(recovery.events_end(watch.partition) - 1)
                 if not watch.was_deleted:
                     return receipt
         receipt = self._start_and_store(agent_id, first, letters)
@@ -187,8 +189,10 @@ class Deliveries:
         found = recovery.glance(agent_id, until) or recovery.look(agent_id)
         return _AgentWatch(recovery, found)
 
-    def _reopen(self, watch: _AgentWatch, kind: str, lease_s: float = 0) -> None:
-        """Under a claim, so that the new route outranks the last owner's, which may be late."""
+    def _reopen(self, watch: _AgentWatch, kind: str, lease_s: float = 0) -> bool:
+        """Under a claim, so that the new route outranks the last owner's, which may be late.
+        Returns whether a claim was needed.
+        """
         context, deadline_s = self._context(), time.monotonic() + _RELEASE_S
         while is_asked_again(context, watch.agent_id, watch.agent.document, watch.next_offset):
             is_late = time.monotonic() >= deadline_s
@@ -197,11 +201,12 @@ class Deliveries:
                 continue
             try:
                 self._claim_and_reopen(watch, kind, lease_s if is_late else 0)
-                return
+                return True
             except (AgentOwned, AgentNotFound):
                 if is_late:
                     raise
                 watch.await_record(deadline_s)
+        return False
 
     def _claim_and_reopen(self, watch: _AgentWatch, kind: str, timeout_s: float) -> None:
         context, who = self._context(), same_session(watch.found)

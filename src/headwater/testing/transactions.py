@@ -9,7 +9,6 @@ from typing import Any, NoReturn
 from headwater.agent.context import Context
 from headwater.agent.transaction import NamedWriter, Patches, Transaction, TransactionWriters
 from headwater.errors import ConfigError, UnsupportedValue, describe
-from headwater.kafka.writer import Headers
 from headwater.testing.memory import MemoryProcess
 
 _NAME = "headwater.harness"
@@ -70,7 +69,7 @@ class _MemoryWriter:
         value: Any,
         written: Callable[[int], object],
         *,
-        headers: Headers = None,
+        headers: Any = None,
     ) -> None:
         if topic != self._cluster.config.topic("events"):
             pairs = headers.items() if isinstance(headers, dict) else headers or ()
