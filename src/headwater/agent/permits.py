@@ -13,6 +13,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from functools import cached_property
+from itertools import takewhile
+from operator import attrgetter
 
 from headwater.agent.append import Appender
 from headwater.agent.claim import Claimant, ExpiryProbes, owned_by
@@ -334,16 +336,17 @@ class LimitWriter:
         me = PermitHolder(lease.incarnation, lease.start(), lease.node_id, lease.lease_ms)
         state.glance()
         state.read_arrived(block=True)
-        listed, data, now_ms = self._list_tickets(), state.agent.document["data"], wall_ms()
+        keys, data, now_ms = self._take_version(), state.agent.document["data"], wall_ms()
         if sweeps := time.monotonic() >= self._sweep_s:
             self._sweep_s = time.monotonic() + _SWEEP_S
         ops: list[Op] = []
         others, again_ms = set() if sweeps else set(self.others), math.inf
-        for key in {**listed, **data} if sweeps else listed:
+        for key in dict.fromkeys([*keys, *data]) if sweeps else keys:
             queue = PermitQueue(data.get(key), now_ms)
-            tickets = self._hand_out(queue, me, listed.get(key, []))
+            self._hand_out(queue, me, key)
             others |= self._evict_expired(queue, me)
-            must_write, due_ms = reconcile(queue, me, tickets)
+            with self._permits.lock:  # or a waiter could leave without the next one being listed
+                must_write, due_ms = reconcile(queue, me, _first(list(self.tickets.get(key, ()))))
             ops += queue.ops(key) if must_write else ()
             again_ms = min(again_ms, due_ms)
         self.others = frozenset(others)
@@ -351,33 +354,29 @@ class LimitWriter:
             self._sweep_s = -math.inf  # this record may be refused
         return ops, again_ms
 
-    def _list_tickets(self) -> dict[str, list[Ticket]]:
-        """By key, the tickets that the log is to know of."""
+    def _take_version(self) -> list[str]:
+        """Note how far the state was read. Returns the keys that have tickets."""
         with self._permits.lock:
             if self.version < 0:
                 for ticket in self.all_tickets():
                     ticket.arrival = self._state.head.version, ticket.arrival[1]
             self.version = self._state.head.version
-            return {key: _first(list(tickets)) for key, tickets in list(self.tickets.items())}
+            return list(self.tickets)
 
-    def _hand_out(
-        self, queue: PermitQueue, me: PermitHolder, tickets: list[Ticket]
-    ) -> list[Ticket]:
-        """Notify the tickets that a queue grants. Returns those that are not settled."""
-        left = []
-        for ticket in tickets:
+    def _hand_out(self, queue: PermitQueue, me: PermitHolder, key: str) -> None:
+        """Notify the tickets that a queue grants, and forget the settled ones."""
+        permits = self._permits
+        with permits.lock:
+            listed = list(takewhile(attrgetter("is_listed"), list(self.tickets.get(key, ()))))
+        for ticket in listed:
             if is_settled(queue, ticket):
                 self.forget(ticket)
-                continue
-            left.append(ticket)
-            if ticket.is_waiting and is_granted(queue, me, ticket):
-                with self._permits.lock:
-                    holds = self._permits.context.lease.holds(me.generation)
+            elif ticket.is_waiting and is_granted(queue, me, ticket):
+                with permits.lock:
+                    holds = permits.context.lease.holds(me.generation)
                     ticket.is_granted = holds and not ticket.is_ended
                 if ticket.is_granted:
                     ticket.notify()
-                self.wake.set()  # another ticket may be listed now
-        return left
 
     def _evict_expired(self, queue: PermitQueue, me: PermitHolder) -> set[PermitHolder]:
         """Returns the other holders that the stored queue has."""

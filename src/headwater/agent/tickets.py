@@ -127,7 +127,6 @@ def reconcile(
 
 def _reconcile_entry(queue: PermitQueue, me: PermitHolder, ticket: Ticket) -> float:
     """Returns when the ticket's start has to be written."""
-    # In this order: its caller sets `is_ended` last.
     is_ended, started_at, allowance = ticket.is_ended, ticket.started_at, ticket.allowance
     entry = queue.entries.pop(ticket.entry_id, None)
     # A permit that was evicted while it is in use counts again.
