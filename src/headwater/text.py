@@ -107,6 +107,13 @@ def age(milliseconds: int) -> str:
     return f"{seconds}s"
 
 
+def duration(ms: int) -> str:
+    """A measured duration: ``42 ms``, ``1.50 s``, ``3.5 min``."""
+    if abs(ms) < 1000:
+        return f"{ms} ms"
+    return f"{ms / 1000:.2f} s" if ms < 120_000 else f"{ms / 60_000:,.1f} min"
+
+
 def size(size_bytes: int) -> str:
     """A size in bytes, readable: ``1.5 kB``."""
     if size_bytes < 1000:

@@ -1,13 +1,15 @@
 """OpenTelemetry spans, where the application has set a tracer provider.
 
 Headwater never imports OpenTelemetry. Spans have ids, names and numbers, and of an exception only
-the type: its message may quote a state.
+the type: its message may quote a state. Between processes a span is named by its W3C
+``traceparent``, which is empty for none.
 """
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache
 from typing import Any
@@ -15,6 +17,13 @@ from typing import Any
 _API = "opentelemetry.trace"
 _NO_SPAN = nullcontext()
 _modules = sys.modules
+_TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:-|$)")
+_AGENT = {"agent.id": "agent_id", "conversation.id": "agent_id"}
+_GEN_AI = {
+    "step": ("invoke_agent", {**_AGENT, "agent.name": "kind"}),
+    "effect": ("execute_tool", {**_AGENT, "tool.name": "effect"}),
+}
+"""By OpenTelemetry's GenAI conventions: a span's operation, and the sources of its attributes."""
 
 
 def is_tracing() -> bool:
@@ -28,11 +37,72 @@ def span(name: str, **attributes: str | int) -> AbstractContextManager[None]:
     return _as_current(start_span(name, **attributes)) if is_tracing() else _NO_SPAN
 
 
+@contextmanager
+def step_span(agent_id: str, kind: str, parent: str) -> Iterator[None]:
+    """:func:`span` for a step, below the span ``parent``."""
+    with continuing(parent), span("step", agent_id=agent_id, kind=kind):
+        yield
+
+
 def start_span(name: str, **attributes: str | int) -> Any:
     """A span for :func:`end_span`. Requires :func:`is_tracing`."""
     tracer = _tracer_of(_modules[_API].get_tracer_provider())
     named = {f"headwater.{key}": value for key, value in attributes.items()}
+    if name in _GEN_AI:
+        operation, sources = _GEN_AI[name]
+        named["gen_ai.operation.name"] = operation
+        named |= {f"gen_ai.{key}": attributes[source] for key, source in sources.items()}
     return tracer.start_span(f"headwater.{name}", attributes=named)
+
+
+def current_traceparent() -> str:
+    """That of the current span, while tracing."""
+    return (
+        _traceparent_of(_modules[_API].get_current_span().get_span_context())
+        if is_tracing()
+        else ""
+    )
+
+
+def traceparent_in(headers: Iterable[tuple[str, bytes | None]]) -> str:
+    """That in the headers of a foreign record, while tracing, and if it is valid."""
+    if not is_tracing():
+        return ""
+    found = (value for name, value in headers if name == "traceparent" and value)
+    return _traceparent_of(_context_of(next(found, b"").decode(errors="replace").strip()))
+
+
+def continuing(traceparent: str) -> AbstractContextManager[object]:
+    """A block in which a span of another process, or of an earlier time, is the current one."""
+    if not (traceparent and is_tracing()):
+        return _NO_SPAN
+    api = _modules[_API]
+    block: AbstractContextManager[object] = api.use_span(
+        api.NonRecordingSpan(_context_of(traceparent))
+    )
+    return block
+
+
+def link_to(traceparents: Iterable[str]) -> None:
+    """Link the current span to others. Requires :func:`is_tracing`."""
+    current = _modules[_API].get_current_span()
+    if current.is_recording() and hasattr(current, "add_link"):  # since OpenTelemetry 1.23
+        for each in traceparents:
+            current.add_link(_context_of(each))
+
+
+def _traceparent_of(context: Any) -> str:
+    if not context.is_valid:
+        return ""
+    return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
+
+
+def _context_of(traceparent: str) -> Any:
+    api = _modules[_API]
+    if (match := _TRACEPARENT.match(traceparent)) is None:
+        return api.INVALID_SPAN_CONTEXT
+    trace_id, span_id, flags = (int(each, 16) for each in match.groups())
+    return api.SpanContext(trace_id, span_id, True, api.TraceFlags(flags))
 
 
 def end_span(started: Any, error: BaseException | None) -> None:

@@ -28,6 +28,7 @@ from headwater.config.levels import Level
 from headwater.errors import ChangeRejected, Conflict, HeadwaterError, InvalidState, TooLarge
 from headwater.log.checkpoints import Checkpoint, noted
 from headwater.log.notes import Note
+from headwater.log.steps import StepMarks
 from headwater.recovery import Recovered
 from headwater.state.draft import Recorder, StateView
 from headwater.state.inbox import has_taken
@@ -87,6 +88,7 @@ class SessionBase(FormerSession):
         "_size_bytes",
         "_state_version",
         "_step",
+        "_step_marks",
         "_turn",
         "_types",
         "_who",
@@ -124,6 +126,7 @@ class SessionBase(FormerSession):
         self._ended_wait: object = None
         """The stored wait that the step in progress follows."""
         self._origin: StepOrigin | None = None
+        self._step_marks = StepMarks()
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
         self._is_marked = needs_redelivery(recovered.agent.document)

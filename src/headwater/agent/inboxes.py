@@ -38,6 +38,7 @@ from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.state.types import Types
+from headwater.tracing import current_traceparent
 
 log = logging.getLogger("headwater.inbox")
 
@@ -56,9 +57,8 @@ def new_message(
     if name == "":
         raise ConfigError("key is empty; pass None for a message without one")
     _, packed = types.store(payload, ("payload",))
-    return StoredMessage(
-        0, _as_name(topic, "topic"), packed, name, _as_name(sender, "sender"), now_ms
-    )
+    topic, sender = _as_name(topic, "topic"), _as_name(sender, "sender")
+    return StoredMessage(0, topic, packed, name, sender, now_ms, trace=current_traceparent())
 
 
 def limits_for(config: Config, agent_id: str, message: StoredMessage) -> InboxLimits:

@@ -346,6 +346,8 @@ class Session(WritingSession):
         try:
             crash_point("session.before_send")
             headers, report = self._causality.stamp(self._partition, pending)
+            if is_marked := self._step_marks.is_due:
+                headers = [*(headers or ()), *self._step_marks.headers()]
             self._send(self._partition, self._key, value, report, block, headers)
         except NOT_SENT:
             flight.withdraw()
@@ -357,6 +359,8 @@ class Session(WritingSession):
         else:
             self._install(document)
         flight.interrupted, flight.sending = False, None
+        if is_marked:
+            self._step_marks.sent()
         return pending
 
     def _settle(self, pending: Pending, level: Level) -> None:

@@ -611,6 +611,7 @@ class Transaction:
             self._sent.append((member, partition, pending))
             written = partial(setattr, pending, "offset")
             headers = [mark, attempt, *self._context.causality.headers(partition)]
+            headers += [] if member is None else member._step_marks.headers()
             writer.put(events, partition, key.encode(), value, written, headers=headers)
             crash_point("transaction.event_sent")
         for output in self._outputs:

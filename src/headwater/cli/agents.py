@@ -31,6 +31,7 @@ from headwater.cli.output import (
     emit_exactly,
     emit_fields,
     emit_json,
+    emit_text,
     emit_value,
     local_time,
     record_json,
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from headwater.fleet.status import LifeStatus
     from headwater.log.fold import Head
     from headwater.log.snapshots import IndexEntry
+    from headwater.log.timeline import Activity
     from headwater.recovery import Recovered
     from headwater.recovery.listing import SnapshotInfo
     from headwater.recovery.predict import FleetPrediction, Prediction
@@ -343,9 +345,10 @@ def _not_in_state(path: str, why: str) -> click.ClickException:
 @click.command()
 @agent_argument()
 @number_option("--limit", None, "Only the newest N records.")
+@click.option("--timeline", is_flag=True, help="Show what the agent did, in place of records.")
 @long_option
 @json_option
-def history(agent_id: str, limit: int | None, long: bool, as_json: bool) -> None:
+def history(agent_id: str, limit: int | None, timeline: bool, long: bool, as_json: bool) -> None:
     """Show an agent's log, record by record.
 
     OUTCOME "admitted" marks the records that make up the agent's history. "repeat" (a duplicate),
@@ -353,11 +356,17 @@ def history(agent_id: str, limit: int | None, long: bool, as_json: bool) -> None
     are ignored. "not applicable": admitted, but the change did not fit the state. "unknown": cannot
     be checked, because earlier records were deleted.
 
+    With --timeline: its steps with their durations, effects, messages, waits and moves, and the
+    tracebacks of failed steps.
+
     Reads the events of the agent's whole partition, which can take a while.
     """
     from headwater.log.records import check_agent_id
     from headwater.recovery.replay import history as replay
 
+    if timeline:
+        _show_timeline(check_agent_id(agent_id), limit, long, as_json)
+        return
     with reading() as recovery:
         entries = deque(replay(recovery, check_agent_id(agent_id)), maxlen=limit)
     if not entries:
@@ -367,6 +376,35 @@ def history(agent_id: str, limit: int | None, long: bool, as_json: bool) -> None
     else:
         columns = _HISTORY_LONG if long else _HISTORY
         emit_columns(columns, map(_entry_cells, entries), "OFFSET EPOCH SEQ VERSION")
+
+
+def _show_timeline(agent_id: str, limit: int | None, long: bool, as_json: bool) -> None:
+    from headwater.recovery.checkpoints import head_of
+    from headwater.recovery.timeline import TimelineReader
+
+    with reading() as recovery:
+        if not (activities := TimelineReader(recovery, agent_id, limit).read()):
+            head_of(recovery, agent_id)
+            say(f"agent {agent_id!r}: the events that are kept show no activity")
+    if as_json:
+        emit_json([record_json(each) for each in activities])
+    elif activities:
+        columns = "TIME KIND TOOK VERSION NODE WHAT" if long else "TIME KIND TOOK WHAT"
+        emit_columns(columns, map(_activity_cells, activities), "TOOK VERSION")
+        failed = [each for each in activities if each.traceback]
+        for each in failed if long else failed[-1:]:
+            emit_text(f"\nThe step of {local_time(each.at)} on {each.node_id}:\n{each.traceback}")
+
+
+def _activity_cells(activity: Activity) -> dict[str, object]:
+    return {
+        "TIME": local_time(activity.at),
+        "KIND": activity.title,
+        "TOOK": activity.took or "-",
+        "VERSION": activity.version,
+        "NODE": activity.node_id or "-",
+        "WHAT": "; ".join(filter(None, (activity.error, activity.text))),
+    }
 
 
 _HISTORY = "OFFSET KIND VERSION OUTCOME TIME WHAT"

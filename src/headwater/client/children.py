@@ -29,6 +29,7 @@ from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import Spawn, report_key, spawns_of
 from headwater.state.types import Stored
+from headwater.tracing import continuing
 
 log = logging.getLogger("headwater.client")
 
@@ -78,9 +79,10 @@ class Children:
             start = StartRecord(**spawn.start)._replace(parent=parent)
             check = partial(self._parent_version, parent, version)
             try:
-                self._start(
-                    agent_id, start, Stored(spawn.task), spawn.version, parent_version=check
-                )
+                with continuing(spawn.trace):
+                    self._start(
+                        agent_id, start, Stored(spawn.task), spawn.version, parent_version=check
+                    )
             except AgentNotFound as error:
                 log.debug("agent %s is not started again: %s", agent_id, error)
             except (AgentExists, TooLarge) as error:

@@ -46,6 +46,7 @@ from headwater.state.life import (
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.threads import check_cancelled
+from headwater.tracing import continuing
 
 log = logging.getLogger("headwater.client")
 
@@ -110,7 +111,8 @@ class Deliveries:
         for message, _ in letters:
             limits_for(self._context().config, agent_id, message)
         for portion in portions(letters):
-            receipt = self._deliver(agent_id, FirstStart(kind, labels=labels), portion)
+            with continuing(portion[0][0].trace):  # a start belongs to its first message
+                receipt = self._deliver(agent_id, FirstStart(kind, labels=labels), portion)
             count += len(receipt.ids)
             if receipt.full is not None:
                 break

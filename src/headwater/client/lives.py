@@ -42,7 +42,7 @@ from headwater.log.lives import Duty
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
-from headwater.state.inbox import Message
+from headwater.state.inbox import TRACE, Message
 from headwater.state.life import (
     FRESH,
     NODES_VERSION,
@@ -59,6 +59,7 @@ from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import Spawn
 from headwater.threads import check_cancelled
+from headwater.tracing import current_traceparent
 
 _ASK_AGAIN_S = 2.0
 _WAKES_AT_ONCE = 16
@@ -194,6 +195,8 @@ class AgentLives:
                 state.task = task
             set_runtime(state._recorder, START, start._asdict())
             set_runtime(state._recorder, SPAWNED, spawned)
+            if trace := current_traceparent():
+                set_runtime(state._recorder, TRACE, trace)
 
     def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
         context, who = self._context(), same_session(found)

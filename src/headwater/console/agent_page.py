@@ -124,6 +124,12 @@ class AgentTabs:
             "in_state": self.messages is self._shown.agent.document["messages"],
         }
 
+    def timeline(self) -> PageData:
+        """What the agent did last, or an earlier page of it."""
+        found = self._reads.activities(self._head.agent_id)
+        paging = self._here.paging(len(found), _ITEMS, from_end=True)
+        return {"paging": paging, "rows": paging.of(found)}
+
     def state(self) -> PageData:
         """A page of the value at ``path``."""
         steps = _as_steps(self._here.get("path", "[]"))
@@ -172,7 +178,7 @@ class AgentTabs:
 
 TABS: dict[str, Callable[[AgentTabs], PageData]] = {
     name: getattr(AgentTabs, name)
-    for name in ("conversation", "state", "diff", "effects", "checkpoints", "inbox")
+    for name in ("conversation", "timeline", "state", "diff", "effects", "checkpoints", "inbox")
 }
 
 

@@ -19,14 +19,15 @@ from headwater.config.convert import as_count
 from headwater.console.values import clipped, differing, preview
 from headwater.fleet.alerts import Alert
 from headwater.fleet.incidents import Incident
-from headwater.text import age, counted, printable, size, utc
+from headwater.text import age, counted, duration, printable, size, utc
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
 _TONES = {
     "good": "running owned resolved succeeded finished recovered healthy",
-    "bad": "down silent fenced failing failed quarantined escalated unknown critical high",
+    "bad": "down silent fenced failing failed quarantined escalated unknown critical high "
+    "cancelled",
     "warn": "paused draining read_only owner_gone acknowledged recovering detected medium "
-    "set_aside not_running",
+    "set_aside not_running moved",
     "info": "waiting pending started done milestone unread",
 }
 _TONE_OF = {word: tone for tone, words in _TONES.items() for word in words.split()}
@@ -114,12 +115,6 @@ def _number(value: float | None) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 2):.3g}"
 
 
-def _duration(ms: int) -> str:
-    if abs(ms) < 1000:
-        return f"{ms} ms"
-    return f"{ms / 1000:.2f} s" if ms < 120_000 else f"{ms / 60_000:,.1f} min"
-
-
 def _ago(at: int) -> str:
     ms = wall_ms() - at
     return f"in {age(-ms)}" if ms < -1000 else f"{age(ms)} ago"
@@ -157,7 +152,7 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         ago=_ago,
         clipped=clipped,
         counted=counted,
-        duration=_duration,
+        duration=duration,
         heading=_heading,
         number=_number,
         points=lambda line: " ".join(f"{point.x},{point.y}" for point in line),

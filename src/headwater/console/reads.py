@@ -6,7 +6,7 @@ import threading
 from collections import defaultdict
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.fleet.audit import read_audit
@@ -14,7 +14,9 @@ from headwater.fleet.incidents import Incident, TimelineEntry, timeline
 from headwater.fleet.records import AuditRecord, FailureType
 from headwater.log.fold import Head
 from headwater.log.records import StateChange, parse
+from headwater.log.timeline import Activity
 from headwater.recovery import Recovered, Recovery
+from headwater.recovery.timeline import TimelineReader
 from headwater.recovery.travel import at
 
 NEXT_STEP = "next.step"
@@ -22,6 +24,7 @@ _LARGE_BYTES = 1 << 20
 _SKEW_MS = 600_000
 _SHOWN_STEPS = 5
 _SEARCHED_MS = 300_000
+_TIMELINES, _ACTIVITIES = 8, 10_000
 
 
 @dataclass(slots=True)
@@ -45,6 +48,9 @@ class PageReads:
         self._large: dict[tuple[bytes, str], Recovered] = {}
         self._large_lock = threading.Lock()
         self._log_of = lru_cache(32)(lambda _: _IncidentLog())
+        self._timeline_of = lru_cache(_TIMELINES)(
+            partial(TimelineReader, recovery, most=_ACTIVITIES)
+        )
 
     def state(self, head: Head, moment: str = "") -> Recovered:
         """The state of an agent whose present head is given, now or at a moment.
@@ -63,6 +69,10 @@ class PageReads:
             if found.size_bytes > _LARGE_BYTES:
                 self._large = {(head.hash, str(found.version)): found}
             return found
+
+    def activities(self, agent_id: str) -> list[Activity]:
+        """The newest of an agent's timeline, oldest first."""
+        return self._timeline_of(agent_id).read()
 
     def timeline(self, incident: Incident) -> list[TimelineEntry]:
         """The timeline of `headwater incident` by time, and the first steps of recovered agents."""

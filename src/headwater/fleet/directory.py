@@ -54,12 +54,18 @@ class NoteWriter:
 
     def send(self, sender: Sender, agent_id: str, note: LifeNote) -> DeliveryReport:
         """Send a note without waiting."""
+        return self.send_header(sender, agent_id, (LIFE_HEADER, encode_life(note)), note.at)
+
+    def send_header(
+        self, sender: Sender, agent_id: str, header: tuple[str, bytes], at: int
+    ) -> DeliveryReport:
+        """Send an empty BARRIER of the time ``at`` with a header, without waiting."""
         value = encode_outside(
             agent_id, Kind.BARRIER, b"",
-            node_id=self.node_id, incarnation=self.incarnation, created_at=note.at,
+            node_id=self.node_id, incarnation=self.incarnation, created_at=at,
         )  # fmt: skip
         return sender.send(
-            "events", agent_id, _NoteRecord(value), headers=[(LIFE_HEADER, encode_life(note))],
+            "events", agent_id, _NoteRecord(value), headers=[header],
             partition=partition_of(agent_id.encode(), self.partitions),
         )  # fmt: skip
 

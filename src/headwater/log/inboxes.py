@@ -8,7 +8,8 @@
 ``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``;
              ``reused``: True if the id had an inbox, or another life, before;
              ``runs``: the ids of the messages that ask for a run; `RUN_REQUEST`: the agent's
-             id and the newest of those; ``sources``: the highest offset of each stream
+             id and the newest of those; ``sources``: the highest offset of each stream;
+             ``traces``: by id, a message's ``trace``
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -39,9 +40,11 @@ Versions never decrease, so no id is used again after a deletion or a repair.
 KEYS_KEEP_MS = 24 * 3_600_000
 MAX_KEYS = 10_000
 
+_STORED_FIELDS = 6
+"""Of a `StoredMessage`; older releases refuse more. The others are in ``metadata``."""
 _KEY_PREFIX = INBOX_PREFIX.encode()
 _WAKE, _REDELIVER, _REUSED = "wake", "redeliver", "reused"
-_RUNS, _SOURCES = "runs", "sources"
+_RUNS, _SOURCES, _TRACES = "runs", "sources", "traces"
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
 RUN_MARK = RUN_REQUEST[1].encode()
@@ -104,6 +107,8 @@ def is_inbox(name: str | bytes) -> bool:
 def messages_of(inbox: Document) -> list[StoredMessage]:
     """All messages that an inbox holds."""
     messages = list(starmap(StoredMessage, inbox["messages"]))
+    if traces := inbox["metadata"].get(_TRACES):
+        messages = [each._replace(trace=traces.get(str(each.id), "")) for each in messages]
     if redelivered := inbox["metadata"].get(_REDELIVER):
         return [each._replace(redelivered_at=redelivered.get(str(each.id), 0)) for each in messages]
     return messages
@@ -251,13 +256,14 @@ class InboxChange:
         ops = self._without_taken() + (self._without_old_keys(self._added) if self._added else [])
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
         ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
+        ops += self._by_id(_TRACES, {str(m.id): m.trace for m in self._added if m.trace})
         if not self._inbox.document["session_id"]:
             fields = {"session_id": "inbox", "status": "inbox", "task": self._agent_id}
             ops += [(SET, (name,), value) for name, value in fields.items()]
             ops.append((SET, ("step",), agent_version))
             ops += [(SET, ("metadata", _REUSED), True)] * self._inbox.head.deleted
         for message in self._added:
-            ops.append((APPEND, ("messages",), list(message[:-1])))
+            ops.append((APPEND, ("messages",), list(message[:_STORED_FIELDS])))
             if message.key is not None:
                 ops.append((SET, ("data", _digest(message.key)), [message.id, message.sent_at]))
         return ops
@@ -267,12 +273,16 @@ class InboxChange:
             return [(SET, ("metadata", name), dict(entries))]
         return [(SET, ("metadata", name, key), value) for key, value in entries.items()]
 
-    def _run_ops(self) -> list[Op]:
-        known = self._inbox.document["metadata"].get(_RUNS, ())
+    def _by_id(self, name: str, added: Mapping[str, Any]) -> list[Op]:
+        """Add entries about messages, and remove those about taken ones."""
+        known = self._inbox.document["metadata"].get(name, ())
         kept = {str(each) for each in self._unread_ids} if known else set()
-        ops: list[Op] = [(REMOVE, ("metadata", _RUNS, each)) for each in known if each not in kept]
+        ops: list[Op] = [(REMOVE, ("metadata", name, each)) for each in known if each not in kept]
+        return ops + self._entries_set(name, added)
+
+    def _run_ops(self) -> list[Op]:
+        ops = self._by_id(_RUNS, dict.fromkeys(map(str, self._runs), True))
         if self._runs:
-            ops += self._entries_set(_RUNS, dict.fromkeys(map(str, self._runs), True))
             ops.append((SET, tuple(RUN_REQUEST), [self._agent_id, self._runs[-1]]))
         return ops
 

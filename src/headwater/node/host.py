@@ -552,6 +552,7 @@ class AgentHost:
         run = slot.abandon(error=text, if_overdue=True)
         if run is None:
             return
+        self.outbox.step_failed(run, text, run.task)
         self._end_runs([(slot, run)], StepTimeout(f"agent {slot.agent_id!r}: {text}"))
         slot.kind.statistics.timed_out()
         log.warning("agent %s: %s", slot.agent_id, text)
@@ -602,12 +603,14 @@ class AgentHost:
         run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
         if retry_s is not None:
             log.info("agent %s: its step is repeated in %.1f s: %s", slot.agent_id, retry_s, text)
+            self.outbox.step_failed(run, text, None)
             return
         slot.kind.statistics.failed()
         if isinstance(problem, Fenced):
             log.warning("agent %s is now owned by another process: %s", slot.agent_id, problem)
             self.remove(slot)
             return
+        self.outbox.step_failed(run, text, problem)
         if isinstance(cause, EffectUnknown):
             self._stop_undecided(slot, cause)
             return

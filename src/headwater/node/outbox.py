@@ -22,7 +22,9 @@ from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
 from headwater.kafka.delivery import DeliveryReport
 from headwater.log.lives import SleepNote
-from headwater.node.agent_slot import AgentSlot
+from headwater.log.steps import FAILURE_HEADER, encode_step
+from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.observing import FailureNotes
 from headwater.state.ledger import RecordedEffect
 
 log = logging.getLogger("headwater.node")
@@ -41,6 +43,7 @@ class Outbox:
     def __init__(self, sender: Sender, lease: Lease, partitions: int = 1) -> None:
         self._notes = NoteWriter(partitions, lease.node_id, lease.incarnation)
         self._sender = sender
+        self._failures = FailureNotes()
         self._node_id = lease.node_id
         self._incarnation = lease.incarnation
         self._lease_ms = lease.lease_ms
@@ -153,6 +156,14 @@ class Outbox:
             reason=reason,
         )
         self._send("audit", failure_id or component or me, record)
+
+    def step_failed(self, run: AgentRun, error: str, cause: object) -> None:
+        """Write to an agent's log that its step failed; see :meth:`FailureNotes.describe`."""
+        agent_id, now_ms = run.session.agent_id, wall_ms()
+        failure = self._failures.describe(run.session, error, cause, now_ms)
+        header = FAILURE_HEADER, encode_step(failure)
+        send = partial(self._notes.send_header, self._sender, agent_id, header, now_ms)
+        self._dispatch("events", f"!failure/{agent_id}", send)  # it replaces no note of a status
 
     def agent_restarted(self, slot: AgentSlot, error: str) -> None:
         """Write to the audit that an agent's step failed and the agent restarts."""

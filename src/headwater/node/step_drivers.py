@@ -24,9 +24,9 @@ from headwater.agent.receiving import on_node_loop
 from headwater.clock import suspended_clock
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot
 from headwater.node.background import DueTasks
+from headwater.node.observing import ObservedStep
 from headwater.process.program import end_forked_process
 from headwater.threads import ElasticThreads, complete
-from headwater.tracing import span
 
 log = logging.getLogger("headwater.node")
 
@@ -220,7 +220,7 @@ class StepLoop:
         _RUN.set(run)
         on_node_loop.set(True)
         try:
-            with span("step", agent_id=slot.agent_id, kind=slot.kind.name):
+            with ObservedStep(run.session, slot.kind.name):
                 result = await run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit must not end the loop either
             problem = error
@@ -360,7 +360,7 @@ class ThreadStepDriver:
             return True
         result, problem = None, None
         try:
-            with span("step", agent_id=slot.agent_id, kind=slot.kind.name):
+            with ObservedStep(run.session, slot.kind.name):
                 result = run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit is a failed step, too
             problem = error

@@ -134,10 +134,13 @@ class PartitionReplay:
         until: int,
         on_progress: OnProgress | None = None,
         accept: Callable[[Message], bool] = lambda event: True,
+        start: int = 0,
     ) -> Iterator[ReplayStep]:
-        """Fold the events of some agents (None: of all) before offset ``until``."""
-        recovery, begun = self._recovery, set()
-        for event in recovery.events(self._partition, keys, self._first, until, on_progress):
+        """Fold the events of some agents (None: of all) before offset ``until``; from ``start``, if
+        an earlier call has ended there.
+        """
+        recovery, begun, start = self._recovery, set(), max(start, self._first)
+        for event in recovery.events(self._partition, keys, start, until, on_progress):
             if accept(event):
                 if (key := event.key() or b"") not in begun:
                     begun.add(key)

@@ -18,13 +18,15 @@ from headwater.state.reports import note_reports
 from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runtime
 from headwater.state.types import Types
 from headwater.state.values import unpack
+from headwater.tracing import is_tracing, link_to
 
-CURSOR = "inbox"
+CURSOR, TRACE = "inbox", "trace"
 
 
 class StoredMessage(NamedTuple):
     """A message as an inbox holds it: ``payload`` is packed, ``sent_at`` in ms since 1970.
-    ``redelivered_at`` is the number of its failed attempts at its last redelivery.
+    ``redelivered_at`` is the number of its failed attempts at its last redelivery. ``trace`` is the
+    sender's W3C ``traceparent``.
     """
 
     id: int
@@ -34,6 +36,7 @@ class StoredMessage(NamedTuple):
     sender: str
     sent_at: int
     redelivered_at: int = 0
+    trace: str = ""
 
 
 class WakeRequest(NamedTuple):
@@ -179,6 +182,9 @@ class Inbox:
             cursor.advance(stored, [each.id for each in messages])
             cursor.store(draft)
             note_reports(draft, [(each.sender, each.key) for each in found])
+            if is_tracing() and (traces := [each.trace for each in found if each.trace]):
+                set_runtime(draft, TRACE, traces[0])
+                link_to(traces)
             counted = {each.id: each.attempts for each in messages if not each.set_aside}
             draft.taken = (draft.taken or {}) | counted
         return messages

@@ -35,8 +35,9 @@ from headwater.state.runtime import (
     set_runtime,
 )
 from headwater.state.spawns import OUTBOX as OUTBOX
-from headwater.state.spawns import VERSIONS
+from headwater.state.spawns import TRACES, VERSIONS
 from headwater.state.types import Stored
+from headwater.tracing import current_traceparent
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS = "fresh", "strict", "blocks"
@@ -253,6 +254,7 @@ def add_child(
     reinstate_runtime(draft)
     if agent_id not in runtime_of(draft.document).get(CHILDREN, ()):
         entries = {OUTBOX: [start._asdict(), task], CHILDREN: start.kind}
+        entries |= {TRACES: trace} if (trace := current_traceparent()) else {}
         for name, value in (entries if version is None else {**entries, VERSIONS: version}).items():
             if name not in runtime_of(draft.document):
                 set_runtime(draft, name, {})

@@ -9,22 +9,28 @@ from typing import Any, NamedTuple
 from headwater.state.model import Document
 from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of
 
-OUTBOX, VERSIONS = "outbox", "versions"
+OUTBOX, VERSIONS, TRACES = "outbox", "versions", "traces"
 
 
 class Spawn(NamedTuple):
-    """The fields of a child's `StartRecord`, its task in the stored form, and its state version."""
+    """The fields of a child's `StartRecord`, its task in the stored form, its state version, and
+    the ``traceparent`` of the spawn.
+    """
 
     start: dict[str, Any]
     task: Any
     version: int | None
+    trace: str = ""
 
 
 def spawns_of(document: Document) -> dict[str, Spawn]:
     """The outbox, by the child's id."""
     runtime = runtime_of(document)
     outbox, versions = runtime.get(OUTBOX, {}), runtime.get(VERSIONS, {})
-    return {name: Spawn(start, task, versions.get(name)) for name, (start, task) in outbox.items()}
+    return {
+        name: Spawn(start, task, versions.get(name), runtime.get(TRACES, {}).get(name, ""))
+        for name, (start, task) in outbox.items()
+    }
 
 
 def report_key(agent_id: str, round_: int = 0) -> str:
@@ -38,7 +44,7 @@ def cross_off(draft: RuntimeDraft, agent_ids: Iterable[str]) -> None:
     compactor that nothing is owed.
     """
     started = set(agent_ids)
-    for name in (OUTBOX, VERSIONS):
+    for name in (OUTBOX, VERSIONS, TRACES):
         held = runtime_of(draft.document).get(name, {})
         if held and held.keys() <= started:
             del draft.view.tool_contexts[RUNTIME][name]

@@ -47,10 +47,12 @@ from headwater.fleet.records import (
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, life_of, life_status
 from headwater.log.fold import Head
 from headwater.log.records import IdLike, check_agent_id
+from headwater.log.timeline import Activity
 from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s, needs_other_code
 from headwater.node.host import _terminal_cause
 from headwater.node.hosted import HostedAgent, by_every_name, kind_of
 from headwater.node.limited import deferral_s, needs_place
+from headwater.node.observing import FailureNotes, ObservedStep
 from headwater.node.schedules import built_in_kinds
 from headwater.state.ids import is_built_in
 from headwater.state.inbox import InboxCursor, Message
@@ -128,6 +130,7 @@ class Harness:
         self.hw: Client = MemoryClient(self._outside, self)
         self._node_hw = MemoryClient(self._process, self)
         self._in_step = False
+        self._failures = FailureNotes()
         self._loop = asyncio.new_event_loop()
         self._close = weakref.finalize(self, self._loop.close)
 
@@ -354,6 +357,12 @@ class Harness:
         """The records that committed transactions have sent to a Kafka topic, oldest first."""
         return list(self._cluster.sent.get(topic, ()))
 
+    def timeline(self, agent_id: IdLike) -> list[Activity]:
+        """What the agent did, as ``headwater history --timeline`` shows it. Steps and effects have
+        the times of the real clock.
+        """
+        return self._cluster.timeline(check_agent_id(agent_id))
+
     def result(self, agent_id: IdLike) -> Any:
         """The agent's result. Raises ``AgentFailed``, and AssertionError if it has not finished."""
         agent_id = check_agent_id(agent_id)
@@ -426,9 +435,10 @@ class Harness:
 
         def attempt() -> None:
             held.is_running = False
-            pause = run.step()
-            if slot.kind.is_async:
-                pause = self._complete(asyncio.wait_for(pause, slot.kind.deadline_s))
+            with ObservedStep(run.session, slot.kind.name):
+                pause = run.step()
+                if slot.kind.is_async:
+                    pause = self._complete(asyncio.wait_for(pause, slot.kind.deadline_s))
             held.is_running = isinstance(pause, timedelta) and not run.cycle.due_in_s()
             slot.failed_steps, slot.terminal_steps, slot.last_error = 0, 0, ""
             self._pause(held, pause.total_seconds() if isinstance(pause, timedelta) else math.inf)
@@ -437,8 +447,12 @@ class Harness:
             self._survives(attempt)
         except Exception as error:
             run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
+            now_ms, pause_s = wall_ms(), deferral_s(error, self._cluster.now_ms)
+            cause = error if pause_s is None else None
+            failure = self._failures.describe(run.session, error_text(error), cause, now_ms)
+            self._cluster.note_failure(slot.agent_id, failure, now_ms)
             held.run = None
-            if (pause_s := deferral_s(error, self._cluster.now_ms)) is not None:
+            if pause_s is not None:
                 self.errors.append(error)
                 slot.last_error = error_text(error)
                 self._pause(held, pause_s)

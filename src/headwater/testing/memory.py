@@ -21,7 +21,7 @@ from headwater.client.delivering import Deliveries, FirstStart
 from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError
-from headwater.log.fold import Agent, Head, apply_all, fold, new_agent
+from headwater.log.fold import Admission, Agent, Head, apply_all, fold, new_agent
 from headwater.log.inboxes import (
     InboxChange,
     InboxLimits,
@@ -33,12 +33,15 @@ from headwater.log.inboxes import (
     wake_of,
 )
 from headwater.log.large import joined
-from headwater.log.records import READERS, StateChange, parse
+from headwater.log.records import READERS, Kind, StateChange, encode_outside, parse
+from headwater.log.steps import FAILURE_HEADER, StepFailure, encode_step
+from headwater.log.timeline import Activity, Timeline
 from headwater.recovery import Recovered
 from headwater.state.belongings import belongings_of
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.life import StartRecord, parent_of, start_of
 from headwater.state.model import Document
+from headwater.state.patch import Op
 from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
 from headwater.state.values import copy_value
@@ -70,6 +73,8 @@ class MemoryCluster:
         self.lock = threading.RLock()
         self.records: list[_Record] = []
         self.permits = MemoryPermits(self)
+        self.inbox_changes: dict[tuple[str, int], list[Op]] = {}
+        """The changes of inboxes, by their agent and the offset of the next record."""
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -86,16 +91,36 @@ class MemoryCluster:
     def doubt_leaders(self) -> None:
         """There are none."""
 
-    def append(self, key: bytes, value: bytes) -> int:
+    def append(self, key: bytes, value: bytes, headers: Any = None) -> int:
         """Add a record, and return its offset."""
         with self.lock:
             offset = len(self.records)
-            self.records.append(_Record(offset, key, value))
+            self.records.append(_Record(offset, key, value, dict(headers or ())))
             if key != READERS.encode():
                 change = parse(key, value)
                 agent = self.agents.setdefault(change.agent_id, new_agent(change.agent_id))
                 fold(agent, self.joined(agent.head, change, offset))
         return offset
+
+    def note_failure(self, agent_id: str, failure: StepFailure, now_ms: int) -> None:
+        """As a node does after a failed step."""
+        writer: dict[str, Any] = {"node_id": MemoryProcess.node_id, "incarnation": bytes(16)}
+        value = encode_outside(agent_id, Kind.BARRIER, b"", created_at=now_ms, **writer)
+        self.append(agent_id.encode(), value, [(FAILURE_HEADER, encode_step(failure))])
+
+    def timeline(self, agent_id: str) -> list[Activity]:
+        """As ``TimelineReader.read``."""
+        key, timeline = agent_id.encode(), Timeline(agent := new_agent(agent_id))
+        with self.lock:
+            for record in self.records:
+                if record.key() == key:
+                    change = self.joined(agent.head, parse(key, record.value()), record.at)
+                    if fold(agent, change) is Admission.ADMITTED:
+                        timeline.take_record(change, record.named, agent)
+                    elif change.kind == "BARRIER":
+                        timeline.take_barrier(change, record.named)
+                timeline.take_messages(self.inbox_changes.get((agent_id, record.at + 1), ()))
+        return timeline.activities()
 
     def joined(self, head: Head, change: StateChange, offset: int) -> StateChange:
         """An event with its whole patch."""
@@ -229,7 +254,13 @@ class MemoryProcess:
         return self.cluster.append(key, value)
 
     def send(
-        self, partition: int, key: bytes, value: bytes, delivered: Any, *_: object, **__: object
+        self,
+        partition: int,
+        key: bytes,
+        value: bytes,
+        delivered: Any,
+        block: bool = True,
+        headers: Any = None,
     ) -> None:
         """Write a record, and report its delivery at once."""
         cluster, agent_id = self.cluster, key.decode()
@@ -240,7 +271,7 @@ class MemoryProcess:
             version = (cluster.agents.get(agent_id) or new_agent(agent_id)).head.version
             what = f"agent {agent_id!r} writes what follows its version {version}"
             self.reach(f"before {what}")
-            offset = cluster.append(key, value)
+            offset = cluster.append(key, value, headers)
             self.reach(f"after {what}")
         delivered(None, cluster.records[offset])
 
@@ -267,6 +298,8 @@ class _Record:
     at: int
     key_bytes: bytes
     value_bytes: bytes
+    named: dict[str, bytes]
+    """Its headers, for timelines only."""
 
     def offset(self) -> int:
         return self.at
@@ -436,7 +469,8 @@ class _MemoryInboxes:
             inbox = cluster.inboxes.setdefault(agent_id, new_agent(agent_id))
             change = InboxChange(agent_id, inbox, InboxCursor.of(runtime_of(agent.document)))
             receipt = change.add_all(letters, limits, asks_run=asks_run)
-            apply_all(inbox, [change.ops(agent.head.version)])
+            apply_all(inbox, [ops := change.ops(agent.head.version)])
+            cluster.inbox_changes.setdefault((agent_id, len(cluster.records)), []).extend(ops)
             inbox.head = structs.replace(inbox.head, version=inbox.head.version + 1)
         self._process.reach(f"after a message is sent to agent {agent_id!r}")
         return receipt

@@ -94,6 +94,7 @@ def host(client: FakeClient) -> Iterator[AgentHost]:
     outbox: Any = SimpleNamespace(
         route=lambda *_: None, agent_restarted=lambda *_: None, agent_paused=lambda *_: None,
         effects_unknown=lambda *_: None, ending=lambda *_: lambda: None,
+        step_failed=lambda *_: None,
     )  # fmt: skip
     tasks: Any = SimpleNamespace(submit=lambda _: None)
     kind = kind_of(Worker)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from headwater.clock import suspended_clock
+from headwater.log.steps import StepMarks
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import DueTasks
 from headwater.node.hosted import HostedAgent, kind_of
@@ -51,6 +52,7 @@ class FakeSession(str):
     __slots__ = ("__weakref__",)
     epoch = version = size_bytes = 1
     ended = True
+    _step_marks = StepMarks()
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
 
