@@ -55,7 +55,7 @@ class Timetable:
 
     def _delete(self, hw, name):
         """Once: after an error, a second call could hide that the run has returned."""
-        with suppress(AgentNotFound, headwater.RetryableError):
+        with suppress(AgentNotFound, headwater.Fenced, headwater.RetryableError):
             hw.delete(name)
             self._deleted.add(name)
 

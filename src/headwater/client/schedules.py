@@ -211,7 +211,10 @@ class Schedules:
         first = definition | {"after_s": now_s}
         while not self._client._lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):
             with suppress(AgentNotFound):
-                return self._change(agent_id, definition)
+                plan = self._read(agent_id)
+                if differs := plan.with_(definition) != plan:
+                    context.inboxes.send(agent_id, definition, topic=CHANGES)
+                return differs
             document = context.recovery.look(agent_id).agent.document
             if start_of(document) and not _has_plan(document):
                 with suppress(AgentNotFound):
@@ -220,7 +223,11 @@ class Schedules:
 
     def set_paused(self, name: IdLike, paused: bool) -> bool:
         """See ``Client.pause_schedule``."""
-        return self._change(agent_of(name), {"paused": paused})
+        agent_id = agent_of(name)
+        was_paused = self._read(agent_id).paused
+        # Even if it seems so already: a broker that is cut off may have answered the read.
+        self._context.inboxes.send(agent_id, {"paused": paused}, topic=CHANGES)
+        return was_paused != paused
 
     def delete(self, name: IdLike) -> None:
         """See ``Client.delete_schedule``."""
@@ -256,13 +263,6 @@ class Schedules:
             last_run=None if last_s is None else times.local(last_s),
             last_run_id=None if last_s is None else run_id(name, last_s),
         )
-
-    def _change(self, agent_id: str, fields: dict[str, Any]) -> bool:
-        plan = self._read(agent_id)
-        if plan.with_(fields) == plan:
-            return False
-        self._context.inboxes.send(agent_id, fields, topic=CHANGES)
-        return True
 
     def _read(self, agent_id: str) -> SchedulePlan:
         """The inbox first: a message that has left it since is in the state."""
