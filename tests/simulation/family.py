@@ -102,6 +102,7 @@ def run_customer(world):
     _persist(partial(check, hw))
     hw.close()
     world.timetable.wait()
+    world.limited.wait()
     for proc in list(kernel.sim.processes):
         if proc.name == NODE and proc.alive:  # an idle node only costs processor time
             kernel.sim.kill(proc)

@@ -571,6 +571,16 @@ _OF_SCALE = (
         only=("children", "sleep"),
     ),
     Mutation(
+        name="live-holder-evicted",
+        # A permit is taken back by the clock alone, though its holder sends heartbeats.
+        module="headwater.agent.permits",
+        replace={
+            "self._probes.has_expired(holder, tracker, not_before_s)": "began_s >= not_before_s"
+        },
+        seeds=5,
+        only=("limits",),
+    ),
+    Mutation(
         name="deleted-run-started-again",
         module="headwater.node.schedules",
         replace={

@@ -55,6 +55,7 @@ ACTIVITIES: Mapping[str, float] = {
     "messages": 1.0,  # clients send to one agent, wait and take
     "children": 1.0,  # hosted agents wait, and spawn others
     "sleep": 0.6,  # waiting agents leave their nodes at once
+    "limits": 0.25,  # programs and hosted agents share a limit
     "schedules": 0.25,  # a schedule starts agents, which are deleted
 }
 
@@ -96,6 +97,7 @@ _LATER = (
 """Drawn apart, so that older seeds have the same other faults and activities as before."""
 _LATER += ("tiers", "rules", "messages", "children", "sleep")
 _LATER += ("schedules",)
+_LATER += ("limits",)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

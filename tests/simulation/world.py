@@ -41,6 +41,7 @@ from tests.simulation.decisions import Decisions
 from tests.simulation.faults import Faults
 from tests.simulation.inputs import DEPOSITS, Deposits
 from tests.simulation.ledger import BrokenPromise, Ledger, State
+from tests.simulation.limited import LimitedCalls
 from tests.simulation.mail import CAPACITY, Mail
 from tests.simulation.outside import Board, Tool
 from tests.simulation.scenario import Scenario
@@ -104,6 +105,7 @@ class World:
         self.decisions, self.deposits = Decisions(self.count), Deposits(lambda: self.closing)
         self.mail = Mail(self.count)
         self.timetable = Timetable()
+        self.limited = LimitedCalls(scenario)
         together = scenario.has("transactions")
         self.registers = {
             name: agents for name, agents in REGISTERS.items() if together or len(agents) == 1
@@ -260,6 +262,7 @@ class World:
             self.start("client", partial(_run_client, kind))
         for _ in range(2 * scenario.has("inputs")):
             self.start("teller", lambda _, name: self.deposits.run_teller(self.config(name)))
+        self.limited.start(self)
         if scenario.has("nodes"):
             self._populate_fleet()
         elif scenario.has("children"):
@@ -313,6 +316,7 @@ class World:
             if self.scenario.has("children"):
                 family.check(hw)
             self.timetable.check(hw)
+            self.limited.check(hw)
             self._check_hosted(hw)
             self._check_compactors()
             found = {each: self._check_state(hw, self.ledgers[each]) for each in self.agents}
