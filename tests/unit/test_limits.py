@@ -1,7 +1,9 @@
 """Limits, ``max_running`` and retry times on the harness, and the rules of a limit's queue."""
 
 import asyncio
+import re
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import anthropic
 import openai
@@ -11,13 +13,18 @@ from hypothesis import strategies as st
 
 import headwater
 from headwater import ConfigError, Done, HostedAgent, Limit, RetryAfter, Wait
+from headwater.agent.heartbeats import HeartbeatTracker
+from headwater.agent.lease import LeaseClock
+from headwater.agent.permits import HolderWatch
 from headwater.agent.tickets import Ticket
 from headwater.log.limits import Allowance, PermitHolder, PermitQueue, PermitStage, QueueEntry
 from headwater.node.limited import PermitWaits
 from headwater.state.model import new_document
 from headwater.state.patch import apply_patch, decode_patch, encode_patch
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.hosting import ID, data, hosting, line
 from tests.support.limited import Gauge, model_api
+from tests.support.processes import ROOT
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOLDER = PermitHolder(bytes(16), 1, "node", 3000)
@@ -276,3 +283,65 @@ def test_a_step_that_waits_for_its_own_permit_is_stuck():
     assert waits.stuck_s(50) == 0
     assert waits.end(other, 50) == 0
     assert waits.stuck_s(80) == 30
+
+
+def test_a_retry_time_sets_no_message_aside():
+    refusals = [RetryAfter(1)] * 5
+
+    def step(self, agent):
+        with agent.change() as state:
+            taken = state.inbox.take()
+            if taken and refusals:
+                raise refusals.pop()
+            state.then(Done(taken[0].attempts) if taken else Wait())
+
+    with Harness(kind(step)) as harness:
+        harness.start("a", kind="Worker")
+        harness.send("a", "hello")
+        harness.advance("1m")
+        assert harness.result("a") == 0
+
+
+def test_a_graphs_turn_is_not_given_up_for_retry_times_or_waits():
+    model, refusals = Limit("model", concurrency=1), [RetryAfter(1)] * 3
+
+    async def answer(state):
+        async with model:
+            if refusals:
+                raise refusals.pop()
+        await asyncio.sleep(0.02)  # past the turn's limit, but for the time that it has waited
+        return {"answered": True}
+
+    desk = hosting(line(answer=answer), follow_up=True, turn_attempts=1)
+    desk._turn_limit_s = lambda _: 0.0
+    with Harness(desk) as harness:
+        harness._cluster.permits.waited_s = lambda _: 600.0
+        harness.start(ID, kind=desk, task={"question": 1})
+        harness.advance("1m")
+        assert (refusals, data(harness).get("output")) == ([], {"answered": True})
+
+
+def test_the_silence_of_a_stalled_broker_evicts_no_holder():
+    now_s = [0.0]
+    clock = LeaseClock(3.0, lambda: now_s[0])
+    lease = SimpleNamespace(clock=clock, holds=clock.holds, strained=False, send_probe=lambda _: 0)
+    tracker = HeartbeatTracker(clock.now)
+    tracker.start()
+    tracker.take([], dict.fromkeys(range(64), 1))
+    watch = HolderWatch(SimpleNamespace(config=None, lease=lease), tracker)
+
+    def expired_at(moment_s, *, is_stalled=False):
+        now_s[0], lease.strained = moment_s, is_stalled
+        if not is_stalled:
+            clock.acknowledged(moment_s)
+        return bool(watch.expired({HOLDER}))
+
+    assert not any(expired_at(n, is_stalled=0 < n < 20) for n in range(23))
+    assert expired_at(23.5)
+
+
+def test_the_examples_of_the_manual_run(capsys):
+    text = (ROOT / "docs/limits.md").read_text(encoding="utf-8")
+    for code in re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
+        exec(code, {"__name__": __name__})
+    assert capsys.readouterr().out == "answered\nfound\n"

@@ -104,7 +104,8 @@ class Limit:
                 pause_ms = math.ceil(1000 * min(pause_s, LONGEST_RETRY_AFTER_S))
                 block.ticket.pause_until = now_ms + pause_ms
         finally:
-            block.store.end(block.ticket)
+            is_cancelled = isinstance(error, asyncio.CancelledError)
+            (block.store.interrupt if is_cancelled else block.store.end)(block.ticket)
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.__exit__(kind, error, traceback)

@@ -103,6 +103,11 @@ class Permits(PermitStore):
             if (writer := self.writers.get(ticket.address.state_id)) is not None:
                 writer.wake.set() if ticket.is_listed else writer.forget(ticket)
 
+    def interrupt(self, ticket: Ticket) -> None:
+        """If its step was abandoned, the permit returns as that of a call that hangs."""
+        if ticket.owner is None or ticket.owner._blocked is None:
+            self.end(ticket)
+
     def fail(self, tickets: Iterable[Ticket], error: HeadwaterError) -> None:
         """End those of the tickets that still wait, with an error."""
         for ticket in tickets:
@@ -114,16 +119,16 @@ class Permits(PermitStore):
             ticket.notify()
 
     def close(self, timeout_s: float) -> None:
-        """Give up all tickets, and wait so long for the log to have that."""
+        """Withdraw all waiters, and wait so long for the log to have that, and every release.
+        Permits that are in use return when the lease expires.
+        """
         with self.lock:
             self.is_closing = True
             writers, watcher = list(self.writers.values()), self._watcher
         until_s = time.monotonic() + timeout_s
         try:
             for writer in writers:
-                self.fail(tickets := writer.all_tickets(), _closed())
-                for ticket in tickets:
-                    self.end(ticket)
+                self.fail(writer.all_tickets(), _closed())
                 writer.wake.set()
             for writer in writers:
                 writer.thread.join(max(0.0, until_s - time.monotonic()))
@@ -280,20 +285,21 @@ class LimitWriter:
                     self._permits.closed.wait(back_off(failures, _FIRST_RETRY_S, _LONGEST_RETRY_S))
                 else:
                     failures, failing_since_s = 0, math.inf
-                    if self.tickets or not self._permits.is_closing:
+                    if not self._is_finished():
                         self.wake.wait(min(pause_s, _LONGEST_TIMER_S if self.tickets else _SWEEP_S))
         finally:
             self._state.close()
 
+    def _is_finished(self) -> bool:
+        if self._permits.is_closing:
+            return all(each.is_granted and not each.is_ended for each in self.all_tickets())
+        return not self.tickets and time.monotonic() - self._used_s > _LINGER_S
+
     def _retire(self) -> bool:
-        permits = self._permits
-        with permits.lock:
-            is_idle = permits.is_closing or time.monotonic() - self._used_s > _LINGER_S
-            if self.tickets or not is_idle:
-                return False
-            if permits.writers.get(self._state_id) is self:
-                del permits.writers[self._state_id]
-            return True
+        with self._permits.lock:
+            if is_finished := self._is_finished():
+                self._permits.writers.pop(self._state_id, None)
+            return is_finished
 
     def _report(self, error: Exception, failing_s: float) -> None:
         if self._warnings.allow() is not None and not self._permits.is_closing:

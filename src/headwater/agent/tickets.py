@@ -83,6 +83,10 @@ class PermitStore(ABC):
     def end(self, ticket: Ticket) -> None:
         """Withdraw a ticket, or release its permit. May be repeated."""
 
+    def interrupt(self, ticket: Ticket) -> None:
+        """:meth:`end` for a block that was cancelled, so that its call may continue elsewhere."""
+        self.end(ticket)
+
     @abstractmethod
     def now_ms(self) -> int:
         """The time by which rates and pauses are measured."""

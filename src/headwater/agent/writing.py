@@ -21,6 +21,7 @@ from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.notes import Metadata
 from headwater.agent.pending import Pending, Settled
+from headwater.agent.retry_after import retry_after_s
 from headwater.agent.unreported import OutcomeReport, UnreportedOutcomes
 from headwater.config.convert import DurationLike, LevelLike, as_count, as_duration
 from headwater.config.levels import EVENTUAL, WEAK, Level
@@ -212,11 +213,13 @@ class WritingSession(SessionBase, ABC):
         self._inbox.feed.sync()
 
     def _count_attempt(self, change: object, error: BaseException, block: bool) -> None:
-        """If a change failed after taking messages, write only that in its place. Cancellations
-        and Headwater's retryable errors say nothing about a message.
+        """If a change failed after taking messages, write only that in its place. Cancellations,
+        Headwater's retryable errors and those with a retry time say nothing about a message.
         """
         taken = self._recorder.taken
         if not taken or not isinstance(error, Exception) or isinstance(error, RetryableError):
+            return
+        if retry_after_s(error, 0) is not None:
             return
         if self.ended or not self._turn.is_held_by(change) or self._draft_was_sent():
             return

@@ -19,7 +19,7 @@ from headwater.agent.steps import StepCycle
 from headwater.agent.tickets import Ticket
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
 from headwater.config.levels import EVENTUAL
-from headwater.errors import CodeMismatch, HeadwaterError, StateTooNew, UpgradeFailed
+from headwater.errors import CodeMismatch, HeadwaterError, SessionClosed, StateTooNew, UpgradeFailed
 from headwater.fleet.records import AgentMode, RouteStatus
 from headwater.node.hosted import AgentKind, HostedAgent
 from headwater.node.limited import PermitWaits, RunningPlace, needs_place
@@ -463,6 +463,8 @@ class AgentSlot:
         with self._lock:
             if self.abandon(run) is None:
                 return False
+            # Within the lock: the agent is claimed again at once.
+            run.session._invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
             self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
             self.next_step_s = self._retry_s = self._clock() + seconds
             return True

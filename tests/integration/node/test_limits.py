@@ -1,6 +1,7 @@
 """Limits on a real broker: between connections, and on nodes in this process."""
 
 import asyncio
+import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -128,15 +129,14 @@ def test_no_permit_is_lost_if_a_write_fails_or_is_in_doubt(hw, other, number):
         assert len(queue_of(hw, model._address).entries) == 1
 
 
-def test_a_dead_holders_permit_returns_and_a_closed_connections(hw, config):
+def test_a_dead_holders_permit_returns_and_a_close_writes_the_last_release(hw, config):
     model = Limit("dead", concurrency=1)
     short = config.with_(node_id="dying", heartbeat="200ms", lease="1s")
     with headwater.connect(short) as dying:
         model.using(dying).__enter__()
         dying._permits.closed.set()
         dying.lease.stop(in_order=False)
-        with headwater.connect(config.with_(node_id="closing")) as closing:
-            model.using(closing).__enter__()
+        with headwater.connect(config.with_(node_id="closing")) as closing, model.using(closing):
             assert not dying.lease.holds(dying.lease.clock.term.generation)
         assert not stored(hw, model._address)
         with pytest.raises(SessionClosed), model.using(closing):
@@ -176,6 +176,29 @@ def test_waiting_steps_miss_no_deadline_and_leave_their_threads_to_others(hw, co
             hw.result(name, timeout=PATIENCE)
         assert [kind.statistics.timeouts for kind in node.host.kinds.values()] == [0, 0]
         await_true(lambda: node.host.thread_steps._pool._threads == 1, "spare threads end")
+
+
+def test_the_permit_of_a_call_that_is_cancelled_with_its_step_is_not_handed_on_at_once(hw):
+    model = Limit("interrupted", concurrency=1)
+
+    async def call(began):
+        async with model:
+            began.set()
+            await asyncio.sleep(PATIENCE)
+
+    async def main():
+        async with headwater.AsyncClient(hw).agent("interrupted"):
+            task = asyncio.create_task(call(began := asyncio.Event()))
+            await began.wait()
+            ticket = model._open[0].ticket
+        task.cancel()
+        await asyncio.wait([task])
+        return ticket
+
+    ticket = asyncio.run(main())
+    assert not ticket.is_ended
+    ticket.abandoned_s = -math.inf  # a lease has passed
+    await_true(lambda: not stored(hw, model._address), "it returns")
 
 
 @pytest.mark.long
