@@ -196,7 +196,11 @@ class AgentFailed(TerminalError):
 
 
 class AgentCancelled(AgentFailed):
-    """An agent was cancelled, and never runs again."""
+    """An agent was cancelled; ``reason`` is that of the call, and may be empty."""
+
+    def __init__(self, agent_id: str, reason: str) -> None:
+        super().__init__(agent_id, reason)
+        self.args = (f"agent {agent_id!r} was cancelled" + (f": {reason}" if reason else ""),)
 
 
 class Unprovable(TerminalError):

@@ -169,7 +169,13 @@ def _explain(wanted: Mapping[str, _Wanted], left_s: float) -> None:
     )
 
 
-def ask_for_release(config: Config, agent_id: str, node_id: str, epoch: int = 0) -> None:
+def ask_for_release(
+    config: Config,
+    agent_id: str,
+    node_id: str,
+    epoch: int = 0,
+    arguments: Mapping[str, object] | None = None,
+) -> None:
     """Ask the node that owns an agent in ``epoch`` to release it. A process that is not a node
     ignores this: its session has to end, or its lease to expire.
     """
@@ -182,7 +188,8 @@ def ask_for_release(config: Config, agent_id: str, node_id: str, epoch: int = 0)
             node_id,
             CommandKind.STOP,
             [(agent_id, "")],
-            {"handover": True},  # the route stays: the claimer is about to write its own
+            # The route stays: the claimer is about to write its own.
+            {"handover": True, **(arguments or {})},
             epochs={agent_id: epoch},
             reason=f"node {config.node_id!r} claims it",
             issued_by=f"node:{config.node_id}",

@@ -23,6 +23,7 @@ from headwater.state.inbox import WakeRequest, as_topics
 from headwater.state.life import (
     BLOCKS,
     CANCELLED,
+    CLEANS,
     OUTBOX,
     REPORTED,
     START,
@@ -31,6 +32,7 @@ from headwater.state.life import (
     Failed,
     NextStep,
     StepOrigin,
+    cancel_reason,
     is_woken,
     outcome_of,
     parent_of,
@@ -125,11 +127,13 @@ class StepCycle:
     says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
 
     With ``failure``, the agent takes no step, and fails for this reason. ``upgrade`` brings a state
-    to the code's version and marks it `STRICT`, in place of the first step that is due.
+    to the code's version and marks it `STRICT`, in place of the first step that is due. If the
+    kind ``cleans_up``, the state gets that mark, so that a cancellation waits for a node.
     """
 
     __slots__ = (
-        "_called", "_failure", "_idle", "_pause", "_session", "_upgrade", "_wait", "_woken_by",
+        "_called", "_cleans_up", "_failure", "_idle", "_pause", "_session", "_upgrade", "_wait",
+        "_woken_by",
     )  # fmt: skip
 
     def __init__(
@@ -138,8 +142,11 @@ class StepCycle:
         pause_s: float = 0.0,
         failure: str = "",
         upgrade: Callable[[Session], None] | None = None,
+        *,
+        cleans_up: bool = False,
     ) -> None:
         self._upgrade = upgrade
+        self._cleans_up = cleans_up
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = failure
@@ -153,6 +160,11 @@ class StepCycle:
     def is_deleted(self) -> bool:
         """Whether a step has deleted the agent. That step is the last, whatever it returns."""
         return isinstance(self._session._blocked, DeletedBySession)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether its steps are those of the clean-up."""
+        return cancel_reason(self._session._document) is not None
 
     def due_in_s(self) -> float:
         """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
@@ -256,9 +268,11 @@ class StepCycle:
         if result is None:
             if wait_of(document) is not None and not self._has_ended_wait():
                 return None, no_pause  # by state.then()
-            result = self._pause
+            result = Done() if self.is_cancelled else self._pause
         if isinstance(result, timedelta):
             return (Wait(until=result), no_pause) if result > _UNSTORED else (None, result)
+        if result is DONE and self.is_cancelled:
+            result = Done()
         if result is DONE and (START not in runtime_of(document) or self._session.ended):
             return None, DONE  # its route says so, and a command may start it again
         if isinstance(result, Wait | Done | DoneType | Failed):
@@ -287,7 +301,14 @@ class StepCycle:
 
     def _has_duties(self) -> bool:
         document = self._session._document
-        return bool(runtime_of(document).get(OUTBOX)) or outcome_of(document) is not None
+        if runtime_of(document).get(OUTBOX) or outcome_of(document) is not None:
+            return True
+        return self._lacks_mark()
+
+    def _lacks_mark(self) -> bool:
+        return (
+            self._cleans_up and CLEANS not in runtime_of(self._session._document)
+        ) and self._may_step()
 
     def _look(self) -> bool:
         """Take in the stored wait; whether there is anything to catch up on."""
@@ -308,6 +329,9 @@ class StepCycle:
             self._session._sync_inbox()  # its one run for the message must not miss it
         if self._upgrade is not None and self._needs_upgrade():
             self._upgrade(self._session)
+        if self._lacks_mark():  # after the upgrade, which knows a new state by its version
+            with self._session.change(level=EVENTUAL) as state:
+                set_runtime(state._recorder, CLEANS, True)
         self._idle = True
 
 

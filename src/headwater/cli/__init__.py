@@ -38,6 +38,7 @@ SECTIONS = {
         "send": ("messages", "Send a message to an agent."),
         "result": ("life", "Wait for an agent's result, and print it."),
         "stop": ("control", "Stop agents until they are started again."),
+        "cancel": ("life", "End agents and their descendants for good."),
         "pause": ("control", "Pause agents: they take no further steps."),
         "resume": ("control", "Resume paused agents."),
         "wake": ("control", "Call the step of waiting agents now."),

@@ -99,7 +99,8 @@ def agents(long: bool, sort: str, as_json: bool, **filters: Any) -> None:
 
     STATUS is that of the agent's life. Hosted agents are pending (no node has claimed it), running,
     waiting, failing (its last step failed), read only, down (its node is dead), paused, stopped,
-    quarantined, done or failed. Others are owned, owner gone or idle.
+    quarantined, cancelling, cancelled, done or failed. Others are owned, owner gone or idle.
+    --status failed also lists the cancelled ones.
     """
     rows, fleet = _rows(**filters, predicting=as_json or sort == "rto")
     rows.sort(key=lambda row: (_SORT_KEYS[sort](row), row.entry.head.agent_id))

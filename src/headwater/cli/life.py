@@ -1,4 +1,4 @@
-"""``headwater result``, and the options ``--label`` and ``--status``."""
+"""``headwater result`` and ``cancel``, and the options ``--label`` and ``--status``."""
 
 from __future__ import annotations
 
@@ -7,10 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli.connection import connected
-from headwater.cli.options import agent_argument, duration_option, json_option
-from headwater.cli.output import emit_json, emit_text, emit_value
+from headwater.cli.connection import audit_request, connected
+from headwater.cli.options import (
+    agent_argument,
+    agents_argument,
+    change_options,
+    duration_option,
+    json_option,
+)
+from headwater.cli.output import confirm, emit_json, emit_text, emit_value, say
 from headwater.errors import ConfigError
+from headwater.text import counted
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -73,3 +80,42 @@ def result(agent_id: str, timeout: timedelta | None, as_json: bool) -> None:
         emit_text(value)
     else:
         emit_value(value)
+
+
+@click.command()
+@agents_argument()
+@label_option("All agents with this label; NAME alone: with any value. Repeatable.", selects=True)
+@click.option("--no-clean-up", is_flag=True, help="End them now, without their on_cancel.")
+@duration_option("--timeout", "30s", "How long to wait for each owner.")
+@change_options
+def cancel(
+    agent_ids: tuple[str, ...],
+    labels: dict[str, Any],
+    no_clean_up: bool,
+    timeout: timedelta,
+    **options: Any,
+) -> None:
+    """End agents and their descendants for good.
+
+    It needs no node. An agent whose kind has on_cancel is "cancelling" until a node has called
+    that. An agent that has finished keeps its outcome.
+    """
+    if bool(agent_ids) == bool(labels):
+        raise click.UsageError("pass either ids or --label")
+    reason, cancelled = options["reason"], []
+    with connected() as client:
+        names = list(client.agents(labels=labels) if labels else dict.fromkeys(agent_ids))
+        shown = ", ".join(map(repr, names[:3])) + ", ..." * (len(names) > 3)
+        what = f"cancel {counted(len(names), 'agent')} with all descendants: {shown}"
+        if not names:
+            say("no agent has these labels")
+        elif confirm(what, yes=options["yes"], dry_run=options["dry_run"], final=True):
+            cancelled = client._cancel(names, reason, not no_clean_up, timeout, bool(labels))
+            for agent_id in cancelled:
+                audit_request(client, "cancel", agent_id, reason)
+            left = len(names) - len(cancelled)
+            say(f"cancelled {counted(len(cancelled), 'agent')}")
+            if left:
+                say(f"{left} had finished" + ", or are not hosted" * bool(labels))
+    if options["as_json"]:
+        emit_json([{"agent_id": agent_id} for agent_id in cancelled])

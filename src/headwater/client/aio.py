@@ -240,6 +240,18 @@ class AsyncClient:
         """Stop a hosted agent until it is started again."""
         await in_thread(self._client.stop, agent_id, reason=reason, timeout=timeout)
 
+    async def cancel(
+        self,
+        *agent_ids: IdLike,
+        labels: LabelsLike | None = None,
+        reason: str = "",
+        clean_up: bool = True,
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> list[str]:
+        """End hosted agents and their descendants for good; see :meth:`Client.cancel`."""
+        options = {"labels": labels, "reason": reason, "clean_up": clean_up, "timeout": timeout}
+        return await in_thread(self._client.cancel, *agent_ids, **options)
+
     async def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
         """Wait for a hosted agent's result; see :meth:`Client.result`."""
         return await self._client._result(agent_id, timeout).wait_async()

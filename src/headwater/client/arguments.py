@@ -10,6 +10,7 @@ from headwater.agent.claim import Claimant, ClaimPolicy
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError
 from headwater.log.records import IdLike, as_id, check_agent_id
+from headwater.state.life import as_selector
 
 CLAIM_TIMEOUT = timedelta(seconds=30)
 EMERGENCY_TIMEOUT = timedelta(seconds=5)
@@ -43,6 +44,14 @@ def optional_ids(values: Iterable[IdLike] | None) -> tuple[str, ...] | None:
 def optional_timeout(timeout: DurationLike | None) -> timedelta | None:
     """The argument ``timeout``, where None is allowed."""
     return None if timeout is None else as_duration(timeout, "timeout")
+
+
+def cancel_ids(agent_ids: Iterable[IdLike], labels: object) -> list[str]:
+    """The ids of a call of ``cancel``, each once."""
+    names = list(dict.fromkeys(map(check_agent_id, agent_ids)))
+    if labels is not None and (names or not as_selector(labels)):
+        raise ConfigError("cancel() takes either ids or at least one label")
+    return names
 
 
 def wake_ids(agent_ids: Iterable[IdLike], kind: object) -> list[str]:

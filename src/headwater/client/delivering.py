@@ -155,7 +155,7 @@ class Deliveries:
 
         def store(document: Document) -> None:
             if CANCELLED in runtime_of(document):
-                raise AgentCancelled(agent_id, "it was cancelled, and never runs again")
+                raise AgentCancelled(agent_id, runtime_of(document)[CANCELLED])
             receipts.append(self._store(agent_id, letters, None))
 
         def attempt() -> InboxReceipt:

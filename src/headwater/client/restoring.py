@@ -50,7 +50,7 @@ from headwater.state.reports import (
     TOPICS,
     round_of,
 )
-from headwater.state.runtime import NEXT, RUNTIME, restore_runtime, runtime_of
+from headwater.state.runtime import CANCELLED, NEXT, RUNTIME, restore_runtime, runtime_of
 from headwater.state.spawns import OUTBOX, VERSIONS, report_key
 from headwater.state.values import copy_value, pack
 
@@ -133,7 +133,7 @@ def _restored_state(session: Session, target: Recovered) -> Document:
     restore_ledger(document, present)
     restore_runtime(document, present)
     keep_belongings(agent_id, document, present)
-    if NEXT in runtime_of(past):
+    if NEXT in runtime_of(past) and CANCELLED not in runtime_of(present):
         _entries(document)[NEXT] = copy_value(runtime_of(past)[NEXT])
     _keep_own_report(context, agent_id, document, present, was_deleted)
     owe_reports(context, agent_id, document, past, session.version + 1, was_deleted=was_deleted)

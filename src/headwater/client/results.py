@@ -16,13 +16,13 @@ from headwater.agent.context import Context
 from headwater.agent.steps import is_asked_again
 from headwater.client.lives import present_route
 from headwater.client.selecting import resting
-from headwater.errors import AgentFailed, AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
+from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import PATCHING, Agent, advance
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered
 from headwater.recovery.followed import FollowedAgent
-from headwater.state.life import Done, StoredWait, outcome_of, start_of, wait_of
+from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
 from headwater.state.model import Document, new_document
 from headwater.text import utc
 from headwater.threads import check_cancelled, in_thread, waker
@@ -195,7 +195,7 @@ class ResultWatch(FollowedAgent):
         if (outcome := outcome_of(document)) is None:
             return None
         if outcome.error is not None:
-            raise AgentFailed(self._agent_id, outcome.error)
+            raise failure_of(self._agent_id, document, outcome.error)
         return Done(self._context.recovery.types.load(outcome.value))
 
     def _result(self, found: Recovered) -> Done | None:
@@ -212,7 +212,8 @@ class ResultWatch(FollowedAgent):
         if route.epoch and not self._context.lives.has_epoch(found, route.epoch):
             return None
         if route.given_up:
-            raise AgentFailed(self._agent_id, f"it is {route.status.lower()}: {route.reason}")
+            why = f"it is {route.status.lower()}: {route.reason}"
+            raise failure_of(self._agent_id, document, why)
         return Done() if route.status is RouteStatus.DONE and start_of(document) is None else None
 
 

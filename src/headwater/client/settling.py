@@ -9,6 +9,7 @@ from headwater.agent.claim import Claimant
 from headwater.agent.owning import releasing
 from headwater.agent.steps import complete_step
 from headwater.agent.unclaimed import UnclaimedSession
+from headwater.client.cancelling import complete_cancellation
 from headwater.client.restoring import complete_undo
 from headwater.client.sync import Client
 from headwater.errors import AgentOwned, Conflict, Unprovable
@@ -72,7 +73,9 @@ def settle_life(
         return
     if not _write_routes(client, life, head, recorded):
         return
-    if not (leave_to_owner and head.owned):
+    if life.cancel is not None:
+        complete_cancellation(client._context, found, life.cancel)
+    elif not (leave_to_owner and head.owned):
         _do_duties(client, found, life, last)
         propose(life.without(*Duty), found.next_offset)
 

@@ -34,11 +34,13 @@ from headwater.client.arguments import (
     CLAIM_TIMEOUT,
     EMERGENCY_TIMEOUT,
     as_ids,
+    cancel_ids,
     claimant,
     optional_ids,
     optional_timeout,
     wake_ids,
 )
+from headwater.client.cancelling import Cancellation, cancel_all
 from headwater.client.deleting import AgentDeleter
 from headwater.client.delivering import Deliveries, first_start
 from headwater.client.green import check_real_threads
@@ -82,6 +84,7 @@ from headwater.kafka.topics import connect_topics
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import Head
 from headwater.log.lists import LifeStage
+from headwater.log.lives import CancelNote
 from headwater.log.records import IdLike, as_id, check_agent_id
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import recover_many
@@ -103,6 +106,7 @@ from headwater.state.life import (
     LabelsLike,
     StartRecord,
     as_labels,
+    as_reason,
     as_selector,
     former_names,
     kind_name,
@@ -533,11 +537,44 @@ class Client:
         timeout_s = as_duration(timeout, "timeout").total_seconds()
         self._lives.stop(check_agent_id(agent_id), timeout_s, as_id(reason, "reason"))
 
+    def cancel(
+        self,
+        *agent_ids: IdLike,
+        labels: LabelsLike | None = None,
+        reason: str = "",
+        clean_up: bool = True,
+        timeout: DurationLike = CLAIM_TIMEOUT,
+    ) -> list[str]:
+        """End hosted agents and their descendants for good, by id or all with these ``labels``.
+        Returns once none of them can take a further step, with the ids of those that are cancelled:
+        one that had finished keeps its outcome. A node then calls ``on_cancel``, if the kind has
+        that and ``clean_up`` is true.
+
+        Raises :class:`AgentNotFound` for an id, and :class:`AgentOwned` if an owner keeps an agent
+        for ``timeout``, after cancelling the others. After any other error, call it again.
+        """
+        self._check()
+        names = cancel_ids(agent_ids, labels)
+        names = names if labels is None else list(self.agents(labels=labels))
+        return self._cancel(names, reason, clean_up, timeout, labels is not None)
+
+    def _cancel(
+        self, names: list[str], reason: str, clean_up: bool, timeout: DurationLike, missing_ok: bool
+    ) -> list[str]:
+        note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
+        timeout_s = as_duration(timeout, "timeout").total_seconds()
+        return cancel_all(
+            lambda name: Cancellation(self._lives, name, note, timeout_s),
+            names,
+            missing_ok=missing_ok,
+        )
+
     def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
         """Wait until a hosted agent has finished, and return the value of its :class:`Done`.
 
         Raises :class:`AgentFailed` if it has failed, is quarantined, or was paused for failing
-        steps; :class:`ResultTimeout` after ``timeout``; and :class:`AgentNotFound`.
+        steps, and its subclass :class:`AgentCancelled`; :class:`ResultTimeout` after ``timeout``;
+        and :class:`AgentNotFound`.
         """
         return self._result(agent_id, timeout).wait()
 

@@ -27,7 +27,7 @@ _TONES = {
     "bad": "down silent fenced failing failed quarantined escalated unknown critical high "
     "cancelled",
     "warn": "paused draining read_only owner_gone acknowledged recovering detected medium "
-    "set_aside not_running moved",
+    "set_aside not_running moved cancelling",
     "info": "waiting pending started done milestone unread",
 }
 _TONE_OF = {word: tone for tone, words in _TONES.items() for word in words.split()}

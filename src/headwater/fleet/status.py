@@ -33,6 +33,8 @@ class LifeStatus(StrEnum):
     QUARANTINED = "quarantined"
     DONE = "done"
     FAILED = "failed"
+    CANCELLING = "cancelling"
+    CANCELLED = "cancelled"
     OWNED = "owned"
     OWNER_GONE = "owner gone"
     IDLE = "idle"
@@ -42,10 +44,14 @@ _STAGES = {
     LifeStatus.WAITING: [LifeStage.ROUTED, LifeStage.ASLEEP],
     LifeStatus.DONE: [LifeStage.DONE],
     LifeStatus.FAILED: [LifeStage.FAILED],
+    LifeStatus.CANCELLED: [LifeStage.FAILED],
+    LifeStatus.CANCELLING: [LifeStage.ROUTED, LifeStage.ASLEEP],
     LifeStatus.OWNED: [LifeStage.OWNED, LifeStage.ROUTED],
     LifeStatus.OWNER_GONE: [LifeStage.OWNED],
     LifeStatus.IDLE: [LifeStage.IDLE],
 }
+_ON_ITS_WAY = LifeStatus.PENDING, LifeStatus.RUNNING, LifeStatus.WAITING, LifeStatus.OWNED
+"""A cancelled agent is "cancelling" in place of these. The others say what holds up its clean-up."""
 
 StatusLike = str | Iterable[str]
 """A `LifeStatus` or its text, or several of them."""
@@ -58,6 +64,15 @@ def life_status(
 
     The log comes first, since a route follows it late; then the route; then the heartbeats.
     """
+    status = _status(head, life, route, owner)
+    if life.is_cancelled and life.outcome:
+        return LifeStatus.CANCELLED
+    return LifeStatus.CANCELLING if life.is_cancelled and status in _ON_ITS_WAY else status
+
+
+def _status(
+    head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+) -> LifeStatus:
     if life.outcome:
         return LifeStatus.FAILED if life.outcome == FAILED else LifeStatus.DONE
     route = _present(route, life)
@@ -121,9 +136,12 @@ def life_of(document: Document) -> LifeEntry:
 
 
 def as_statuses(wanted: StatusLike) -> frozenset[LifeStatus]:
-    """A filter; ``-`` and ``_`` stand for a space. Raises :class:`ConfigError`."""
+    """A filter; ``-`` and ``_`` stand for a space. "failed" includes "cancelled", so that it
+    selects all agents that have ended without a result. Raises :class:`ConfigError`.
+    """
     is_one = isinstance(wanted, str | bytes) or not isinstance(wanted, Iterable)
-    return frozenset(map(_as_status, [wanted] if is_one else wanted))
+    found = frozenset(map(_as_status, [wanted] if is_one else wanted))
+    return found | {LifeStatus.CANCELLED} if LifeStatus.FAILED in found else found
 
 
 def _as_status(name: object) -> LifeStatus:

@@ -21,7 +21,7 @@ from headwater.log.records import StateChange
 from headwater.state.inbox import CURSOR
 from headwater.state.life import REOPENED, REPORTED, START
 from headwater.state.patch import REMOVE, SET, Op, decode_patch
-from headwater.state.runtime import NEXT, RUNTIME
+from headwater.state.runtime import CANCELLED, NEXT, RUNTIME
 from headwater.state.spawns import OUTBOX
 
 LIFE_KEY = b"!life/"
@@ -40,7 +40,7 @@ DONE, FAILED = "done", "failed"
 _RUNNING, _STOPPED, _QUARANTINED, _FINISHED = "RUNNING", "STOPPED", "QUARANTINED", "DONE"
 _STATUSES = (_RUNNING, "PAUSED", _STOPPED, _QUARANTINED, _FINISHED)
 _PATH = ["tool_contexts", RUNTIME]
-_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR, REOPENED)
+_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR, REOPENED, CANCELLED)
 
 
 class Duty(StrEnum):
@@ -56,6 +56,7 @@ class Duty(StrEnum):
     """The inbox of a deleted agent exists."""
     UNDO = "undo"
     """A deletion is being undone."""
+    CANCEL = "cancel"
     DELETE = "delete"
     EXPIRE = "expire"
     ERASE = "erase"
@@ -96,6 +97,18 @@ class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
     target: int
 
 
+class CancelNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Asks to cancel the life that had ``version``, with its descendants. A second note with the
+    same ``id`` says that this ``is_done``.
+    """
+
+    id: str = ""
+    version: int = 0
+    reason: str = ""
+    cleans_up: bool = True
+    is_done: bool = False
+
+
 class SleepNote(msgspec.Struct, frozen=True, kw_only=True):
     """Lets a waiting agent sleep, if it has no owner, and it and its inbox are still at these
     versions. Any later record of either wakes it, and so does ``due_at``, in ms since 1970.
@@ -123,6 +136,7 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deletion: DeletionNote | None = None
     undo: UndoNote | None = None
     sleep: SleepNote | None = None
+    cancel: CancelNote | None = None
     is_imported: bool = False
 
 
@@ -148,6 +162,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     has_start: bool = False
     is_child: bool = False
     outcome: str = ""
+    is_cancelled: bool = False
     has_set_aside: bool = False
     labels: dict[str, str] = {}
     status_at: int = 0
@@ -156,6 +171,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     deletion_epoch: int = 0
     undo: UndoNote | None = None
     sleep: SleepNote | None = None
+    cancel: CancelNote | None = None
     revision: int = 0
     asked: int = 0
     reopened: int = 0
@@ -234,11 +250,23 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         life = replace(life.owing(Duty.UNDO), undo=note.undo)
     if note.sleep is not None and note.sleep.holds(head) and life.status == _RUNNING:
         life = life if life.outcome else replace(life, sleep=note.sleep)
+    if note.cancel is not None and head.exists:
+        life = _with_cancel(life, note.cancel)
     deletion = note.deletion
     if deletion is not None and (deletion.version, deletion.epoch) == (head.version, head.epoch):
         is_valid = head.exists and deletion.how in DELETIONS
         life = replace(life.owing(deletion.how), deletion_epoch=head.epoch) if is_valid else life
     return life
+
+
+def _with_cancel(life: LifeEntry, note: CancelNote) -> LifeEntry:
+    """The newest request stands for those before it."""
+    if note.is_done:
+        is_last = life.cancel is not None and life.cancel.id == note.id
+        return replace(life.without(Duty.CANCEL), cancel=None) if is_last else life
+    if note.version < life.born_version:
+        return life
+    return replace(life.owing(Duty.CANCEL), cancel=note)
 
 
 def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -> bool:
@@ -332,6 +360,8 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
             life = life.owing(Duty.SPAWN) if value else life.without(Duty.SPAWN)
         elif name == REPORTED and value:
             life = life.without(Duty.REPORT)
+        elif name == CANCELLED and value is not None:
+            life = replace(life, is_cancelled=True)
         elif name == CURSOR:
             life = replace(life, has_set_aside=bool(value and value[3]))
             if value and 0 < life.asked <= value[0]:

@@ -127,24 +127,35 @@ class AgentRun:
             self._agent = self._make()
             if effects := self.session.effect.pending():
                 return self._step_after_decision(self._agent, effects)
-        return self._agent.step(self.handle)
+        return self._call(self._agent)
+
+    def _call(self, agent: HostedAgent) -> Any:
+        if not self.cycle.is_cancelled:
+            return agent.step(self.handle)
+        result = agent.on_cancel(self.handle)
+        return result if self.handle is self.session else _awaited(result)
 
     def _step_after_decision(self, agent: HostedAgent, effects: Sequence[RecordedEffect]) -> Any:
         decision = agent.decide_effects(self.handle, effects)
         if self.handle is not self.session:  # an asynchronous agent's
             return self._step_after(decision, agent)
         self._check_decided()
-        return agent.step(self.handle)
+        return self._call(agent)
 
     async def _step_after(self, decision: Any, agent: HostedAgent) -> Any:
         if inspect.isawaitable(decision):
             await decision
         self._check_decided()
-        return await agent.step(self.handle)
+        return await self._call(agent)
 
     def _check_decided(self) -> None:
-        if effects := self.session.effect.pending():
+        # A cancellation leaves the effects unknown that it has interrupted.
+        if not self.cycle.is_cancelled and (effects := self.session.effect.pending()):
             raise unknown_effects(self.session.agent_id, effects)
+
+
+async def _awaited(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
 
 
 class AgentSlot:

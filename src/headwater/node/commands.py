@@ -31,6 +31,7 @@ from headwater.node.host import OTHER_LIFE, AgentHost, ClaimResult
 from headwater.node.hosted import AgentKind
 from headwater.node.replicas import WarmReplicas
 from headwater.recovery import Recovered
+from headwater.state.life import cancel_reason
 from headwater.state.model import state_hash
 from headwater.state.values import copy_value
 from headwater.text import clean_text
@@ -226,6 +227,9 @@ class CommandExecutor:
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
 
         def release(slot: AgentSlot) -> AgentResult:
+            if command.arguments.get("unless_cancelled") and (run := slot.run) is not None:
+                if cancel_reason(run.session._document) is not None:
+                    return done(slot)  # the command is late, and must not interrupt the clean-up
             self._host.release(slot, grace_s, status, command.reason)
             if handover and not command.failure_id:
                 self._host.on_stolen(slot.agent_id, slot.epoch)

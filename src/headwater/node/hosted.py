@@ -76,6 +76,12 @@ class HostedAgent:
         """Do one step of the agent's work."""
         raise NotImplementedError(f"{type(self).__name__} has no step")
 
+    def on_cancel(self, agent: Any) -> Any:
+        """Clean up after a cancellation. It is called in place of :meth:`step`, and as that is:
+        again after an error or a crash, or if it returns a :class:`~headwater.Wait`. Asynchronous
+        agents may make this an ``async def``.
+        """
+
     def decide_effects(self, agent: Any, effects: Sequence[RecordedEffect]) -> Any:
         """Decide what is known about ``effects``, by ``agent.effect.confirm()`` or ``withdraw()``;
         asynchronous agents may make this an ``async def``.
@@ -135,6 +141,7 @@ class AgentKind:
     deadline_s: float
     pause_s: float
     max_attempts: int | None = None
+    cleans_up: bool = False
     transitions: dict[str, list[str]] = field(default_factory=dict)
     former_names: tuple[str, ...] = ()
     max_running: int = 0
@@ -152,10 +159,11 @@ class AgentKind:
         Without migrations it ignores a version that only programs have given the state.
         """
         if self.migrations is None and STRICT not in runtime_of(session._document):
-            return StepCycle(session, self.pause_s, failure)
+            return StepCycle(session, self.pause_s, failure, cleans_up=self.cleans_up)
         migrations = self.migrations or Migrations()
         session._use_code_version(migrations.current)
-        return StepCycle(session, self.pause_s, failure, partial(_upgrade, migrations))
+        upgrade = partial(_upgrade, migrations)
+        return StepCycle(session, self.pause_s, failure, upgrade, cleans_up=self.cleans_up)
 
 
 def _upgrade(migrations: Migrations, session: Session) -> None:
@@ -176,6 +184,8 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
     pause = as_duration(cls.pause, f"{cls.__name__}.pause")
     if deadline <= timedelta(0) or pause < timedelta(0):
         raise ConfigError(f"{cls.__name__}: deadline must be positive and pause not negative")
+    if inspect.iscoroutinefunction(cls.on_cancel) and not inspect.iscoroutinefunction(cls.step):
+        raise ConfigError(f"{cls.__name__}.on_cancel must be a plain method, as its step is")
     return AgentKind(
         name=name,
         cls=cls,
@@ -183,6 +193,7 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         deadline_s=deadline.total_seconds(),
         pause_s=min(pause.total_seconds(), LONGEST_PAUSE_S),
         max_attempts=_max_attempts(cls),
+        cleans_up=cls.on_cancel is not HostedAgent.on_cancel,
         former_names=former_names(cls),
         max_running=as_most(cls.max_running, f"{cls.__name__}.max_running"),
         migrations=_migrations(cls),

@@ -12,6 +12,8 @@ fresh      the version of the start, if that left the state version to the node
 strict     True once a kind with upgrades has had it: no kind ignores its state version
 blocks     how many steps in a row have cost a node its event loop
 reopened   the id of the last message for which its outcome was removed
+cancelled  the reason of its cancellation; until it has an outcome, it cleans up
+cleans     True once a node has had it whose class has ``on_cancel``
 ========== ===========================================================================
 """
 
@@ -21,11 +23,20 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from headwater.errors import AgentFailed, ChangeRejected, ConfigError, HeadwaterError, describe
+from headwater.errors import (
+    AgentCancelled,
+    AgentFailed,
+    ChangeRejected,
+    ConfigError,
+    HeadwaterError,
+    describe,
+)
 from headwater.state.ids import IdLike, as_id, check_agent_id
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest, has_set_aside
+from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
 from headwater.state.reports import FORMER, await_report
+from headwater.state.runtime import CANCELLED as CANCELLED
 from headwater.state.runtime import (
     NEXT,
     RUNTIME,
@@ -40,9 +51,8 @@ from headwater.state.types import Stored
 from headwater.tracing import current_traceparent
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
-FRESH, STRICT, BLOCKS = "fresh", "strict", "blocks"
+FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
 REOPENED = "reopened"
-CANCELLED = "cancelled"
 
 NODES_VERSION = 0
 """As the state version of a new agent: that of the node that takes its first step."""
@@ -212,14 +222,52 @@ def reopen(draft: RuntimeDraft, message_id: int) -> None:
     set_runtime(draft, REOPENED, message_id)
 
 
+def cancel_reason(document: Document) -> str | None:
+    """Why the agent was cancelled; None if it was not."""
+    return runtime_of(document).get(CANCELLED)
+
+
+def failure_of(agent_id: str, document: Document, error: str) -> AgentFailed:
+    """What a wait for the result raises, if ``error`` keeps the agent from having one."""
+    reason = cancel_reason(document)
+    return AgentFailed(agent_id, error) if reason is None else AgentCancelled(agent_id, reason)
+
+
+def as_reason(reason: object) -> str:
+    """The reason of a cancellation. Raises `ConfigError`."""
+    if not isinstance(reason, str):
+        raise ConfigError(f"reason must be a text, not {describe(reason)}")
+    return _encodable(reason, _LONGEST_LABEL)
+
+
+def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
+    """Cancel an agent that has not finished. It ends now, unless it has to clean up. The first
+    reason stays.
+    """
+    if outcome_of(draft.document) is not None:
+        return
+    if cancel_reason(draft.document) is None:
+        set_runtime(draft, CANCELLED, reason)
+        set_runtime(draft, NEXT, None)
+        # The clean-up does not repeat the interrupted step, and owes it no effects.
+        LedgerEntries(draft.view.tool_contexts).begin_round()
+    if not (cleans_up and CLEANS in runtime_of(draft.document)):
+        set_next(draft, Done())
+
+
 def set_next(draft: RuntimeDraft, following: NextStep) -> None:
-    """See ``StateView.then``."""
+    """See ``StateView.then``. Any outcome of a cancelled agent is its cancellation."""
     if isinstance(following, type) or not hasattr(following, "_entry"):
         raise ConfigError(f"then() takes a Wait, Done or Failed, not {describe(following)}")
     reinstate_runtime(draft)
     if (outcome := outcome_of(draft.document)) is not None and outcome.at:
         raise ChangeRejected("the agent has finished; restore an earlier version to continue it")
-    set_runtime(draft, NEXT, following._entry())
+    entry = following._entry()
+    if "topics" not in entry and (reason := cancel_reason(draft.document)) is not None:
+        error = f"it was cancelled: {reason}" if reason else "it was cancelled"
+        problem = f"; its clean-up failed: {entry['error']}" if "error" in entry else ""
+        entry = {"error": error + problem}
+    set_runtime(draft, NEXT, entry)
 
 
 def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, now_ms: int) -> None:
@@ -253,6 +301,8 @@ def add_child(
         raise ConfigError(f"the topic of a child has at most {_LONGEST_TOPIC} bytes")
     reinstate_runtime(draft)
     if agent_id not in runtime_of(draft.document).get(CHILDREN, ()):
+        if cancel_reason(draft.document) is not None:
+            raise ChangeRejected("a cancelled agent spawns no children; use hw.start() instead")
         entries = {OUTBOX: [start._asdict(), task], CHILDREN: start.kind}
         entries |= {TRACES: trace} if (trace := current_traceparent()) else {}
         for name, value in (entries if version is None else {**entries, VERSIONS: version}).items():

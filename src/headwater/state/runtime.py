@@ -18,6 +18,8 @@ from headwater.state.values import copy_value
 RUNTIME = "headwater.runtime"
 NEXT = "next"
 """The one entry that a restore takes from the past: what the agent does after its step."""
+CANCELLED = "cancelled"
+"""With this entry, a restore keeps `NEXT`, too."""
 
 _FIELD = "tool_contexts"
 
@@ -74,7 +76,7 @@ def restore_runtime(document: Document, current: Document) -> None:
     """`keep_runtime` for a state of the agent's past."""
     past = runtime_of(document).get(NEXT)
     keep_runtime(document, current)
-    if (entries := document[_FIELD].get(RUNTIME)) is None:
+    if (entries := document[_FIELD].get(RUNTIME)) is None or CANCELLED in entries:
         return
     if past is None:
         entries.pop(NEXT, None)

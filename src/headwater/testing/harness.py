@@ -21,15 +21,15 @@ from headwater.agent.current import as_current
 from headwater.agent.owning import releasing
 from headwater.agent.steps import is_asked_again
 from headwater.client import Client
-from headwater.client.arguments import wake_ids
+from headwater.client.arguments import cancel_ids, wake_ids
+from headwater.client.cancelling import cancel_all
 from headwater.client.delivering import first_start
 from headwater.client.migrations import upgrade_session
 from headwater.client.results import describe_wait
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.config.convert import DurationLike, as_duration
+from headwater.config.convert import DurationLike, as_duration, as_switch
 from headwater.errors import (
-    AgentFailed,
     ConfigError,
     EffectUnknown,
     SessionClosed,
@@ -46,6 +46,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, life_of, life_status
 from headwater.log.fold import Head
+from headwater.log.lives import CancelNote
 from headwater.log.records import IdLike, check_agent_id
 from headwater.log.timeline import Activity
 from headwater.node.agent_slot import AgentRun, AgentSlot, back_off_s, needs_other_code
@@ -61,7 +62,9 @@ from headwater.state.life import (
     LabelsLike,
     StartRecord,
     as_labels,
+    as_reason,
     as_selector,
+    failure_of,
     former_names,
     kind_name,
     outcome_of,
@@ -73,6 +76,7 @@ from headwater.state.life import (
 from headwater.state.model import AgentState
 from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
+from headwater.testing.cancelling import MemoryCancellation
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryCluster, MemoryProcess
 from headwater.testing.transactions import SentRecord
@@ -216,6 +220,32 @@ class Harness:
         if run:
             self.advance(0)
         return woken
+
+    def cancel(
+        self,
+        *agent_ids: IdLike,
+        labels: LabelsLike | None = None,
+        reason: str = "",
+        clean_up: bool = True,
+        timeout: DurationLike | None = None,
+        run: bool = True,
+    ) -> list[str]:
+        """As ``Client.cancel``; nothing is waited for. Without ``run``, no step is taken yet."""
+        del timeout
+        names = cancel_ids(agent_ids, labels)
+        note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
+        cancelled = cancel_all(
+            lambda name: MemoryCancellation(self._outside, self._evict, name, note),
+            names if labels is None else self.agents(labels=labels),
+            missing_ok=labels is not None,
+        )
+        if run:
+            self.advance(0)
+        return cancelled
+
+    def _evict(self, agent_id: str) -> None:
+        if (held := self._slots.pop(agent_id, None)) is not None and held.run is not None:
+            held.run.session._invalidate(SessionClosed(f"agent {agent_id!r} was cancelled"))
 
     def redeliver(self, agent_id: IdLike, *message_ids: int, run: bool = True) -> list[int]:
         """As ``Client.redeliver``. Without ``run``, no step is taken yet."""
@@ -370,7 +400,7 @@ class Harness:
         if (outcome := outcome_of(document)) is None or self._is_asked_again(agent_id):
             slot = held.slot if (held := self._slots.get(agent_id)) else None
             if slot and slot.pause_reason:
-                raise AgentFailed(agent_id, f"it is paused: {slot.pause_reason}")
+                raise failure_of(agent_id, document, f"it is paused: {slot.pause_reason}")
             unread = sorted({each.topic for each in self.inbox(agent_id)})
             raise AssertionError(
                 f"agent {agent_id!r} has not finished"
@@ -379,7 +409,7 @@ class Harness:
                 + (f"; its last step raised {slot.last_error}" if slot and slot.last_error else "")
             )
         if outcome.error is not None:
-            raise AgentFailed(agent_id, outcome.error)
+            raise failure_of(agent_id, document, outcome.error)
         return self._cluster.types.load(outcome.value)
 
     @property
@@ -446,6 +476,8 @@ class Harness:
         try:
             self._survives(attempt)
         except Exception as error:
+            if self._slots.get(slot.agent_id) is not held and run.session.ended:
+                return  # its step has cancelled it
             run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
             now_ms, pause_s = wall_ms(), deferral_s(error, self._cluster.now_ms)
             cause = error if pause_s is None else None
