@@ -15,7 +15,7 @@ from tests.simulation.runner import Finished
 from tests.simulation.scenario import ACTIVITIES, FAULTS, LIVES, Scenario, draw
 
 STORY_LINES = 60
-NAMES = tuple({**FAULTS, **ACTIVITIES, **LIVES})
+NAMES = (*{**FAULTS, **ACTIVITIES, **LIVES}, "cancellations")
 
 
 def arguments() -> argparse.Namespace:

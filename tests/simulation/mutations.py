@@ -543,6 +543,14 @@ _OF_LIVES = (
         seeds=100,
         only=("lives", "restores", "deletions", "attachments", "crashes"),
     ),
+    Mutation(
+        name="cancellation-left-to-caller",
+        module="headwater.client.settling",
+        replace={"if life.cancel is not None:": "if False:"},
+        seeds=30,
+        only=("lives", "cancellations", "crashes"),
+        focus="life.",
+    ),
 )
 """The causes for which the log decides a life (decision 0071)."""
 

@@ -76,12 +76,15 @@ def prepare(mutation: Mutation | None = None) -> None:
 
 
 def _simulate(scenario: Scenario) -> dict[str, Any]:
+    from tests.simulation.cancelling import CancellingWorld
     from tests.simulation.lives import LivesWorld
     from tests.simulation.reopening import ReopeningWorld
     from tests.simulation.world import World
 
     if scenario.has("reopening"):
         return asdict(ReopeningWorld(scenario).run())
+    if scenario.has("cancellations"):
+        return asdict(CancellingWorld(scenario).run())
     return asdict((LivesWorld if scenario.has("lives") else World)(scenario).run())
 
 

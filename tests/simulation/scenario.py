@@ -80,6 +80,8 @@ LIVES: Mapping[str, float] = {
 """The activities of a run of lives, which has no others."""
 LIVES_SHARE = 0.3
 """Of all seeds."""
+CANCELLATIONS_SHARE = 0.15
+"""Of the runs of lives. These have the activity "cancellations" in place of the others."""
 
 _LATER = (
     "splits",
@@ -158,6 +160,8 @@ def draw(
     if (of_lives.random() < LIVES_SHARE or lives) and "lives" not in without:
         drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"}
         drawn |= {name for name, share in LIVES.items() if of_lives.random() < share}
+        if random.Random(f"cancellations {seed}").random() < CANCELLATIONS_SHARE:
+            drawn = drawn - {"routes", "backup"} | {"cancellations"}
         if "reopening" in drawn:
             drawn -= {"routes", "backup", "cancellations"}
     active = frozenset(drawn if only is None else [*only, *["lives"] * lives]).difference(without)

@@ -37,7 +37,7 @@ from headwater.state.life import needs_redelivery
 from headwater.state.model import AgentState, Document, document_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import keep_runtime
-from headwater.state.spawns import Spawn, cross_off, spawns_of
+from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
 from headwater.state.values import pack
 from headwater.threads import Caller, current_caller, in_session_thread
 from headwater.tracing import is_tracing, span
@@ -259,7 +259,7 @@ class WritingSession(SessionBase, ABC):
         self._context.lives.start_children(self.agent_id, version, spawns)
         crash_point("spawn.after_start")
         with self.change(level=EVENTUAL) as state:
-            cross_off(state._recorder, spawns)
+            cross_off(state._recorder, unchanged(self._document, spawns))
 
     def _settled_outbox(self) -> tuple[int, dict[str, Spawn]]:
         self._settle_all()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -22,10 +23,13 @@ from headwater.state.life import (
     SPAWNED,
     AgentOutcome,
     StartRecord,
+    cancel_reason,
     outcome_of,
+    parent_of,
     start_of,
 )
 from headwater.state.model import Document
+from headwater.state.reports import RETRY, own_round
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import Spawn, report_key, spawns_of
 from headwater.state.types import Stored
@@ -37,6 +41,10 @@ ParentVersion = Callable[[Recovered], int | None]
 """Given the child as it was read, a version of its parent's life. Raises `AgentNotFound` if the
 spawn is done, or void. A schedule checks its runs this way, and returns None.
 """
+
+
+RetryChild = Callable[[Recovered, Spawn], bool]
+"""``AgentLives.retry``."""
 
 
 class StartChild(Protocol):
@@ -57,9 +65,12 @@ class StartChild(Protocol):
 class Children:
     """Spawns and reports for one client. Thread-safe."""
 
-    def __init__(self, context: Callable[[], Context], start: StartChild) -> None:
+    def __init__(
+        self, context: Callable[[], Context], start: StartChild, retry: RetryChild
+    ) -> None:
         self._context = context
         self._start = start
+        self._retry = retry
 
     def complete(self, found: Recovered) -> None:
         """Start the children in an agent's outbox, report its outcome, and send it the reports that
@@ -76,6 +87,9 @@ class Children:
         parent gets that as its report.
         """
         for agent_id, spawn in spawns.items():
+            if spawn.retry:
+                self._run_again(parent, version, agent_id, spawn)
+                continue
             start = StartRecord(**spawn.start)._replace(parent=parent)
             check = partial(self._parent_version, parent, version)
             try:
@@ -87,6 +101,25 @@ class Children:
                 log.debug("agent %s is not started again: %s", agent_id, error)
             except (AgentExists, TooLarge) as error:
                 self.send_report(agent_id, start, AgentOutcome(None, str(error)), version)
+
+    def _run_again(self, parent: str, version: int, agent_id: str, spawn: Spawn) -> None:
+        """A retry is done once the child has its number. One that cannot be done is answered."""
+        context = self._context()
+        while True:
+            found = context.recovery.look(agent_id)
+            document = found.agent.document
+            spawned = runtime_of(document).get(SPAWNED) or version
+            is_own = parent_of(document) == parent
+            is_own = is_own and context.lives.has_version(parent, min(spawned, version))
+            if is_own and runtime_of(document).get(RETRY, 0) >= spawn.retry:
+                return
+            if (answer := _instead_of_retry(document, is_own=is_own)) is not None:
+                report = Report(agent_id, parent, spawn.start["topic"], answer)
+                report.send(context, -spawn.retry, version)
+                return
+            with suppress(AgentNotFound):
+                if self._retry(found, spawn):
+                    return
 
     def _parent_version(self, parent: str, version: int, child: Recovered) -> int:
         if not child.head.sequence:
@@ -107,12 +140,27 @@ class Children:
         if start is None or REPORTED in runtime:
             return
         outcome = outcome_of(document) or AgentOutcome(None, error)
-        self.send_report(agent_id, start, outcome, runtime.get(SPAWNED))
+        self.send_report(agent_id, start, outcome, runtime.get(SPAWNED), own_round(document))
 
     def send_report(
-        self, agent_id: str, start: StartRecord, outcome: AgentOutcome, parent_version: int | None
+        self,
+        agent_id: str,
+        start: StartRecord,
+        outcome: AgentOutcome,
+        parent_version: int | None,
+        round_: int = 0,
     ) -> None:
         """Send to the life of the parent that had ``parent_version``, which format 3 omits."""
         if start.parent is not None:
             report = Report(agent_id, start.parent, start.topic, outcome)
-            report.send_first(self._context(), parent_version)
+            report.send_first(self._context(), parent_version, round_)
+
+
+def _instead_of_retry(child: Document, *, is_own: bool) -> AgentOutcome | None:
+    """What to report of a child that cannot run again; None if it can."""
+    if not is_own:
+        why = "another agent has its id" if child["session_id"] else "it was deleted"
+        return AgentOutcome(None, why)
+    if (outcome := outcome_of(child)) is None:
+        return AgentOutcome(None, "it was not run again: it is quarantined, or has not ended")
+    return outcome if outcome.error is None or cancel_reason(child) is not None else None

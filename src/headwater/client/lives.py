@@ -22,6 +22,7 @@ from headwater.agent.steps import complete_step
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.children import Children, ParentVersion
 from headwater.client.selecting import resting
+from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentExists,
@@ -53,11 +54,13 @@ from headwater.state.life import (
     needs_redelivery,
     outcome_of,
     parent_of,
+    run_again,
     start_of,
 )
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import Spawn
+from headwater.state.types import Stored
 from headwater.threads import check_cancelled
 from headwater.tracing import current_traceparent
 
@@ -72,7 +75,7 @@ class AgentLives:
         self._context = context
         self.state_versions: dict[str, int | None] = {}
         """Of the kinds that this process runs."""
-        self.children = Children(context, self.start)
+        self.children = Children(context, self.start, self.retry)
 
     def start(
         self,
@@ -203,6 +206,29 @@ class AgentLives:
         if found.head.owned:  # by a program, which may have died
             return own(context, who, "wait", patience_s(found))
         return UnclaimedSession(context, who, found)
+
+    def retry(self, found: Recovered, spawn: Spawn) -> bool:
+        """Run a failed child again; False if it has changed since it was ``found``. The claim lets
+        the new route outrank the last owner's.
+        """
+        with releasing(self._claim(found)) as session:
+            if session.version != found.version:
+                return False
+            with session.change(level=EVENTUAL) as state:
+                run_again(state._recorder, spawn.retry, spawn.start["topic"])
+                if spawn.task is not None:
+                    state.task = Stored(spawn.task)
+        crash_point("life.after_retry")
+        self._resume(session)
+        return True
+
+    def _claim(self, found: Recovered) -> Session:
+        return own(self._context(), same_session(found), "wait", patience_s(found), found.version)
+
+    def _resume(self, session: Session) -> None:
+        context, name = self._context(), session.agent_id
+        kind = noted_life(context.recovery, name).kind
+        context.directory.set_status(name, kind, RouteStatus.RUNNING, session.epoch)
 
     def has_version(self, agent_id: str, version: int) -> bool:
         """See :class:`Lives`."""

@@ -19,7 +19,7 @@ from headwater.recovery.bulk import look_many
 from headwater.recovery.travel import last_state
 from headwater.state.life import REPORTED, AgentOutcome, Failed, outcome_of, parent_of, start_of
 from headwater.state.model import Document
-from headwater.state.reports import FORMER, TOPICS, USUAL_TOPIC, owed_reports, round_of
+from headwater.state.reports import FORMER, TOPICS, USUAL_TOPIC, owed_reports, own_round, round_of
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import report_key
 from headwater.state.types import Stored
@@ -35,19 +35,19 @@ class Report(NamedTuple):
     topic: str
     outcome: AgentOutcome
 
-    def send_first(self, context: Context, parent_version: int | None) -> None:
+    def send_first(self, context: Context, parent_version: int | None, own: int = 0) -> None:
         """Send it to the life that had ``parent_version``, or to the one that continues it after an
-        undone deletion. Without a version, that is the present one.
+        undone deletion. Without a version, that is the present one. ``own`` is the child's round.
         """
         crash_point("report.before_send")
-        if parent_version is not None and self.send(context, 0, parent_version):
+        if parent_version is not None and self.send(context, own, parent_version):
             return
         try:
             found = context.recovery.look(self.parent)
         except Unprovable:
             if parent_version is not None:
                 raise
-            self.send(context, 0, None)  # it gets its messages after its repair
+            self.send(context, own, None)  # it gets its messages after its repair
             return
         round_ = round_of(found.agent.document, self.child)
         is_wanted = round_ or (parent_version is None and found.head.exists)
@@ -118,7 +118,7 @@ def _outcome_for(parent: str, child: Recovered, inbox: Document) -> AgentOutcome
     if (outcome := outcome_of(document)) is not None:
         return outcome
     if REPORTED not in runtime:  # only a quarantine is reported without that entry
-        was_sent = has_key(inbox, report_key(child.agent_id))
+        was_sent = has_key(inbox, report_key(child.agent_id, own_round(document)))
         return AgentOutcome(None, "it was quarantined") if was_sent else None
     former = runtime.get(FORMER, {"error": "it was restored to a version without a result"})
     return AgentOutcome(former.get("value"), former.get("error"))

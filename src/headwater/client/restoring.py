@@ -46,6 +46,7 @@ from headwater.state.model import Document, new_document
 from headwater.state.patch import SET
 from headwater.state.reports import (
     AWAITED,
+    FAILED_CHILDREN,
     FORMER,
     TOPICS,
     round_of,
@@ -205,6 +206,8 @@ def owe_reports(
     entries[CHILDREN] = children
     if topics := runtime_of(past).get(TOPICS):
         entries[TOPICS] = entries.get(TOPICS, {}) | topics
+    if failed := runtime_of(past).get(FAILED_CHILDREN):
+        entries[FAILED_CHILDREN] = entries.get(FAILED_CHILDREN, {}) | failed
     if was_deleted:  # with their inbox; and no one knows which of these children have run
         for name in (OUTBOX, VERSIONS):
             entries.pop(name, None)

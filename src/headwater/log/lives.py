@@ -21,6 +21,7 @@ from headwater.log.records import StateChange
 from headwater.state.inbox import CURSOR
 from headwater.state.life import REOPENED, REPORTED, START
 from headwater.state.patch import REMOVE, SET, Op, decode_patch
+from headwater.state.reports import RETRY
 from headwater.state.runtime import CANCELLED, NEXT, RUNTIME
 from headwater.state.spawns import OUTBOX
 
@@ -40,7 +41,7 @@ DONE, FAILED = "done", "failed"
 _RUNNING, _STOPPED, _QUARANTINED, _FINISHED = "RUNNING", "STOPPED", "QUARANTINED", "DONE"
 _STATUSES = (_RUNNING, "PAUSED", _STOPPED, _QUARANTINED, _FINISHED)
 _PATH = ["tool_contexts", RUNTIME]
-_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR, REOPENED, CANCELLED)
+_NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR, REOPENED, CANCELLED, RETRY)
 
 
 class Duty(StrEnum):
@@ -150,7 +151,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     rises with each duty, so that two entries are equal only if none was added in between.
 
     ``asked`` is the id of the newest message that asks for a run, until the agent has taken all up
-    to it. ``reopened`` is the runtime entry.
+    to it. ``reopened`` and ``retry`` are the runtime entries.
     """
 
     born_version: int = 0
@@ -175,6 +176,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     revision: int = 0
     asked: int = 0
     reopened: int = 0
+    retry: int = 0
 
     @property
     def is_finished(self) -> bool:
@@ -366,8 +368,8 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
             life = replace(life, has_set_aside=bool(value and value[3]))
             if value and 0 < life.asked <= value[0]:
                 life = replace(life.without(Duty.REOPEN), asked=0)
-        elif name == REOPENED and value and value > life.reopened:
-            life = replace(life, reopened=value)
+        elif name in (REOPENED, RETRY) and value and value > getattr(life, name):
+            life = replace(life, **{name: value})
             life = replace(life, status=_RUNNING) if life.status == _FINISHED else life
     return life
 
@@ -444,7 +446,7 @@ def _reduced(name: str, value: Any) -> Any:
         return None if "topics" in value else {"error": error}
     if name == CURSOR:  # with an id up to which all messages were taken
         return [0 if value[1] else int(value[0]), [], [], [0] * bool(value[3])]
-    return int(value) if name == REOPENED else bool(value)
+    return int(value) if name in (REOPENED, RETRY) else bool(value)
 
 
 class _Start(msgspec.Struct):

@@ -441,16 +441,21 @@ class StateView(Proxy):
         task: Any = None,
         labels: life.LabelsLike | None = None,
         topic: str = "children",
+        retry: bool = False,
     ) -> str:
         """Start a child if this change counts, and return its id. Spawning it again does nothing.
 
         When it ends, this agent gets one message of ``topic``, whose payload has ``agent_id``,
         ``value`` and ``error``. An id that another agent has is such an error.
+
+        With ``retry``, a child whose error was taken runs again: it continues from its state, with
+        ``task`` if that is given. Each retry is answered by one more message.
         """
         start = life.StartRecord(
             life.kind_name(kind), life.as_labels(labels), topic=as_id(topic, "topic")
         )
-        return life.add_child(self._recorder, agent_id, start, task, life.state_version_of(kind))
+        version = life.state_version_of(kind)
+        return life.add_child(self._recorder, agent_id, start, task, version, retry=retry)
 
     @property
     def attached(self) -> dict[str, bool]:

@@ -181,7 +181,8 @@ class Inbox:
         if messages:
             cursor.advance(stored, [each.id for each in messages])
             cursor.store(draft)
-            note_reports(draft, [(each.sender, each.key) for each in found])
+            pairs = zip(found, messages, strict=True)
+            note_reports(draft, [(each.sender, each.key, loaded.payload) for each, loaded in pairs])
             if is_tracing() and (traces := [each.trace for each in found if each.trace]):
                 set_runtime(draft, TRACE, traces[0])
                 link_to(traces)

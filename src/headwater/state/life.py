@@ -35,7 +35,7 @@ from headwater.state.ids import IdLike, as_id, check_agent_id
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest, has_set_aside
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
-from headwater.state.reports import FORMER, await_report
+from headwater.state.reports import FORMER, RETRY, await_report, may_retry, put_entry
 from headwater.state.runtime import CANCELLED as CANCELLED
 from headwater.state.runtime import (
     NEXT,
@@ -293,24 +293,45 @@ def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, n
 
 
 def add_child(
-    draft: RuntimeDraft, agent_id: IdLike, start: StartRecord, task: Any, version: int | None
+    draft: RuntimeDraft,
+    agent_id: IdLike,
+    start: StartRecord,
+    task: Any,
+    version: int | None,
+    *,
+    retry: bool = False,
 ) -> str:
     """See ``StateView.spawn``."""
     agent_id = check_agent_id(agent_id)
     if len(start.topic.encode()) > _LONGEST_TOPIC:
         raise ConfigError(f"the topic of a child has at most {_LONGEST_TOPIC} bytes")
+    if not isinstance(retry, bool):
+        raise ConfigError(f"retry must be True or False, not {describe(retry)}")
     reinstate_runtime(draft)
-    if agent_id not in runtime_of(draft.document).get(CHILDREN, ()):
+    kind = runtime_of(draft.document).get(CHILDREN, {}).get(agent_id)
+    if kind is None or (retry and may_retry(draft.document, agent_id)):
         if cancel_reason(draft.document) is not None:
             raise ChangeRejected("a cancelled agent spawns no children; use hw.start() instead")
-        entries = {OUTBOX: [start._asdict(), task], CHILDREN: start.kind}
+        entries = {OUTBOX: [start._asdict(), task], CHILDREN: kind or start.kind}
         entries |= {TRACES: trace} if (trace := current_traceparent()) else {}
         for name, value in (entries if version is None else {**entries, VERSIONS: version}).items():
-            if name not in runtime_of(draft.document):
-                set_runtime(draft, name, {})
-            _entries(draft)[name][agent_id] = value
-        await_report(draft, agent_id, start.topic)
+            put_entry(draft, name, agent_id, value)
+        await_report(draft, agent_id, start.topic, is_retry=kind is not None)
     return agent_id
+
+
+def run_again(draft: RuntimeDraft, retry: int, topic: str) -> None:
+    """Remove the outcome of a failed child, which then reports again, to ``topic``."""
+    for name in (NEXT, REPORTED, FORMER, BLOCKS):
+        set_runtime(draft, name, None)
+    set_runtime(draft, RETRY, retry)
+    if topic != (start := runtime_of(draft.document)[START])["topic"]:
+        set_runtime(draft, START, Stored({**start, "topic": topic}))
+    # A step that has returned makes its effects anew. One that raised is repeated, and finds them.
+    ledger = LedgerEntries(draft.view.tool_contexts)
+    now = ledger.rounds.current, draft.document["step"]
+    if any(ledger.position_of(e) == now and ledger.call_of(e).spent for e in ledger.keyless()):
+        ledger.begin_round()
 
 
 def _entries(draft: RuntimeDraft) -> Any:

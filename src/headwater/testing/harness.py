@@ -429,6 +429,13 @@ class Harness:
         document = self._cluster.agents[agent_id].document
         return bool(is_asked_again(self._outside.context, agent_id, document, 0))
 
+    def _runs_again(self, held: _HarnessSlot) -> bool:
+        """Whether a message reopens a finished agent, or its parent has retried it."""
+        agent_id, run = held.slot.agent_id, held.run
+        had_ended = run is not None and outcome_of(run.session._document) is not None
+        is_retried = had_ended and outcome_of(self._cluster.agents[agent_id].document) is None
+        return is_retried or self._is_asked_again(agent_id)
+
     def _due_ms(self, agent_id: str) -> float:
         """When the next step is due. Claims a started agent that has no session."""
         start = start_of(self._cluster.agents[agent_id].document)
@@ -438,7 +445,7 @@ class Harness:
         self._check_kind(agent_id, start.kind)
         kind = self._kinds[start.kind]
         held = self._slots.get(agent_id)
-        if held is None or (held.due_ms == math.inf and self._is_asked_again(agent_id)):
+        if held is None or (held.due_ms == math.inf and self._runs_again(held)):
             held = self._slots[agent_id] = _HarnessSlot(AgentSlot(agent_id, kind))
         if held.due_ms == math.inf:
             return math.inf

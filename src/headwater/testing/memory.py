@@ -355,6 +355,12 @@ class _MemoryLives(AgentLives):
     def mark_set_aside(self, agent_id: str, document: Document) -> None:
         """There are no alerts."""
 
+    def _claim(self, found: Recovered) -> Session:
+        return self._process.open(found.agent_id)
+
+    def _resume(self, session: Session) -> None:
+        """The harness sees that the outcome is gone."""
+
     def has_version(self, agent_id: str, version: int) -> bool:
         """No process stalls."""
         return True
