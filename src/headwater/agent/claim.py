@@ -25,7 +25,7 @@ from headwater.crash import crash_point
 from headwater.errors import AgentOwned, HeadwaterError, RetryableError
 from headwater.fleet.commands import new_command
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import AgentReport, CommandKind
+from headwater.fleet.records import AgentReport, Command, CommandKind
 from headwater.kafka import topics
 from headwater.log.chain import record_digest
 from headwater.log.fold import Head
@@ -169,35 +169,35 @@ def _explain(wanted: Mapping[str, _Wanted], left_s: float) -> None:
     )
 
 
-def ask_for_release(
-    config: Config,
-    agent_id: str,
-    node_id: str,
-    epoch: int = 0,
-    arguments: Mapping[str, object] | None = None,
-) -> None:
+def ask_for_release(config: Config, agent_id: str, node_id: str, epoch: int = 0) -> None:
     """Ask the node that owns an agent in ``epoch`` to release it. A process that is not a node
     ignores this: its session has to end, or its lease to expire.
     """
     topics.connect_fleet(config)
     sender = Sender(config)
     try:
-        command = new_command(
-            secrets.token_hex(16),
-            wall_ms(),
-            node_id,
-            CommandKind.STOP,
-            [(agent_id, "")],
-            # The route stays: the claimer is about to write its own.
-            {"handover": True, **(arguments or {})},
-            epochs={agent_id: epoch},
-            reason=f"node {config.node_id!r} claims it",
-            issued_by=f"node:{config.node_id}",
-        )
+        command = release_command(config, agent_id, node_id, epoch)
         sender.warm("commands")  # else the client looks the topic up only a second later
         sender.put("commands", node_id, command)
     finally:
         sender.close()
+
+
+def release_command(
+    config: Config, agent_id: str, node_id: str, epoch: int, **arguments: object
+) -> Command:
+    """What :func:`ask_for_release` sends."""
+    return new_command(
+        secrets.token_hex(16),
+        wall_ms(),
+        node_id,
+        CommandKind.STOP,
+        [(agent_id, "")],
+        {"handover": True, **arguments},  # the route stays: the claimer is about to write its own
+        epochs={agent_id: epoch},
+        reason=f"node {config.node_id!r} claims it",
+        issued_by=f"node:{config.node_id}",
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -249,8 +249,8 @@ class AsyncClient:
         timeout: DurationLike = CLAIM_TIMEOUT,
     ) -> list[str]:
         """End hosted agents and their descendants for good; see :meth:`Client.cancel`."""
-        options = {"labels": labels, "reason": reason, "clean_up": clean_up, "timeout": timeout}
-        return await in_thread(self._client.cancel, *agent_ids, **options)
+        cancel = partial(self._client.cancel, *agent_ids, labels=labels)
+        return await in_thread(cancel, reason=reason, clean_up=clean_up, timeout=timeout)
 
     async def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
         """Wait for a hosted agent's result; see :meth:`Client.result`."""

@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from headwater.agent.claim import ask_for_release, same_session
+from headwater.agent.claim import release_command, same_session
 from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
@@ -161,9 +161,13 @@ class Cancellation:
             return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
         if cancel_reason(document) is not None:
             return not self._note.cleans_up
-        # Without a start, only its route says that it has returned DONE.
-        route = None if start_of(document) else self._lives._route(found.agent_id)
-        return route is None or route.status is not RouteStatus.DONE
+        return not self._has_returned_done(found)
+
+    def _has_returned_done(self, found: Recovered) -> bool:
+        """An agent without a start stores no outcome for ``DONE``."""
+        if start_of(found.agent.document) is not None:
+            return False
+        return noted_life(self._context.recovery, found.agent_id).is_finished
 
     def _decide(self, session: Session) -> None:
         if self._is_resumed and noted_life(self._context.recovery, self._agent_id).cancel is None:
@@ -172,6 +176,8 @@ class Cancellation:
         if outcome_of(session._document) is not None:
             complete_step(session)
             reopen_if_asked(session)  # or a message that came first would let it run again
+        elif self._has_returned_done(session.recovered):
+            return
         with session.change(level=EVENTUAL) as state:
             set_cancelled(state._recorder, self._note.reason, cleans_up=self._note.cleans_up)
         crash_point("life.after_cancel")
@@ -201,7 +207,8 @@ class Cancellation:
         context, head = self._context, found.head
         if context.claimer.is_owned(head):
             urgency = {"grace_s": 0, "unless_cancelled": self._note.cleans_up}
-            ask_for_release(context.config, head.agent_id, head.node_id, head.epoch, urgency)
+            owner = head.agent_id, head.node_id, head.epoch
+            context.directory.command(release_command(context.config, *owner, **urgency))
         return own(context, same_session(found), "wait", timeout_s, found.version)
 
     def _finish(self, session: Session) -> None:
@@ -251,8 +258,9 @@ def _each(
         for first in range(0, len(items), _AT_ONCE):
             check_cancelled()
             batch = items[first : first + _AT_ONCE]
-            beside = [threads.submit(call, item).result for item in batch[1:]]
-            for item, result in zip(batch, [partial(call, batch[0]), *beside], strict=True):
+            results: list[Callable[[], R]] = [partial(call, batch[0])]  # on this thread
+            results += [threads.submit(call, item).result for item in batch[1:]]
+            for item, result in zip(batch, results, strict=True):
                 try:
                     yield item, result()
                 except (TerminalError, AgentOwned) as error:

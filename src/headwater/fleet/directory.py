@@ -20,7 +20,7 @@ from headwater.errors import AuthenticationFailed, HeadwaterError, Unavailable
 from headwater.fleet.deriving import DERIVED_HEADERS, labels_record, set_aside_record, status_note
 from headwater.fleet.deriving import route_without_node as route_without_node
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
-from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.records import Command, Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.identity import topic_id
@@ -257,6 +257,10 @@ class AgentDirectory:
     def derive(self, records: Mapping[str, Route | None]) -> None:
         """:meth:`write` without notes, for any agents."""
         self.write("", records)
+
+    def command(self, command: Command) -> None:
+        """Send a command to a node, and wait until it is stored."""
+        self._sender_for("commands", None).put("commands", command.node_id, command)
 
     def close(self) -> None:
         """Close the producer."""

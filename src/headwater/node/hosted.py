@@ -25,7 +25,7 @@ from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.state.ledger import RecordedEffect
-from headwater.state.life import STRICT, former_names, kind_name, outcome_of
+from headwater.state.life import STRICT, cancel_reason, former_names, kind_name, outcome_of
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.text import clean_text, error_text
@@ -120,8 +120,9 @@ class StepStatistics:
             self.timeouts += 1
 
     def finished(self, document: Document) -> None:
-        """Count an agent after its last step, if it has failed."""
-        if (outcome := outcome_of(document)) is not None and outcome.error is not None:
+        """Count an agent after its last step, if it has failed, and not by a cancellation."""
+        outcome = outcome_of(document)
+        if outcome is not None and outcome.error is not None and cancel_reason(document) is None:
             with self._lock:
                 self.agents_failed += 1
 

@@ -30,7 +30,7 @@ class MemoryClient(Client):
         self._lives, self._schedules = process.lives, _MemorySchedules(self)
         for name in ("start", "send", "wake", "inbox", "redeliver", "agents", "labels", "status"):
             setattr(self, name, getattr(harness, name))
-        vars(self)["cancel"] = harness.cancel
+        self.cancel = harness.cancel  # type: ignore[method-assign]
 
     def __getattr__(self, name: str) -> NoReturn:
         raise _NotInMemory("a Harness lacks this call: test it with the fixture headwater_kafka")
