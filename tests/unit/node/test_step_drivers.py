@@ -45,6 +45,7 @@ NO_WAITS = SimpleNamespace(
     end=lambda r: r,
     end_async=lambda r: asyncio.sleep(0, r),
     is_deleted=False,
+    is_cancelled=False,
 )
 
 
