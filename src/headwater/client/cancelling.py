@@ -34,16 +34,13 @@ from headwater.log.lives import CancelNote, LifeNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.state.life import (
-    SPAWNED,
     cancel_reason,
     children_of,
     outcome_of,
-    parent_of,
     set_cancelled,
     start_of,
 )
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of
 from headwater.state.spawns import spawns_of
 from headwater.threads import check_cancelled
 
@@ -112,14 +109,9 @@ class Cancellation:
 
     def _cancel_child(self, child: _Child) -> list[_Child]:
         found = self._context.recovery.look(child.agent_id)
-        document = found.agent.document
-        if parent_of(document) != child.parent:
-            return []
-        spawned = runtime_of(document).get(SPAWNED) or child.version
-        if not self._lives.has_version(child.parent, min(spawned, child.version)):
-            return []  # its parent is another life of that id
-        with suppress(AgentNotFound):
-            return self._cancel(found)[1]
+        if self._lives.children.is_child(found.agent.document, child.parent, child.version):
+            with suppress(AgentNotFound):
+                return self._cancel(found)[1]
         return []
 
     def _cancel(self, found: Recovered) -> tuple[Document, list[_Child]]:
@@ -206,9 +198,11 @@ class Cancellation:
     def _take(self, found: Recovered, timeout_s: float) -> Session:
         context, head = self._context, found.head
         if context.claimer.is_owned(head):
-            urgency = {"grace_s": 0, "unless_cancelled": self._note.cleans_up}
-            owner = head.agent_id, head.node_id, head.epoch
-            context.directory.command(release_command(context.config, *owner, **urgency))
+            command = release_command(
+                context.config, head.agent_id, head.node_id, head.epoch,
+                grace_s=0, unless_cancelled=self._note.cleans_up,
+            )  # fmt: skip
+            context.directory.command(command)
         return own(context, same_session(found), "wait", timeout_s, found.version)
 
     def _finish(self, session: Session) -> None:

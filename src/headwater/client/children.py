@@ -102,15 +102,20 @@ class Children:
             except (AgentExists, TooLarge) as error:
                 self.send_report(agent_id, start, AgentOutcome(None, str(error)), version)
 
+    def is_child(self, document: Document, parent: str, version: int) -> bool:
+        """Whether it is a child of the life that had ``version``, and not of a later one."""
+        if parent_of(document) != parent:
+            return False
+        is_earlier = 0 < runtime_of(document).get(SPAWNED, 0) <= version
+        return is_earlier or self._context().lives.has_version(parent, version)
+
     def _run_again(self, parent: str, version: int, agent_id: str, spawn: Spawn) -> None:
         """A retry is done once the child has its number. One that cannot be done is answered."""
         context = self._context()
         while True:
             found = context.recovery.look(agent_id)
             document = found.agent.document
-            spawned = runtime_of(document).get(SPAWNED) or version
-            is_own = parent_of(document) == parent
-            is_own = is_own and context.lives.has_version(parent, min(spawned, version))
+            is_own = self.is_child(document, parent, version)
             if is_own and runtime_of(document).get(RETRY, 0) >= spawn.retry:
                 return
             if (answer := _instead_of_retry(document, is_own=is_own)) is not None:

@@ -123,6 +123,17 @@ def test_a_stopped_agent_cleans_up_and_a_restore_does_not_revive_it(hw):
     assert (hw.recover("stopped").state.data, hw.status("stopped")) == ({}, "cancelled")
 
 
+def test_children_that_returned_with_an_undone_deletion_are_cancelled(hw):
+    hw.start("undone", kind="NoNodeRunsIt")
+    with hw.agent("undone") as agent, agent.change() as state:
+        state.spawn("undone/child", kind="NoNodeRunsIt")
+    version = hw.recover("undone").version
+    hw.delete("undone")
+    hw.restore("undone", version)
+    hw.cancel("undone")
+    assert hw.status("undone/child") == "cancelled"
+
+
 def test_a_failed_child_runs_again(hw):
     hw.start("retrier", kind=Retrier)
     assert hw.result("retrier", timeout=PATIENCE) == [None, None, "at last"]
