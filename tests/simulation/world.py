@@ -513,13 +513,22 @@ class World:
                 )
 
     def _check_compactors(self) -> None:
-        """All partitions are compacted to their ends, by some instance."""
-        deadline = self.sim.now + 60
+        """All partitions are compacted to the ends that they had, by some instance. Agents may
+        still be writing.
+        """
+        deadline, ends = self.sim.now + 60, dict[int, int]()
         while self.sim.now < deadline:
             living = {proc.name for proc in self.sim.processes if proc.alive}
             stats = [c.stats() for name, c in self.compactors.items() if name in living]
-            done = {n: p.lag for each in stats for n, p in each.partitions.items()}
-            if len(done) == self.scenario.partitions and not any(lag != 0 for lag in done.values()):
+            done = [
+                number
+                for each in stats
+                for number, p in each.partitions.items()
+                if p.lag is not None
+                and p.committed_offset >= ends.setdefault(number, p.committed_offset + p.lag)
+                and not p.parked
+            ]
+            if len(set(done)) == self.scenario.partitions:
                 return
             self.sim.sleep(0.5)
         raise BrokenPromise(f"the compactors are behind, or parked: {stats}")
