@@ -67,7 +67,8 @@ class Engine:
         self._children = stack.enter_context(ChildProcesses(folder))
         free = filter(is_free, random.sample(range(20_000, 32_000), 100))
         self._ports = {name: next(free) for name in ("server", "admin", "node", "worker", "client")}
-        self._settings: dict[str, Any] = {"ports": self._ports}
+        self.settings: dict[str, Any] = {"ports": self._ports}
+        """What processes that start from now on find in ``engine_app.SETTINGS``."""
         self._environment = _environment() | {
             f"XDG_{kind}_HOME": str(folder / kind.lower()) for kind in ("DATA", "STATE", "CONFIG")
         }
@@ -155,7 +156,7 @@ class Engine:
         variables: Mapping[str, str] | None = None,
         fd: int | None = None,
     ) -> None:
-        settings = json.dumps(self._settings | {"name": name, "fd": fd})
+        settings = json.dumps(self.settings | {"name": name, "fd": fd})
         environment = {**self._environment, SETTINGS_ENV: settings, **(variables or {})}
         fds = [] if fd is None else [fd]
         self._children.spawn(name, list(map(str, command)), environment, pass_fds=fds)
@@ -190,11 +191,21 @@ class HeadwaterEngine(Engine):
         found = self._wait_for("headwater up", lambda: re.search(address, self._log("server")))
         if "Not running" in self._log("server"):
             raise RuntimeError("headwater up left out a service; install headwater[all]")
-        self._environment["HEADWATER_BOOTSTRAP_SERVERS"] = found[1]
+        self._environment["HEADWATER_BOOTSTRAP_SERVERS"] = self.settings["kafka"] = found[1]
 
     def start_worker(self, name: str = "worker") -> None:
         """Without waiting for it: a start is durable before any node runs."""
         self._spawn(name, headwater_command("node", "run", self._app, "--node-id", name))
+
+    def start_node(self, name: str, kind: str, *options: str) -> None:
+        """A worker that runs only one class of the app."""
+        run = ("node", "run", f"{self._app}:{kind}", "--node-id", name, *options)
+        self._spawn(name, headwater_command(*run))
+
+    def rss_mb(self, name: str) -> float:
+        """The memory of a worker, without its supervisor, in MiB."""
+        family = _family(psutil.Process(self._children[name].pid))
+        return max(process.memory_info().rss for process in family) / 2**20
 
     def _role(self, process: psutil.Process) -> str:
         return "broker" if process.name() == "java" else "services"
@@ -214,7 +225,7 @@ class DbosEngine(Engine):
 
     def start_server(self) -> None:
         """With ``initdb``."""
-        self._settings["database"] = self._stack.enter_context(postgres(**POSTGRES))
+        self.settings["database"] = self._stack.enter_context(postgres(**POSTGRES))
 
 
 class RestateEngine(Engine):

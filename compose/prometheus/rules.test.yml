@@ -135,6 +135,32 @@ tests:
       - {alertname: HeadwaterStateTooNew, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="SourceDeadLetters"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterSourceDeadLetters, eval_time: 9m}
+      - alertname: HeadwaterSourceDeadLetters
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: Records of a source have become dead letters.
+              runbook: docs/monitoring.md#sourcedeadletters
+      - {alertname: HeadwaterSourceDeadLetters, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="SourceBlocked"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterSourceBlocked, eval_time: 9m}
+      - alertname: HeadwaterSourceBlocked
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Records of a source cannot be read or delivered.
+              runbook: docs/monitoring.md#sourceblocked
+      - {alertname: HeadwaterSourceBlocked, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="EffectUnknown"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterEffectUnknown, eval_time: 9m}

@@ -80,6 +80,18 @@ groups:
         annotations:
           summary: An agent waits for a node with newer code.
           runbook: docs/monitoring.md#statetoonew
+      - alert: HeadwaterSourceDeadLetters
+        expr: max(headwater_alerts{alert="SourceDeadLetters"}) > 0
+        labels: {severity: medium}
+        annotations:
+          summary: Records of a source have become dead letters.
+          runbook: docs/monitoring.md#sourcedeadletters
+      - alert: HeadwaterSourceBlocked
+        expr: max(headwater_alerts{alert="SourceBlocked"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: Records of a source cannot be read or delivered.
+          runbook: docs/monitoring.md#sourceblocked
       - alert: HeadwaterEffectUnknown
         expr: max(headwater_alerts{alert="EffectUnknown"}) > 0
         labels: {severity: high}

@@ -46,6 +46,8 @@ _REPORTERS = {
     "ReconcilerFailing": ProcessRole.COMPACTOR,
     "BackupFailing": ProcessRole.BACKUP,
     "BackupStale": ProcessRole.RETENTION,
+    "SourceDeadLetters": ProcessRole.NODE,
+    "SourceBlocked": ProcessRole.NODE,
 }
 
 

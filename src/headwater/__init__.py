@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
     from headwater.fleet.status import LifeStatus
     from headwater.node.hosted import DONE, HostedAgent
+    from headwater.node.sources import Source, SourceRecord
     from headwater.recovery import Recovered
     from headwater.state.draft import plain
     from headwater.state.inbox import Inbox, Message
@@ -141,6 +142,8 @@ __all__ = [
     "SchemaTooNew",
     "Session",
     "SessionClosed",
+    "Source",
+    "SourceRecord",
     "StateTooNew",
     "StoredObject",
     "TerminalError",
@@ -187,6 +190,8 @@ _HOMES = {
     "RetryAfter": "headwater.agent.retry_after",
     "HostedAgent": "headwater.node.hosted",
     "Schedule": "headwater.client.schedules",
+    "Source": "headwater.node.sources",
+    "SourceRecord": "headwater.node.sources",
     "Recovered": "headwater.recovery",
     "checkpoint_on_signals": "headwater.client.signals",
     "Update": "headwater.client.watching",

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
-from headwater.kafka.outcomes import raw_headers
+from headwater.kafka.outcomes import header_pairs
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, mark, noted
 from headwater.log.deadletters import DeadLetter, Header, dead_letter
@@ -382,7 +382,7 @@ class Ledger:
             elif change.patch:
                 self._note(self._agent(change), change)
             elif change.agent_id != READERS:
-                headers = _headers(message)
+                headers = header_pairs(message)
                 if note := dict(headers).get(LIFE_HEADER):
                     has_timer = self.lives.take_note(self._agent(change).head, change, note)
                     self._pending.is_awaited |= has_timer
@@ -546,7 +546,7 @@ class Ledger:
             reason=reason,
             key=message.key(),
             value=message.value(),
-            headers=_headers(message) if headers is None else headers,
+            headers=header_pairs(message) if headers is None else headers,
             found_at=0,  # set by `harvest`, which knows the time
             whole=whole,
         )
@@ -558,19 +558,6 @@ class Ledger:
                 "dead letter: events[%d]@%d: %s (and %d more before it)",
                 self.partition, offset, letter.reason, skipped,
             )  # fmt: skip
-
-
-def _headers(message: Message) -> tuple[Header, ...]:
-    """The headers of a record. Call it once for each record."""
-    try:
-        headers = raw_headers(message) or []
-    except SystemError:
-        # The client raises this for a name that is not UTF-8; a second call returns a null pointer.
-        return (("(headers whose names are not UTF-8)", None),)
-    pairs = headers.items() if isinstance(headers, dict) else headers
-    return tuple(
-        (name, value.encode() if isinstance(value, str) else value) for name, value in pairs
-    )
 
 
 def _chain_of(entry: IndexEntry) -> Chain:

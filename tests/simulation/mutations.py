@@ -572,6 +572,13 @@ _OF_SCALE = (
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(
+        name="source-commits-what-it-has-read",
+        module="headwater.kafka.source_consumer",
+        replace={"return next(iter(self.unfinished), self.position)": "return self.position"},
+        seeds=20,
+        only=("sources", "kills"),
+    ),
+    Mutation(
         name="due-time-forgotten",
         module="streams.snapshots.ledger",
         replace={"self.lives.committed(batch.rows)": "pass"},

@@ -79,12 +79,15 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.cancelling import CancellingWorld
     from tests.simulation.lives import LivesWorld
     from tests.simulation.reopening import ReopeningWorld
+    from tests.simulation.sources import SourcesWorld
     from tests.simulation.world import World
 
     if scenario.has("reopening"):
         return asdict(ReopeningWorld(scenario).run())
     if scenario.has("cancellations"):
         return asdict(CancellingWorld(scenario).run())
+    if scenario.has("sources"):
+        return asdict(SourcesWorld(scenario).run())
     return asdict((LivesWorld if scenario.has("lives") else World)(scenario).run())
 
 

@@ -82,6 +82,8 @@ LIVES_SHARE = 0.3
 """Of all seeds."""
 CANCELLATIONS_SHARE = 0.15
 """Of the runs of lives. These have the activity "cancellations" in place of the others."""
+SOURCES: Mapping[str, float] = {"sources": 0.07}
+"""A run of sources, and its share of the seeds that are no run of lives."""
 
 _LATER = (
     "splits",
@@ -164,6 +166,9 @@ def draw(
             drawn = drawn - {"routes", "backup"} | {"cancellations"}
         if "reopening" in drawn:
             drawn -= {"routes", "backup", "cancellations"}
+    elif random.Random(f"sources {seed}").random() < SOURCES["sources"]:
+        drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"} | {"sleep"}
+        drawn.add("sources")
     active = frozenset(drawn if only is None else [*only, *["lives"] * lives]).difference(without)
     stalls = "stalls" in active
     drawn_focus = rng.choice(["", "", "events", "heartbeats", "index", "snapshots"])
@@ -183,6 +188,8 @@ def draw(
         latency_s=10 ** -rng.uniform(2.5, 4),
         slow_s=rng.choice([0.05, 0.5, 3.0]),
     )
+    if "sources" in active:
+        return replace(scenario, length_s=min(scenario.length_s, 20.0))
     if "lives" not in active:
         return scenario
     return replace(

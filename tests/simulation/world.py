@@ -61,6 +61,8 @@ TIMINGS_S = ((0.2, 0.6), (0.5, 2.0), (1.0, 3.0), (1.5, 5.0))
 """Heartbeats and leases of processes that have different ones."""
 RESTORED = "restored-"
 """How the prefixes of clusters begin that are restored from backups."""
+TICKETS = "tickets"
+"""The application's topic in a run of sources."""
 Job = Callable[["World", str], None]
 
 
@@ -499,13 +501,13 @@ class World:
     def _check_rights(self) -> None:
         """No process did what the plan for administrators does not allow its role."""
         for name, operation, resource, used in sorted(brokers.cluster.used):
-            if used.startswith((RESTORED, DEPOSITS)):
+            if used.startswith((RESTORED, DEPOSITS)) or (name, used) == ("customer", TICKETS):
                 continue
             # The judge looks at failures as an operator does.
             role = OPERATOR if name == "judge" else ROLES.get(name.partition("-")[0], CLIENT)
             if not any(
                 right.resource == resource and operation in right.operations and right.covers(used)
-                for right in role.rights(self.config(name))
+                for right in role.rights(self.config(name), intake=[TICKETS])
             ):
                 raise BrokenPromise(
                     f"{name} needs {operation} on {resource} {used}, which kafka.access does "

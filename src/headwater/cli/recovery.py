@@ -484,6 +484,17 @@ class _RecordPosition(click.ParamType):
         return int(found[1] or found[2]), int(found[3])
 
 
+class _LetterPosition(_RecordPosition):
+    """Also a record of a source: ``tickets[3]@1234``."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Topic, partition and offset; the topic is empty for events."""
+        found = re.fullmatch(r"([\w.-]+)\[(\d+)\]@(\d+)", str(value))
+        if found is None:
+            return "", *super().convert(value, param, ctx)
+        return found[1], int(found[2]), int(found[3])
+
+
 _position_argument = click.argument("position", metavar="PARTITION@OFFSET", type=_RecordPosition())
 
 
@@ -494,8 +505,9 @@ _position_argument = click.argument("position", metavar="PARTITION@OFFSET", type
 def dead_letters(ctx: click.Context, /, limit: int | None, as_json: bool) -> None:
     """List records that were set aside.
 
-    These are records that are not an agent's event, events that `headwater repair` removed, and
-    records skipped with `headwater skip-record`; oldest first.
+    These are records that are not an agent's event, events that `headwater repair` removed,
+    records skipped with `headwater skip-record`, and records of a source that no agent can take;
+    oldest first.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -503,9 +515,10 @@ def dead_letters(ctx: click.Context, /, limit: int | None, as_json: bool) -> Non
     if as_json:
         emit_json([_letter_json(letter) for letter in letters])
     elif letters:
+        own = _own_topics()
         rows = (
             [
-                f"{each.partition}@{each.offset}",
+                f"{each.partition}@{each.offset}" if each.topic in own else each.place,
                 local_time(each.found_at),
                 _text(each.key),
                 size(each.value_size),
@@ -519,14 +532,19 @@ def dead_letters(ctx: click.Context, /, limit: int | None, as_json: bool) -> Non
 
 
 @dead_letters.command()
-@_position_argument
+@click.argument("position", metavar="PARTITION@OFFSET", type=_LetterPosition())
 @json_option
-def show(position: tuple[int, int], as_json: bool) -> None:
-    """Show one dead letter: why it was set aside, and its contents."""
-    partition, offset = position
-    matching = [each for each in _read_letters() if (each.partition, each.offset) == position]
+def show(position: tuple[str, int, int], as_json: bool) -> None:
+    """Show one dead letter: why it was set aside, and its contents.
+
+    Name a record of a source with its topic, as in `tickets[3]@1234`.
+    """
+    topic, partition, offset = position
+    topics = {topic, *(_own_topics() if topic in ("", "events") else ())}
+    wanted = {(each, partition, offset) for each in topics}
+    matching = [e for e in _read_letters() if (e.topic, e.partition, e.offset) in wanted]
     if not matching:
-        raise PointNotFound(f"no dead letter for events[{partition}]@{offset}")
+        raise PointNotFound(f"no dead letter for {topic or 'events'}[{partition}]@{offset}")
     found = matching[-1]
     if as_json:
         contents = {"key_base64": _base64(found.key), "value_base64": _base64(found.value)}
@@ -534,6 +552,10 @@ def show(position: tuple[int, int], as_json: bool) -> None:
         emit_json({**_letter_json(found), **contents, "headers": headers})
     else:
         emit_fields(_letter_fields(found))
+
+
+def _own_topics() -> tuple[str, ...]:
+    return tuple(map(load_config().topic, ("events", "snapshots")))
 
 
 def _read_letters() -> Iterator[DeadLetter]:
@@ -555,7 +577,7 @@ def _letter_json(letter: DeadLetter) -> dict[str, Any]:
     return {
         **record_json(
             letter,
-            "partition offset reason found_at sha256",
+            "topic partition offset reason found_at sha256",
             key_bytes="key_size",
             value_bytes="value_size",
             headers_bytes="headers_size",
@@ -566,7 +588,7 @@ def _letter_json(letter: DeadLetter) -> dict[str, Any]:
 
 
 def _letter_fields(letter: DeadLetter) -> Iterator[tuple[str, object]]:
-    yield "record", f"{letter.topic}[{letter.partition}]@{letter.offset}"
+    yield "record", letter.place
     yield "set aside", local_time(letter.found_at)
     yield "reason", letter.reason
     yield "key", _text(letter.key)

@@ -50,6 +50,13 @@ def topics() -> None:
     default="User:headwater-{role}",
     help="Kafka principal of a role's processes.",
 )
+@click.option(
+    "--source",
+    "intake",
+    multiple=True,
+    metavar="TOPIC",
+    help="A topic that nodes read as a kind's source; may be repeated.",
+)
 @click.option("--commands", is_flag=True, help="Print commands of Kafka's tools, ready to run.")
 @click.option(
     "--command-config",
@@ -60,6 +67,7 @@ def topics() -> None:
 def plan(
     roles: tuple[Role, ...],
     principal: str,
+    intake: tuple[str, ...],
     commands: bool,
     command_config: str | None,
     as_json: bool,
@@ -77,7 +85,7 @@ def plan(
     wanted = new_topics(config, (*ALL, *FLEET), config.replication or _REPLICATION)
     sources = source_topics()
     rights = [
-        (role, principal.replace("{role}", role.name), role.rights(config, sources))
+        (role, principal.replace("{role}", role.name), role.rights(config, sources, intake))
         for role in roles or ROLES.values()
     ]
     if as_json:

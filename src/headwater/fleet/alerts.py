@@ -94,6 +94,14 @@ RULES = {
         "Start a node with the code that wrote this state, or newer.", "locate -- {name}",
         for_kind="nodes",
     ),
+    "SourceDeadLetters": AlertRule(
+        "No agent got these records. Read their reasons, and write them to the topic again.",
+        "dead-letters --limit 20", severity=Severity.MEDIUM,
+    ),
+    "SourceBlocked": AlertRule(
+        "Its records wait in Kafka. Read the node's log, and remove the cause.", "doctor",
+        FailureType.PERFORMANCE_DEGRADATION,
+    ),
     "EffectUnknown": AlertRule(
         "Find out whether the call took place, confirm or withdraw it, then start the agent.",
         "effects --agent={name}",

@@ -1,5 +1,6 @@
 """Components that failures name: ``agent:ID``, ``events:PARTITION``, ``partition:ID,ID`` (nodes),
-``backup:ADDRESS``, and processes by role, as ``node:ID``, ``client:NAME`` and ``compactor:NAME``.
+``backup:ADDRESS``, ``source:KIND/TOPIC``, and processes by role, as ``node:ID``, ``client:NAME``
+and ``compactor:NAME``.
 """
 
 from __future__ import annotations
@@ -69,6 +70,11 @@ def partition_component(node_ids: Iterable[str]) -> str:
 def backup_component(address: str) -> str:
     """The component of a backup."""
     return f"backup:{address}"
+
+
+def source_component(kind: str, topic: str) -> str:
+    """The component of a kind's source."""
+    return f"source:{kind}/{topic}"
 
 
 def effects_component(agent_id: str) -> str:

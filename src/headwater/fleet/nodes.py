@@ -282,6 +282,7 @@ class NodeTable:
                 self._replaced.add(process.incarnation)
             self.latest[record.node_id] = process = beat.process()
         process.take(record, beat.read_s)
+        process.conditions = beat.conditions
 
     def take_message(self, message: Message, now_s: float) -> ReceivedHeartbeat | None:
         """Apply a message of the topic that was read at ``now_s``; returns its record, if any."""

@@ -45,6 +45,8 @@ from headwater.kafka.topics import (
 TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional-id"
 """The kinds of resources, as Kafka's tools name them."""
 
+_SOURCE_GROUPS = "source."
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessRight:
@@ -69,7 +71,7 @@ class Role:
     They ``prune`` topics by deleting their oldest records, are members of the consumer group
     ``group``, and write in transactions whose ids begin with ``transactions``. With ``derives``
     they also read the topics from which states derive. With ``fences`` they claim agents, for which
-    they may have to abort a client's transaction.
+    they may have to abort a client's transaction. With ``hosts`` they read the sources of kinds.
     """
 
     name: str
@@ -81,6 +83,7 @@ class Role:
     transactions: str = ""
     derives: bool = False
     fences: bool = False
+    hosts: bool = False
 
     def group_id(self, config: Config) -> str:
         """The consumer group that shares the work among the processes of this role."""
@@ -91,9 +94,14 @@ class Role:
         number = "" if partition is None else f"-{partition}"
         return f"{config.prefix}{self.transactions}{number}"
 
-    def rights(self, config: Config, sources: Iterable[str] = ()) -> list[AccessRight]:
-        """All rights that the role needs. ``sources`` are topics from which states derive."""
+    def rights(
+        self, config: Config, sources: Iterable[str] = (), intake: Iterable[str] = ()
+    ) -> list[AccessRight]:
+        """All rights that the role needs. ``sources`` are topics from which states derive, and
+        ``intake`` those that kinds declare as their sources.
+        """
         read = [*_names(config, self.reads), *(sources if self.derives else ())]
+        read += intake if self.hosts else ()
         rights = [
             _right(TOPIC, [config.prefix], "Describe", "DescribeConfigs", prefixed=True),
             _right(GROUP, [config.prefix], "Describe", prefixed=True),
@@ -105,11 +113,18 @@ class Role:
             rights.append(_right(TOPIC, _names(config, self.prunes), "Delete"))
         if self.group:
             rights.append(_right(GROUP, [self.group_id(config)], "Read"))
+        if self.hosts:
+            rights.append(_right(GROUP, [config.prefix + _SOURCE_GROUPS], "Read", prefixed=True))
         for role in (self, CLIENT) if self.fences else (self,):
             if role.transactions:
                 name = role.transactional_id(config)
                 rights.append(_right(TRANSACTIONAL_ID, [name], "Write", prefixed=True))
         return rights
+
+
+def source_group(config: Config, kind: str, topic: str) -> str:
+    """The consumer group of the nodes that read a topic for a kind."""
+    return f"{config.prefix}{_SOURCE_GROUPS}{kind}.{topic}"
 
 
 def _names(config: Config, specs: Iterable[TopicSpec]) -> list[str]:
@@ -145,6 +160,7 @@ NODE = Role(
     writes=(*CLIENT.writes, REPLIES, RECOVERY),
     transactions=CLIENT.transactions,
     derives=True,
+    hosts=True,
 )
 COMPACTOR = Role(
     name="compactor",

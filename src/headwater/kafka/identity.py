@@ -24,13 +24,18 @@ def topic_id(config: Config, name: str) -> str | None:
     """The id of one of Headwater's topics; None if it does not exist."""
     admin = clients.admin(config)  # must outlive the request
     try:
-        return _answer(_ask(admin, config, name), config.topic(name))
+        return id_by_full_name(admin, config, config.topic(name))
     finally:
         del admin  # an error's traceback would keep it, and its threads, until a collection
 
 
-def _ask(admin: AdminClient, config: Config, name: str) -> Future[Any]:
-    topic, timeout_s = config.topic(name), config.read_timeout.total_seconds()
+def id_by_full_name(admin: AdminClient, config: Config, topic: str) -> str | None:
+    """The id of any topic; None if it does not exist."""
+    return _answer(_ask(admin, config, topic), topic)
+
+
+def _ask(admin: AdminClient, config: Config, topic: str) -> Future[Any]:
+    timeout_s = config.read_timeout.total_seconds()
     with mapped(f"asking for the id of {topic}"):
         described = admin.describe_topics(TopicCollection([topic]), request_timeout=timeout_s)
     return described[topic]
@@ -52,9 +57,9 @@ class TopicWatch:
     """
 
     def __init__(self, config: Config, name: str) -> None:
-        self._config, self._name, self._topic = config, name, config.topic(name)
+        self._config, self._topic = config, config.topic(name)
         self._admin: AdminClient | None = clients.admin(config)
-        self._last = _answer(_ask(self._admin, config, name), self._topic)
+        self._last = id_by_full_name(self._admin, config, self._topic)
         self._seen = {self._last}
         """A broker that lags may report an earlier id again."""
         self._asked: Future[Any] | None = None
@@ -68,7 +73,7 @@ class TopicWatch:
             if self._asked is None and time.monotonic() >= self._due_s:
                 self._due_s = time.monotonic() + _WATCH_S
                 self._admin = clients.admin(self._config) if self._admin is None else self._admin
-                self._asked = _ask(self._admin, self._config, self._name)
+                self._asked = _ask(self._admin, self._config, self._topic)
             if self._asked is None or not self._asked.done():
                 return False
             asked, self._asked = self._asked, None

@@ -17,6 +17,7 @@ from confluent_kafka import Message
 from headwater.clock import back_offs
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.reader import ReaderPool
+from headwater.log.deadletters import Header
 
 log = logging.getLogger("headwater.kafka")
 
@@ -49,6 +50,19 @@ def headers_of(message: Message) -> Mapping[str, str | bytes | None]:
         message.set_headers([])  # it keeps a half-made list, which would crash the next reader
         return _NO_HEADERS
     return dict(headers) if headers else _NO_HEADERS
+
+
+def header_pairs(message: Message) -> tuple[Header, ...]:
+    """The headers of a record. Call it once for each record."""
+    try:
+        headers = raw_headers(message) or []
+    except SystemError:
+        # The client raises this for a name that is not UTF-8; a second call returns a null pointer.
+        return (("(headers whose names are not UTF-8)", None),)
+    pairs = headers.items() if isinstance(headers, dict) else headers
+    return tuple(
+        (name, value.encode() if isinstance(value, str) else value) for name, value in pairs
+    )
 
 
 def transactional_id(message: Message) -> str | None:

@@ -1,4 +1,4 @@
-"""Dead letters: records of events that are part of no agent's state."""
+"""Dead letters: records of events, or of a source, that are part of no agent's state."""
 
 from __future__ import annotations
 
@@ -43,6 +43,11 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     def agent_id(self) -> str:
         """The agent that the key names."""
         return (self.key or b"").partition(b"\0")[0].decode(errors="replace")
+
+    @property
+    def place(self) -> str:
+        """Where the record is, as in ``tickets[3]@1234``."""
+        return f"{self.topic}[{self.partition}]@{self.offset}"
 
     def erased(self) -> DeadLetter:
         """The letter without the record's content."""

@@ -24,6 +24,7 @@ from headwater.config.convert import DurationLike, as_count, as_duration
 from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
+from headwater.node.sources import Source, sources_of
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import STRICT, cancel_reason, former_names, kind_name, outcome_of
 from headwater.state.model import Document
@@ -58,6 +59,7 @@ class HostedAgent:
     ``transitions`` lists, for each status of the state, the statuses that may follow it; empty
     allows any. ``types`` are the classes in its state, and ``migrations`` upgrade it, as for
     ``connect``. ``former_kinds`` are the names under which agents of a renamed class were started.
+    The records of its ``sources`` become messages to agents of this kind.
     """
 
     kind: ClassVar[str] = ""
@@ -69,6 +71,7 @@ class HostedAgent:
     types: ClassVar[Sequence[Any]] = ()
     migrations: ClassVar[Migrations | None] = None
     former_kinds: ClassVar[Sequence[str]] = ()
+    sources: ClassVar[Sequence[Source]] = ()
     hw: Client
     """The node's connection, set after the constructor. For tasks: ``AsyncClient(self.hw)``."""
 
@@ -147,6 +150,7 @@ class AgentKind:
     former_names: tuple[str, ...] = ()
     max_running: int = 0
     migrations: Migrations | None = None
+    sources: tuple[Source, ...] = ()
     statistics: StepStatistics = field(default_factory=StepStatistics)
 
     @property
@@ -198,6 +202,7 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         former_names=former_names(cls),
         max_running=as_most(cls.max_running, f"{cls.__name__}.max_running"),
         migrations=_migrations(cls),
+        sources=sources_of(cls),
         transitions={
             clean_text(status): [clean_text(each) for each in after]
             for status, after in cls.transitions.items()

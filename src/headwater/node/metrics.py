@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
 from headwater.fleet.latency import bucket_of
 from headwater.fleet.records import NodeMode
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
+from headwater.node.intake import SourceIntake
 from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 
 # Powers of two are bounds of the node's own, finer buckets, so the counts are exact.
@@ -21,12 +22,24 @@ _COUNTERS = (
     ("step_timeouts", "timeouts", "Steps that exceeded their deadline."),
     ("agents_failed", "agents_failed", "Agents that returned Failed, or children out of attempts."),
 )
+_OF_SOURCES = (
+    ("source_records", "delivered", "Records that were delivered to agents, with repeats."),
+    ("source_skipped", "skipped", "Records that a source skips."),
+    ("source_dead_letters", "dead_letters", "Records that became dead letters."),
+)
 
 
 class NodeMetrics:
     """Reads the statistics that a node keeps for its heartbeats."""
 
-    def __init__(self, node_id: str, host: AgentHost, fleet: FleetFollower) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        host: AgentHost,
+        fleet: FleetFollower,
+        intakes: Sequence[SourceIntake] = (),
+    ) -> None:
+        self._intakes = intakes
         self._node_id = node_id
         self._host = host
         self._fleet = fleet
@@ -40,7 +53,7 @@ class NodeMetrics:
 
     def metrics(self) -> Iterator[MetricFamily]:
         """Its metrics, with the labels ``node`` and ``kind``."""
-        for family in self._by_kind():
+        for family in (*self._by_kind(), *self._of_sources()):
             for _, labels, _ in family.samples:
                 labels["node"] = self._node_id
             yield family
@@ -60,6 +73,21 @@ class NodeMetrics:
             yield counter(name, about, totals, "kind")
         samples = [sample for kind in kinds for sample in self._durations(kind)]
         yield MetricFamily("step_duration_seconds", "histogram", "Completed steps.", samples)
+
+    def _of_sources(self) -> Iterator[MetricFamily]:
+        named = {
+            each: {"kind": each.kind.name, "topic": each.source.topic} for each in self._intakes
+        }
+        for name, field, about in _OF_SOURCES:
+            totals = [("_total", dict(at), getattr(each, field)) for each, at in named.items()]
+            yield MetricFamily(name, "counter", about, totals)
+        lags = [
+            ("", labels | {"partition": str(number)}, lag)
+            for each, labels in named.items()
+            for number, lag in each.lags.items()
+        ]
+        about = "Offsets from the first record that was not delivered to the partition's end."
+        yield MetricFamily("source_lag_records", "gauge", about, lags)
 
     def _durations(self, kind: str) -> Iterator[tuple[str, dict[str, str], float]]:
         statistics = self._host.kinds[kind].statistics

@@ -18,6 +18,7 @@ from headwater.client import Client
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import RetryableError, SessionClosed
+from headwater.fleet.conditions import condition_headers
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command
 from headwater.kafka.topics import connect_fleet
@@ -33,6 +34,7 @@ from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
+from headwater.node.intake import intakes_of
 from headwater.node.metrics import NodeMetrics
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer, Reclaimer
@@ -155,6 +157,7 @@ class Node:
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )
         self.reporter = HeartbeatReporter(self.host, predecessor_killed_by())
+        self.intakes = intakes_of(self.host, self.fleet)
         self._loops = LoopThreads(self._thread_failed)
 
     def _follow_routes(self, stop: threading.Event) -> None:
@@ -186,6 +189,9 @@ class Node:
         self.reporter.address = self.outbox.address = self.health.await_address()
         self.reporter.peers = self.health.peers
         self.lease.report = self.reporter
+        self.lease.headers = lambda: condition_headers(
+            [condition for intake in self.intakes for condition in intake.conditions()]
+        )
         loops.start("resources", self._measure)
         self.watchdog.watch_waits(self.client._permits)
         self.client._permits.heartbeats = self.fleet.heartbeats
@@ -199,6 +205,8 @@ class Node:
         loops.start("starts", self._starts.run)
         loops.start("sleepers", self._sleepers.run)
         loops.start("stolen", self._stolen.run)
+        for intake in self.intakes:
+            loops.start("source", intake.run)
         if self._store is not None:
             loops.start("erased", partial(remove_erased, self._store, self.client._recovery))
         self.tasks.submit(self.orphans.claim_at_start)
@@ -210,7 +218,7 @@ class Node:
     def report_to(self, monitor: Monitor) -> None:
         """Give the process's monitor this node's readiness and metrics; before :meth:`start`."""
         monitor.heartbeats, self.health.monitor = self.lease, monitor
-        monitor.watch(NodeMetrics(self.config.node_id, self.host, self.fleet))
+        monitor.watch(NodeMetrics(self.config.node_id, self.host, self.fleet, self.intakes))
 
     def describe(self) -> dict[str, Any]:
         """The answer of the health endpoint."""

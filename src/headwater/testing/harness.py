@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import math
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -45,6 +45,7 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, life_of, life_status
+from headwater.log.deadletters import DeadLetter
 from headwater.log.fold import Head
 from headwater.log.lives import CancelNote
 from headwater.log.records import IdLike, check_agent_id
@@ -78,6 +79,7 @@ from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
 from headwater.testing.cancelling import MemoryCancellation
 from headwater.testing.client import MemoryClient
+from headwater.testing.feeding import MemoryTopics, deliver_record
 from headwater.testing.memory import MemoryCluster, MemoryProcess
 from headwater.testing.transactions import SentRecord
 from headwater.text import error_text
@@ -120,6 +122,8 @@ class Harness:
     ) -> None:
         self.config = Config(bootstrap_servers="memory").with_(**settings)
         self.errors: list[Exception] = []
+        self.dead_letters: list[DeadLetter] = []
+        self._topics = MemoryTopics()
         self._types = list(types)
         now_ms = wall_ms() if now is None else round(now.timestamp() * 1000)
         self._cluster = MemoryCluster(self.config, Types(()), now_ms)
@@ -208,6 +212,24 @@ class Harness:
         if run:
             self.advance(0)
         return message_id
+
+    def feed(
+        self,
+        topic: str,
+        value: Any,
+        *,
+        key: str | bytes | None = None,
+        headers: Mapping[str, str | bytes | None] | None = None,
+        run: bool = True,
+    ) -> None:
+        """Give a record to the kinds that have ``topic`` as a source. ``value`` is bytes, None for
+        a tombstone, or else written as JSON. A record that no agent can take is added to
+        ``dead_letters``. Where a node would wait and try again, the error is raised.
+        """
+        record = self._topics.append(topic, key, value, headers or {}, self._cluster.now_ms)
+        self.dead_letters += deliver_record(self._caller, self._kinds, record)
+        if run:
+            self.advance(0)
 
     def wake(self, *agent_ids: IdLike, kind: KindLike | None = None, run: bool = True) -> list[str]:
         """As ``Client.wake``. Without ``run``, no step is taken yet."""

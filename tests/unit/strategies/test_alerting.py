@@ -276,3 +276,14 @@ def test_a_state_that_is_too_new_fires_until_a_node_has_it(fleet):
     assert fleet.after(30) == ["StateTooNew OPEN"]
     fleet.table.take("a", Route(agent_id="a", kind="K", node_id="q", epoch=1))
     assert fleet.after(30) == ["StateTooNew RESOLVED"]
+
+
+@pytest.mark.parametrize("name", ["SourceBlocked", "SourceDeadLetters"])
+def test_the_alert_of_a_source_ends_when_the_nodes_deny_it(fleet, name):
+    node = fleet.start("NODE")
+    node.conditions = (Condition(name, "source:K/tickets", "it waits"),)
+    assert fleet.after(30) == [f"{name} OPEN"]
+    node.conditions = None
+    assert fleet.after(30) == []
+    node.conditions = ()
+    assert fleet.after(30) == [f"{name} RESOLVED"]

@@ -1,0 +1,306 @@
+"""Delivers the records of a node's sources to their agents.
+
+An offset is committed after its record is in an inbox or a dead letter. An inbox keeps the highest
+offset of each partition, so the repeats of a successor, or of a stalled former member, store
+nothing. That requires that each agent is given the records of a partition in order, without a gap.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+
+from headwater.clock import back_off, suspended_clock, wall_ms
+from headwater.errors import HeadwaterError, InboxFull
+from headwater.fleet.components import source_component
+from headwater.fleet.conditions import Condition
+from headwater.fleet.records import NodeMode
+from headwater.kafka import clients
+from headwater.kafka.access import source_group
+from headwater.kafka.source_consumer import RawRecord, SourceConsumer, SourcePartition
+from headwater.kafka.writer import Writer
+from headwater.log.deadletters import MESSAGE_BYTES, DeadLetter, encode_letter
+from headwater.log.inboxes import SourcePosition
+from headwater.node.fleet import FleetFollower
+from headwater.node.host import AgentHost
+from headwater.node.hosted import AgentKind
+from headwater.node.sources import (
+    REFUSALS,
+    Source,
+    SourceLetter,
+    dead_letter_of,
+    map_record,
+    refused,
+    since_ms,
+)
+from headwater.text import error_text
+from headwater.threads import ElasticThreads
+
+log = logging.getLogger("headwater.node")
+
+MOST_PENDING = 200
+"""No further agent is started while so many of its kind wait for a node."""
+BLOCKED_S = 60.0
+DEAD_LETTERS_S = 3600.0
+"""For this long after a dead letter, its alert fires."""
+
+_AT_ONCE = 8
+_ROUND_S = 2.0
+"""After so long a round begins no more work, so that the member polls and commits."""
+_FIRST_WAIT_S, _IDLE_S, _RETRY_S, _REJOIN_S = 0.02, 0.5, 2.0, 5.0
+_LOG_S = 60.0
+
+
+@dataclass(slots=True)
+class _Stall:
+    """Failures in a row. ``problem`` is for an alert, and so quotes nothing of an agent."""
+
+    problem: str = ""
+    failures: int = 0
+    since_s: float = math.inf
+    retry_s: float = 0.0
+    logged_s: float = -math.inf
+
+    def fail(self, problem: str, longest_s: float, detail: str = "") -> None:
+        now_s = suspended_clock()
+        self.problem, self.failures = problem, self.failures + 1
+        self.since_s = min(self.since_s, now_s)
+        self.retry_s = now_s + back_off(self.failures, 2 * _FIRST_WAIT_S, longest_s)
+        if detail and now_s - self.logged_s >= _LOG_S:
+            self.logged_s = now_s
+            log.warning("%s", detail)
+
+
+@dataclass(slots=True)
+class _UnmappedRecords:
+    records: deque[RawRecord] = field(default_factory=deque)
+    stall: _Stall = field(default_factory=_Stall)
+
+
+@dataclass(slots=True)
+class _AgentLetters:
+    letters: list[tuple[SourcePartition, SourceLetter]] = field(default_factory=list)
+    stall: _Stall = field(default_factory=_Stall)
+
+
+class SourceIntake:
+    """Reads one source of a kind while the node is running. Any thread may read its public
+    attributes and :meth:`conditions`.
+    """
+
+    def __init__(
+        self, host: AgentHost, fleet: FleetFollower, kind: AgentKind, source: Source
+    ) -> None:
+        self.kind, self.source = kind, source
+        self.lags: dict[int, int] = {}
+        self.delivered = self.skipped = self.dead_letters = 0
+        self._host, self._fleet, self._config = host, fleet, host.client.config
+        self._names = (kind.name, *kind.former_names)
+        self._about = f"source {source.topic} of kind {kind.name}"
+        self._threads = ElasticThreads(_AT_ONCE, "headwater-intake")
+        self._unmapped: dict[SourcePartition, _UnmappedRecords] = {}
+        self._by_agent: dict[str, _AgentLetters] = {}
+        self._dead: list[DeadLetter] = []
+        self._last_dead = -math.inf, ""
+        self._writer: Writer | None = None
+        self._reading = self._longest = _Stall()
+
+    def conditions(self) -> Iterator[Condition]:
+        """What needs a person."""
+        component, now_s = source_component(self.kind.name, self.source.topic), suspended_clock()
+        for stall in (self._reading, self._longest):
+            if now_s - stall.since_s >= BLOCKED_S:
+                yield Condition("SourceBlocked", component, f"{self._about}: {stall.problem}")
+                break
+        dead_s, place = self._last_dead
+        if now_s - dead_s < DEAD_LETTERS_S:
+            message = f"{self._about}: records became dead letters, such as {place}"
+            yield Condition("SourceDeadLetters", component, message)
+
+    def run(self, stop: threading.Event) -> None:
+        """Until the event is set. After an error it begins again, at the committed offsets."""
+        groups = [source_group(self._config, name, self.source.topic) for name in self._names]
+        join = partial(
+            SourceConsumer, self._config, self.source.topic, groups, since_ms(self.source)
+        )
+        while not stop.wait(max(5 * _FIRST_WAIT_S, self._reading.retry_s - suspended_clock())):
+            if not self._is_running(stop):
+                self._reading = _Stall()
+                continue
+            try:
+                with closing(join()) as consumer:
+                    self._read(consumer, stop)
+            except HeadwaterError as error:
+                self._reading.fail(str(error), _REJOIN_S, f"{self._about}: {error}")
+            finally:
+                self._unmapped, self._by_agent, self._dead = {}, {}, []
+                self.lags, self._longest = {}, _Stall()
+                self._close_writer()
+
+    def _is_running(self, stop: threading.Event) -> bool:
+        is_ready = self._fleet.routes_read.is_set() and self._host.mode is NodeMode.RUNNING
+        return is_ready and not stop.is_set()
+
+    def _read(self, consumer: SourceConsumer, stop: threading.Event) -> None:
+        idle_rounds, joined_s = 0, math.inf
+        while self._is_running(stop):
+            wait_s = back_off(idle_rounds, _FIRST_WAIT_S, _IDLE_S)
+            is_waiting = self._unmapped or self._by_agent
+            for partition, record in consumer.read(wait_s if is_waiting else _IDLE_S):
+                self._unmapped.setdefault(partition, _UnmappedRecords()).records.append(record)
+            self._drop_revoked()
+            finished = self._finished()
+            self._map(suspended_clock() + _ROUND_S)
+            self._deliver(suspended_clock() + _ROUND_S, stop)
+            while consumer.gaps:
+                first, count = consumer.gaps.pop()
+                reason = f"Kafka deleted the records of {count:,} offsets before they were read"
+                self._dead.append(dead_letter_of(first, "", reason, wall_ms()))
+            self._write_dead_letters()
+            consumer.commit()
+            self.lags, self._longest = consumer.lags(), self._longest_stall()
+            idle_rounds = idle_rounds + 1 if finished == self._finished() else 0
+            joined_s = min(joined_s, suspended_clock()) if consumer.joined else math.inf
+            if suspended_clock() - joined_s > _REJOIN_S and self._reading.failures:
+                self._reading = _Stall()  # not sooner: the error may come with each first read
+
+    def _finished(self) -> int:
+        return self.delivered + self.skipped + self.dead_letters
+
+    def _longest_stall(self) -> _Stall:
+        waiting = (*self._unmapped.values(), *self._by_agent.values())
+        return min((each.stall for each in waiting), key=lambda s: s.since_s, default=_Stall())
+
+    def _drop_revoked(self) -> None:
+        self._unmapped = {p: each for p, each in self._unmapped.items() if not p.is_revoked}
+        for agent_id, held in list(self._by_agent.items()):
+            held.letters = [each for each in held.letters if not each[0].is_revoked]
+            if not held.letters:
+                del self._by_agent[agent_id]
+
+    # Decoding.
+
+    def _map(self, until_s: float) -> None:
+        types = self._host.client._recovery.types
+        for partition, held in list(self._unmapped.items()):
+            while held.records and held.stall.retry_s <= suspended_clock() < until_s:
+                record = held.records[0]
+                try:
+                    found = map_record(self.source, record, self._config, types, wall_ms())
+                except Exception as error:  # noqa: BLE001 - of the application's functions
+                    problem = f"{record.place} cannot be decoded now"
+                    detail = f"{self._about}: {problem}: {error_text(error)}"
+                    held.stall.fail(f"{problem}: {type(error).__name__}", _REJOIN_S, detail)
+                    self._unmapped[partition] = self._unmapped.pop(partition)  # others first
+                    break
+                held.records.popleft()
+                held.stall = _Stall() if held.stall.failures else held.stall
+                self._take(partition, record, found)
+            if not held.records:
+                del self._unmapped[partition]
+
+    def _take(
+        self, partition: SourcePartition, record: RawRecord, found: SourceLetter | DeadLetter | None
+    ) -> None:
+        if isinstance(found, SourceLetter):
+            held = self._by_agent.setdefault(found.agent_id, _AgentLetters())
+            held.letters.append((partition, found))
+            return
+        del partition.unfinished[record.offset]
+        if found is None:
+            self.skipped += 1
+        else:
+            self._dead.append(found)
+
+    # Delivering.
+
+    def _deliver(self, until_s: float, stop: threading.Event) -> None:
+        def attempt(agent_id: str) -> int | Exception | None:
+            if suspended_clock() >= until_s or not self._is_running(stop):
+                return None
+            letters = self._by_agent[agent_id].letters
+            placed = [(e.message, SourcePosition(p.stream, e.record.offset)) for p, e in letters]
+            deliver = self._host.client._deliveries.deliver
+            try:
+                return deliver(agent_id, self.kind.cls, placed, letters[0][1].labels)
+            except Exception as error:  # noqa: BLE001 - it holds up only this agent's records
+                return error
+
+        due = list(self._due_agents())
+        outcomes = list((self._threads.map if len(due) > 1 else map)(attempt, due))
+        for agent_id, outcome in zip(due, outcomes, strict=True):
+            if outcome is not None:
+                self._settle(agent_id, outcome)
+
+    def _due_agents(self) -> Iterator[str]:
+        """An agent with a route needs no place on a node. It is served even while others wait,
+        since it may free its own.
+        """
+        if not self._by_agent:
+            return
+        pending = (r for r in self._fleet.pending_routes() if not r.needed_version)
+        room = MOST_PENDING - sum(route.kind in self._names for route in pending)
+        now_s = suspended_clock()
+        for agent_id, held in self._by_agent.items():
+            if held.stall.retry_s <= now_s:
+                route = self._fleet.route(agent_id)
+                if (route is not None and route.needs_node) or (room := room - 1) >= 0:
+                    yield agent_id
+
+    def _settle(self, agent_id: str, outcome: int | Exception) -> None:
+        held = self._by_agent.pop(agent_id)
+        if isinstance(outcome, REFUSALS):
+            self._dead += [refused(letter, outcome, wall_ms()) for _, letter in held.letters]
+            count = len(held.letters)
+        else:
+            count = outcome if isinstance(outcome, int) else 0
+            self.delivered += count
+        for partition, letter in held.letters[:count]:
+            del partition.unfinished[letter.record.offset]
+        if not (left := held.letters[count:]):
+            return
+        held = self._by_agent[agent_id] = _AgentLetters(left, _Stall() if count else held.stall)
+        problem = f"{left[0][1].record.place} waits"
+        if isinstance(outcome, int | InboxFull):
+            is_long = suspended_clock() - held.stall.since_s >= BLOCKED_S
+            detail = f"{self._about}: {problem}: the inbox of agent {agent_id} is full"
+            held.stall.fail(f"{problem} for room in its agent's inbox", _RETRY_S, detail * is_long)
+        else:
+            detail = f"{self._about}: {problem} for agent {agent_id}: {error_text(outcome)}"
+            held.stall.fail(f"{problem} for its agent: {type(outcome).__name__}", _RETRY_S, detail)
+
+    # Dead letters.
+
+    def _write_dead_letters(self) -> None:
+        if not (letters := self._dead):
+            return
+        config, last = self._config, letters[-1]
+        if self._writer is None:
+            producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
+            timeout_s = config.send_timeout.total_seconds()
+            self._writer = Writer(producer, timeout_s, "writing dead letters")
+        for letter in letters:
+            self._writer.put(config.topic("dead-letters"), 0, None, encode_letter(letter))
+        self._writer.settle()
+        log.warning(
+            "%s: %d dead letters; %s: %s", self._about, len(letters), last.place, last.reason
+        )
+        self.dead_letters += len(letters)
+        self._dead, self._last_dead = [], (suspended_clock(), last.place)
+
+    def _close_writer(self) -> None:
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            writer.close()
+
+
+def intakes_of(host: AgentHost, fleet: FleetFollower) -> list[SourceIntake]:
+    """One for each source of each of a node's kinds."""
+    kinds = host.kinds.values()
+    return [SourceIntake(host, fleet, kind, source) for kind in kinds for source in kind.sources]

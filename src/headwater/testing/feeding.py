@@ -1,0 +1,64 @@
+"""The records of sources, for a Harness."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from headwater.errors import ConfigError, InboxFull
+from headwater.kafka.source_consumer import RawRecord
+from headwater.log.deadletters import DeadLetter
+from headwater.log.inboxes import SourcePosition
+from headwater.node.hosted import AgentKind
+from headwater.node.sources import REFUSALS, SourceLetter, map_record, refused
+from headwater.testing.memory import MemoryProcess
+
+
+class MemoryTopics:
+    """Topics of one partition each, which keep only their ends."""
+
+    def __init__(self) -> None:
+        self._ends: Counter[str] = Counter()
+
+    def append(
+        self,
+        topic: str,
+        key: str | bytes | None,
+        value: Any,
+        headers: Mapping[str, str | bytes | None],
+        now_ms: int,
+    ) -> RawRecord:
+        """The next record of a topic."""
+        encoded = value if isinstance(value, bytes | None) else msgspec.json.encode(value)
+        pairs = tuple((name, _as_bytes(each)) for name, each in headers.items())
+        self._ends[topic] += 1
+        return RawRecord(topic, 0, self._ends[topic] - 1, _as_bytes(key), encoded, pairs, now_ms)
+
+
+def _as_bytes(text: str | bytes | None) -> bytes | None:
+    return text.encode() if isinstance(text, str) else text
+
+
+def deliver_record(
+    process: MemoryProcess, kinds: Mapping[str, AgentKind], record: RawRecord
+) -> Iterator[DeadLetter]:
+    """Deliver a record for each kind that reads its topic; yields the dead letters."""
+    cluster, position = process.cluster, SourcePosition(record.topic, record.offset)
+    present = [kind for name, kind in kinds.items() if name == kind.name]
+    readers = [(k, source) for k in present for source in k.sources if source.topic == record.topic]
+    if not readers:
+        raise ConfigError(f"no kind has a source with the topic {record.topic!r}")
+    for kind, source in readers:
+        found = map_record(source, record, cluster.config, cluster.types, cluster.now_ms)
+        if isinstance(found, DeadLetter):
+            yield found
+        elif isinstance(found, SourceLetter):
+            letters = [(found.message, position)]
+            try:
+                if not process.deliveries.deliver(found.agent_id, kind.cls, letters, found.labels):
+                    raise InboxFull(f"the inbox of agent {found.agent_id!r} is full")
+            except REFUSALS as error:
+                yield refused(found, error, cluster.now_ms)
