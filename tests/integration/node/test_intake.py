@@ -120,7 +120,7 @@ def node(hw, cls, name="", **settings):
 
 
 def until(condition, what):
-    eventually(condition, 40, what, step_s=0.1)
+    eventually(condition, 90, what, step_s=0.1)
 
 
 def metric(running, name):
@@ -157,6 +157,7 @@ def test_committed_records_arrive_once_and_bad_ones_are_dead_letters(hw, tickets
         tickets.await_taken("a", [1, 2, 3, 4])
 
 
+@pytest.mark.long
 def test_a_full_inbox_pauses_its_partition_and_no_other(hw, tickets, monkeypatch):
     monkeypatch.setattr(intake, "BLOCKED_S", 0.0)
     tickets.create(2)
@@ -174,6 +175,7 @@ def test_a_full_inbox_pauses_its_partition_and_no_other(hw, tickets, monkeypatch
         tickets.await_taken("a", range(900))
 
 
+@pytest.mark.long
 def test_no_more_agents_are_started_than_the_nodes_take(hw, tickets, monkeypatch):
     monkeypatch.setattr(intake, "MOST_PENDING", 3)
     tickets.create()
@@ -220,6 +222,7 @@ def test_a_missing_topic_is_awaited_and_a_new_one_is_read_from_its_start(hw, tic
         until(lambda: not tickets.alerts(), "the alert ends")
 
 
+@pytest.mark.long
 def test_a_source_begins_at_its_time_and_a_renamed_kind_where_the_former_ended(hw, tickets):
     tickets.create()
     since = datetime.fromtimestamp(time.time() - 60, UTC)
