@@ -1,4 +1,4 @@
-"""Records of a topic to finished agents, beside DBOS's Kafka consumer, with every process counted."""
+"""Records of a topic to finished agents, beside DBOS's Kafka consumer; all processes count."""
 
 from __future__ import annotations
 

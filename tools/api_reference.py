@@ -33,7 +33,7 @@ calls that need `await` or `async for` there."""
 SECTIONS = {
     "Connections": "connect Connection Client Config Level ReadOptions checkpoint_on_signals",
     "Agents": "Session Change StateView AgentState StoredObject plain Migrations HostedAgent",
-    "Waits and messages": "Wait Done Failed Inbox Message Update Schedule",
+    "Waits and messages": "Wait Done Failed Inbox Message Update Schedule Source SourceRecord",
     "Effects": "EffectLedger Effect RecordedEffect current_agent",
     "Transactions and shared states": "Transaction SharedState Resolution",
     "Results": "ReadResult Recovered Opened Settled Checkpoint Emergency Restored "

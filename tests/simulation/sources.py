@@ -1,6 +1,6 @@
 """A run of sources: nodes share a topic, whose records go to a few slow agents with small inboxes.
 
-The topic's own log is the model: each agent has to take its records once, in each partition's order.
+The topic's own log is the model: each agent takes its records once, in each partition's order.
 """
 
 from __future__ import annotations

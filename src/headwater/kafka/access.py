@@ -98,7 +98,7 @@ class Role:
         self, config: Config, sources: Iterable[str] = (), intake: Iterable[str] = ()
     ) -> list[AccessRight]:
         """All rights that the role needs. ``sources`` are topics from which states derive, and
-        ``intake`` those that kinds declare as their sources.
+        ``intake`` the topics of kinds' sources.
         """
         read = [*_names(config, self.reads), *(sources if self.derives else ())]
         read += intake if self.hosts else ()

@@ -1,4 +1,4 @@
-"""Reads an application's topic in a consumer group, and commits only what its caller has finished."""
+"""Reads an application's topic in a consumer group, and commits only finished records."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class SourcePartition:
     committed: int
     end: int = -1
     unfinished: dict[int, int] = field(default_factory=dict)
-    """The sizes of records by offset, in order. The caller removes those that it has finished."""
+    """The sizes of records by offset, in order. The caller removes each when it is finished."""
     is_paused: bool = False
     is_revoked: bool = False
     has_gap: bool = False
@@ -91,7 +91,7 @@ class SourceConsumer:
         self._topic_id = found
         self.partitions: dict[int, SourcePartition] = {}
         self.gaps: list[tuple[RawRecord, int]] = []
-        """The first record and the number of those that Kafka deleted before they were read."""
+        """Ranges that Kafka deleted before they were read: the first record, and the length."""
         self._checked_s = self._ends_s = time.monotonic()
         self._member = GroupMember(
             config,
@@ -115,7 +115,7 @@ class SourceConsumer:
         before = dict(self.partitions)
         messages = self._member.read(timeout_s, _BATCH)
         if any(self.partitions.get(number, old) is not old for number, old in before.items()):
-            # Records of the former assignment would overtake those that are read again.
+            # Records of the former assignment would overtake earlier ones that are read again.
             raise Unavailable(f"partitions of {self._topic} were revoked and assigned at once")
         if messages or time.monotonic() - self._checked_s > _IDLE_CHECK_S:
             self._check_topic()
@@ -149,7 +149,7 @@ class SourceConsumer:
             # Only a fetch updates the client's cache.
             is_cached = not (is_due and partition.is_paused)
             with suppress(KafkaException):
-                ends = self._consumer.get_watermark_offsets(
+                ends: tuple[int, int] | None = self._consumer.get_watermark_offsets(
                     TopicPartition(self._topic, partition.number), _ENDS_TIMEOUT_S, is_cached
                 )
                 partition.end = max(partition.end, partition.position, ends[1] if ends else -1)
@@ -237,7 +237,7 @@ class SourceConsumer:
         log.info("group %s: has partitions %s", self._groups[0], sorted(self.partitions))
 
     def _committed(self, consumer: Consumer, numbers: list[int]) -> dict[int, int]:
-        """Without offsets of a deleted topic. Those that a person has set have no metadata."""
+        """Without offsets of a deleted topic. An offset that a person has set has no metadata."""
         found = consumer.committed(self._places(numbers), self._timeout_s) if numbers else []
         for each in found:
             if each.error:

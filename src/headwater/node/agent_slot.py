@@ -245,7 +245,7 @@ class AgentSlot:
     def mode(self) -> AgentMode:
         """The agent's state, as heartbeats report it."""
         if not (self.gone or self.done or self.read_only or self.paused or self.backing_off):
-            is_waiting = self.waiting or self._awaits_permit or self._is_queued
+            is_waiting = self.waiting or self.awaits_limit
             return AgentMode.WAITING if is_waiting else AgentMode.RUNNING
         if self.gone:
             return AgentMode.GONE
@@ -254,6 +254,11 @@ class AgentSlot:
         if self.read_only:
             return AgentMode.READ_ONLY
         return AgentMode.PAUSED if self.paused else AgentMode.BACKING_OFF
+
+    @property
+    def awaits_limit(self) -> bool:
+        """Whether it waits for a permit, or for a place within ``max_running``."""
+        return self._awaits_permit or self._is_queued
 
     @property
     def _awaits_permit(self) -> bool:

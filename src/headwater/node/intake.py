@@ -46,6 +46,8 @@ log = logging.getLogger("headwater.node")
 
 MOST_PENDING = 200
 """No further agent is started while so many of its kind wait for a node."""
+MOST_QUEUED = 1000
+"""Nor while so many on this node wait for a limit. More, since they may wait for one key only."""
 BLOCKED_S = 60.0
 DEAD_LETTERS_S = 3600.0
 """For this long after a dead letter, its alert fires."""
@@ -54,7 +56,7 @@ _AT_ONCE = 8
 _ROUND_S = 2.0
 """After so long a round begins no more work, so that the member polls and commits."""
 _FIRST_WAIT_S, _IDLE_S, _RETRY_S, _REJOIN_S = 0.02, 0.5, 2.0, 5.0
-_LOG_S = 60.0
+_COUNT_S, _LOG_S = 0.1, 60.0
 
 
 @dataclass(slots=True)
@@ -108,6 +110,7 @@ class SourceIntake:
         self._by_agent: dict[str, _AgentLetters] = {}
         self._dead: list[DeadLetter] = []
         self._last_dead = -math.inf, ""
+        self._queued = -math.inf, 0
         self._writer: Writer | None = None
         self._reading = self._longest = _Stall()
 
@@ -174,8 +177,9 @@ class SourceIntake:
         return self.delivered + self.skipped + self.dead_letters
 
     def _longest_stall(self) -> _Stall:
-        waiting = (*self._unmapped.values(), *self._by_agent.values())
-        return min((each.stall for each in waiting), key=lambda s: s.since_s, default=_Stall())
+        stalls = [each.stall for each in self._unmapped.values()]
+        stalls += [each.stall for each in self._by_agent.values()]
+        return min(stalls, key=lambda stall: stall.since_s, default=_Stall())
 
     def _drop_revoked(self) -> None:
         self._unmapped = {p: each for p, each in self._unmapped.items() if not p.is_revoked}
@@ -247,11 +251,18 @@ class SourceIntake:
         pending = (r for r in self._fleet.pending_routes() if not r.needed_version)
         room = MOST_PENDING - sum(route.kind in self._names for route in pending)
         now_s = suspended_clock()
+        room = 0 if self._count_queued(now_s) >= MOST_QUEUED else room
         for agent_id, held in self._by_agent.items():
             if held.stall.retry_s <= now_s:
                 route = self._fleet.route(agent_id)
                 if (route is not None and route.needs_node) or (room := room - 1) >= 0:
                     yield agent_id
+
+    def _count_queued(self, now_s: float) -> int:
+        if now_s - self._queued[0] >= _COUNT_S:
+            slots = list(self._host.slots.values())
+            self._queued = now_s, sum(s.kind is self.kind and s.awaits_limit for s in slots)
+        return self._queued[1]
 
     def _settle(self, agent_id: str, outcome: int | Exception) -> None:
         held = self._by_agent.pop(agent_id)
@@ -298,9 +309,3 @@ class SourceIntake:
         writer, self._writer = self._writer, None
         if writer is not None:
             writer.close()
-
-
-def intakes_of(host: AgentHost, fleet: FleetFollower) -> list[SourceIntake]:
-    """One for each source of each of a node's kinds."""
-    kinds = host.kinds.values()
-    return [SourceIntake(host, fleet, kind, source) for kind in kinds for source in kind.sources]

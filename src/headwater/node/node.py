@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,7 +34,7 @@ from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
-from headwater.node.intake import intakes_of
+from headwater.node.intake import SourceIntake
 from headwater.node.metrics import NodeMetrics
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer, Reclaimer
@@ -157,8 +157,13 @@ class Node:
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )
         self.reporter = HeartbeatReporter(self.host, predecessor_killed_by())
-        self.intakes = intakes_of(self.host, self.fleet)
         self._loops = LoopThreads(self._thread_failed)
+
+    @cached_property
+    def intakes(self) -> list[SourceIntake]:
+        """One for each source of each kind."""
+        host, kinds = self.host, self.host.kinds.values()
+        return [SourceIntake(host, self.fleet, k, source) for k in kinds for source in k.sources]
 
     def _follow_routes(self, stop: threading.Event) -> None:
         self.fleet.on_outdated = self.host.publish_route
@@ -189,8 +194,9 @@ class Node:
         self.reporter.address = self.outbox.address = self.health.await_address()
         self.reporter.peers = self.health.peers
         self.lease.report = self.reporter
+        intakes = self.intakes
         self.lease.headers = lambda: condition_headers(
-            [condition for intake in self.intakes for condition in intake.conditions()]
+            [condition for intake in intakes for condition in intake.conditions()]
         )
         loops.start("resources", self._measure)
         self.watchdog.watch_waits(self.client._permits)
@@ -205,7 +211,7 @@ class Node:
         loops.start("starts", self._starts.run)
         loops.start("sleepers", self._sleepers.run)
         loops.start("stolen", self._stolen.run)
-        for intake in self.intakes:
+        for intake in intakes:
             loops.start("source", intake.run)
         if self._store is not None:
             loops.start("erased", partial(remove_erased, self._store, self.client._recovery))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -102,6 +102,9 @@ def _is_plain_function(given: Any) -> bool:
 def sources_of(cls: type) -> tuple[Source, ...]:
     """The ``sources`` of a class. Raises :class:`ConfigError`."""
     found = getattr(cls, "sources", ())
+    listed = found if isinstance(found, Collection) else [found]
+    if not any(isinstance(each, Source) for each in listed):
+        return ()  # a class may have used this name before it had a meaning
     if not (isinstance(found, Sequence) and all(isinstance(each, Source) for each in found)):
         raise ConfigError(f"{cls.__name__}.sources must be a list of headwater.Source")
     if len({each.topic for each in found}) < len(found):

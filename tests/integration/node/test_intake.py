@@ -191,6 +191,31 @@ def test_no_more_agents_are_started_than_the_nodes_take(hw, tickets, monkeypatch
         tickets.await_taken(39, ["first"])
 
 
+@pytest.mark.long
+def test_no_more_agents_are_started_while_many_wait_for_a_limit(hw, tickets, monkeypatch):
+    monkeypatch.setattr(intake, "MOST_QUEUED", 2)
+    monkeypatch.setattr(intake, "_COUNT_S", 0.0)
+    kind, model = tickets.kind(), headwater.Limit(tickets.name, concurrency=1)
+
+    def step(self, agent, take=kind.step):
+        with model:
+            return take(self, agent)
+
+    kind.step = step
+    tickets.create()
+    with node(hw, kind) as running:
+        with model.using(hw):
+            for name in "ab":
+                tickets.write(name, 1)
+            slots = running.host.slots
+            until(lambda: sum(s.awaits_limit for s in list(slots.values())) == 2, "both wait")
+            tickets.write("c", 1)
+            tickets.write("a", 2)
+            until(lambda: len(hw.inbox(f"{tickets.name}-a")) == 2, "a known agent is served")
+            assert sorted(hw.agents(kind=tickets.name)) == [f"{tickets.name}-{n}" for n in "ab"]
+        tickets.await_taken("c", [1])
+
+
 def test_a_decoder_that_cannot_reach_its_service_loses_nothing(hw, tickets):
     refusals = []
 

@@ -9,6 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.error import SchemaRegistryError
@@ -17,6 +18,7 @@ from confluent_kafka.serialization import SerializationContext, StringDeserializ
 from pydantic import BaseModel
 
 from headwater import ConfigError, Done, HostedAgent, InboxFull, Source, Wait
+from headwater.cli import cli
 from headwater.testing import Harness
 
 AVRO = json.dumps({"type": "record", "name": "T", "fields": [{"name": "id", "type": "long"}]})
@@ -191,6 +193,19 @@ def test_a_registry_that_does_not_answer_makes_no_dead_letter():
         assert harness.state("ticket-7").messages == [{"id": 7}]
         (reason,) = reasons(harness)
         assert "Schema not found" in reason
+
+
+def test_a_class_may_have_sources_of_another_meaning():
+    with Harness(type("K", (desk(),), {"sources": ["wiki", "news"]})) as harness:
+        assert harness.start("a", kind="K")
+
+
+def test_the_plan_lets_only_nodes_read_a_source():
+    words = ["topics", "plan", "node", "client", "--source", "tickets", "--json"]
+    node, client = json.loads(CliRunner().invoke(cli, words).stdout)["roles"]
+    for role, expected in ((node, True), (client, False)):
+        names = [name for r in role["rights"] if "Read" in r["operations"] for name in r["names"]]
+        assert ("tickets" in names, "headwater.source." in names) == (expected, expected)
 
 
 async def later(record):
