@@ -202,7 +202,8 @@ def test_a_class_may_have_sources_of_another_meaning():
 
 def test_the_plan_lets_only_nodes_read_a_source():
     words = ["topics", "plan", "node", "client", "--source", "tickets", "--json"]
-    node, client = json.loads(CliRunner().invoke(cli, words).stdout)["roles"]
+    env = {"HEADWATER_BOOTSTRAP_SERVERS": "127.0.0.1:1", "HEADWATER_PREFIX": "headwater."}
+    node, client = json.loads(CliRunner(env=env).invoke(cli, words).stdout)["roles"]
     for role, expected in ((node, True), (client, False)):
         names = [name for r in role["rights"] if "Read" in r["operations"] for name in r["names"]]
         assert ("tickets" in names, "headwater.source." in names) == (expected, expected)
