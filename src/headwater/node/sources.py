@@ -22,6 +22,7 @@ from headwater.state.inbox import StoredMessage
 from headwater.state.life import LabelsLike, as_labels
 from headwater.state.types import Types
 from headwater.text import error_text
+from headwater.tracing import traceparent_in
 
 REFUSALS = (AgentExists, AgentCancelled)
 """A delivery raises these for an agent that will never take the record."""
@@ -146,6 +147,7 @@ def map_record(
         payload = source.payload(record) if source.payload else record.value
         topic = raw.topic if source.message_topic is None else source.message_topic
         message = new_message(types, payload, topic, None, raw.place, now_ms)
+        message = message._replace(trace=traceparent_in(raw.headers))
         limits_for(config, agent_id, message)
     except Exception as error:
         if _is_outage(error):

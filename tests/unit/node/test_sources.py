@@ -122,6 +122,15 @@ def test_a_record_for_an_agent_of_another_kind_is_a_dead_letter_that_its_erasure
         assert harness.inbox("ticket-1") == []
 
 
+def test_a_record_for_a_cancelled_agent_is_a_dead_letter():
+    with Harness(desk()) as harness:
+        harness.feed("tickets", 1, key="a")
+        harness.cancel("a")
+        harness.feed("tickets", 2, key="a")
+        assert "AgentCancelled" in reasons(harness)[0]
+        assert harness.state("a").messages == [1]
+
+
 def test_a_full_inbox_is_no_dead_letter():
     with Harness(desk(), max_inbox_messages=1) as harness:
         harness.feed("tickets", 1, key="a", run=False)
