@@ -314,13 +314,16 @@ class StepAttempt:
                 self._unwritten.discard(key)
 
 
-def is_programs(ops: Iterable[Any], takes_messages: bool) -> bool:
-    """Whether a draft has more than changes of the ledger, of attachments and of messages' failed
-    attempts.
+def is_programs(
+    ops: Iterable[Any], takes_messages: bool, provisional: tuple[str, ...] = ()
+) -> bool:
+    """Whether a draft has more than changes of the ledger, of attachments, of messages' failed
+    attempts, and at the path ``provisional``.
     """
     ledger, runtime = ("tool_contexts", LEDGER), ("tool_contexts", RUNTIME)
     entries = (*runtime, "inbox"), (*runtime, ATTACHED)
     paths = (tuple(op[1]) for op in ops if op is not None)
     return takes_messages or any(
-        path[:2] != ledger and path[:3] not in entries and path != runtime for path in paths
+        path[:2] not in (ledger, provisional) and path[:3] not in entries and path != runtime
+        for path in paths
     )

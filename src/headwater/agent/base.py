@@ -83,6 +83,7 @@ class SessionBase(FormerSession):
         "_origin",
         "_partition",
         "_patience_s",
+        "_provisional",
         "_reader",
         "_recorder",
         "_size_bytes",
@@ -127,6 +128,8 @@ class SessionBase(FormerSession):
         """The stored wait that the step in progress follows."""
         self._origin: StepOrigin | None = None
         self._step_marks = StepMarks()
+        self._provisional: tuple[str, ...] = ()
+        """The path of a field's entry that no later attempt begins from; see `is_programs`."""
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
         self._is_marked = needs_redelivery(recovered.agent.document)
@@ -377,7 +380,9 @@ class SessionBase(FormerSession):
         # Saves most changes a call: with operations, and without gaps or objects, none is empty.
         if (not recorder.undo or recorder.has_gaps or recorder._loans) and recorder.is_empty:
             return None
-        follows = self._ledger is not None and is_programs(recorder.ops, bool(recorder.taken))
+        follows = self._ledger is not None and is_programs(
+            recorder.ops, bool(recorder.taken), self._provisional
+        )
         if not self._has_ids:
             view = recorder.view
             view.session_id, view.request_id = self._who.session_id, self._who.request_id

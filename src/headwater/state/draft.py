@@ -57,6 +57,7 @@ class Recorder:
     """
 
     __slots__ = (
+        "_grown",
         "_late",
         "_loans",
         "_ordered",
@@ -90,6 +91,8 @@ class Recorder:
         self.undo: Undo = []
         self.has_gaps = False
         """Whether ``ops`` has None in place of what can be undone and is not recorded."""
+        self._grown: tuple[Place, int] | None = None
+        """The short text that was extended last, and its length; kept between drafts."""
         self._late = False
         self._loans: Loans | None = None
         self._ordered: set[int] | None = None
@@ -257,7 +260,11 @@ class Recorder:
         """Set a text that begins with the old one; False where it is better set as a whole."""
         if len(value) == len(old):
             return True
-        if len(old) < TEXT_FROM or len(value) > self.types.max_bytes:
+        if len(old) < TEXT_FROM:  # a short one only if it keeps growing, as a stream does
+            grown, self._grown = self._grown, (place, len(value))
+            if grown != (place, len(old)):
+                return False
+        if len(value) > self.types.max_bytes:
             return False
         added, packed = self.take(value[len(old) :], place)
         if type(added) is not str:  # it has a lone surrogate

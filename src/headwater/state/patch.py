@@ -39,7 +39,9 @@ from headwater.state.values import SCALARS, copy_value, decode, pack
 SET, REMOVE, APPEND, SPLICE, TEXT = range(5)
 
 TEXT_FROM = 64
-"""For text of at least this many characters, an addition at its end is recorded as TEXT."""
+"""For text of at least this many characters, an addition at its end is recorded as TEXT. A
+draft also does so for shorter text that it extends for the second time in a row.
+"""
 
 Op = tuple[Any, ...]
 Path = Sequence[PathItem]

@@ -3,17 +3,23 @@
 import json
 import socket
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from importlib import import_module
+from itertools import takewhile
+from types import SimpleNamespace
 from uuid import uuid4
 
 import httpx
 import psutil
 import pytest
+import uvicorn
 from openai import AsyncOpenAI
 
 import headwater
 from examples.mock_server import echo, mock_server
+from headwater.node.hosted import kind_of
+from headwater.node.node import Node, NodeSettings
+from headwater.recovery.replay import history
 from headwater.testing import crash_at_every_point
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually, programs
@@ -187,3 +193,41 @@ def test_one_command_starts_everything_and_an_approval_expires(tmp_path):
         children = psutil.Process(service.pid).children(recursive=True)
         service.end()
         assert not psutil.wait_procs(children, timeout=30)[1]
+
+
+@pytest.mark.kafka
+@pytest.mark.long
+def test_an_answer_costs_bytes_in_proportion_to_its_tokens(headwater_kafka, monkeypatch):
+    def reply(messages):
+        return {"role": "assistant", "content": " tökën" * int(messages[-1]["content"])}
+
+    def cost(tokens):
+        """Bytes in the log, and in the server-sent events."""
+        chat = Conversation(http, "u1")
+        with http.stream("GET", f"{chat.path}/events") as stream:
+            chat.say(str(tokens))
+            lines = list(takewhile(lambda line: '"assistant"' not in line, stream.iter_lines()))
+        assert sum('"/data/draft"' in line for line in lines) == tokens
+        assert sum('"op":"text"' in line for line in lines) == tokens - 2
+        stored = sum(each.size_bytes for each in history(node.client._recovery, chat.id))
+        return stored, sum(map(len, lines))
+
+    config, port = fresh_config(headwater_kafka, partitions=1, lease="30s"), free_port()
+    with mock_server(reply) as model, ExitStack() as stack:
+        for name, value in model.items():
+            monkeypatch.setenv(name, value)
+        agents, api = import_module(AGENTS), import_module("examples.chat_service.api")
+        client = httpx.AsyncClient(verify=False, trust_env=False)
+        monkeypatch.setattr(agents, "llm", AsyncOpenAI(http_client=client))
+        monkeypatch.setattr(
+            api, "headwater", SimpleNamespace(connect=lambda: headwater.connect(config))
+        )
+        node = Node(config, {"Chat": kind_of(agents.Chat)}, NodeSettings())
+        stack.enter_context(closing(node)).start()
+        server = uvicorn.Server(uvicorn.Config(api.app, port=int(port), ws="none", log_config=None))
+        (thread := threading.Thread(target=server.run)).start()
+        stack.callback(thread.join)
+        stack.callback(setattr, server, "should_exit", True)
+        with connected(port) as http:
+            few, many = cost(100), cost(400)
+    assert many[0] < 4.2 * few[0] and many[1] < 4.2 * few[1]

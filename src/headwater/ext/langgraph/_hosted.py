@@ -8,7 +8,7 @@ import traceback
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import count
 from typing import Any, ClassVar
 
@@ -41,6 +41,7 @@ from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
 from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
+from headwater.ext.langgraph._streaming import STREAM, begin_stream, invoke_streaming
 from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
@@ -75,12 +76,15 @@ class HostedGraph(HostedAgent):
     result into ``data["output"]``, and runs the graph on each message of the topic ``input``.
     A turn that raises ``turn_attempts`` times is given up, and ``data["failed"]`` says why.
 
+    With ``stream_tokens``, ``data["stream"]`` has what its models have said so far in a run.
+
     Erasing the agent erases its thread. Without ``keep_thread``, deletion and expiry reach it too.
     """
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     follow_up: ClassVar[bool] = False
     keep_thread: ClassVar[bool] = True
+    stream_tokens: ClassVar[bool] = False
     turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)
     max_attempts = 10
@@ -89,8 +93,9 @@ class HostedGraph(HostedAgent):
         super().__init_subclass__(**options)
         if "graph" in vars(cls):
             _check(cls.__name__, cls.graph)
-        if type(cls.keep_thread) is not bool:
-            raise ConfigError(f"{cls.__name__}.keep_thread must be True or False")
+        for name in ("keep_thread", "stream_tokens"):
+            if type(getattr(cls, name)) is not bool:
+                raise ConfigError(f"{cls.__name__}.{name} must be True or False")
         if type(cls.turn_attempts) is not int or cls.turn_attempts < 1:
             raise ConfigError(f"{cls.__name__}.turn_attempts must be a whole number from 1")
 
@@ -129,12 +134,14 @@ class HostedGraph(HostedAgent):
                 has_work = is_repeated or self._take_work(state)
             if not has_work:
                 return _wait(agent.state)
+        if self.stream_tokens:
+            await begin_stream(agent)
         questions = Questionnaire(plain(agent.state.data), self.identify)
         try:
             output = await self._run(agent, questions, is_repeated, ends_s)
             result = None if questions.shown else self.result(output.value)
             async with agent.change() as state:
-                _show_questions(state, questions)
+                self._end_run(state, questions)
                 self._conclude(state, result)
         except Exception as error:
             if not self._gives_up(agent, error):
@@ -143,9 +150,14 @@ class HostedGraph(HostedAgent):
                 raise unknown_effects(agent.agent_id, effects) from error
             questions.shown = {}
             async with agent.change() as state:
-                _show_questions(state, questions)
+                self._end_run(state, questions)
                 self._fail(state, error)
         return None
+
+    def _end_run(self, state: Any, questions: Questionnaire) -> None:
+        _show_questions(state, questions)
+        if self.stream_tokens:
+            state.data.pop(STREAM, None)
 
     def _turn_limit_s(self) -> float:
         """A turn ends itself before its step times out, so that it can count the attempt."""
@@ -194,11 +206,12 @@ class HostedGraph(HostedAgent):
 
         async def invoke(value: Any) -> Any:
             context = self.context(agent)
+            call: Any = (
+                partial(invoke_streaming, agent, graph) if self.stream_tokens else graph.ainvoke
+            )
             async with timeout_besides_waits(ends_s if self.follow_up else None):
                 # With "sync", a repeated task has the same id, and so have its effects.
-                output = await graph.ainvoke(
-                    value, config, context=context, durability="sync", version="v2"
-                )
+                output = await call(value, config, context=context, durability="sync", version="v2")
             if not (again := await saver.review(output.interrupts)):
                 return output
             async with agent.change() as state:  # a question has moved to another task

@@ -1,0 +1,48 @@
+"""Runs a hosted graph so that its models' tokens are changes of the agent's state."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from types import SimpleNamespace
+from typing import Any
+
+from langchain_core.messages import AIMessage
+from langgraph.pregel import Pregel
+
+from headwater import WEAK, AsyncSession
+
+STREAM = "stream"
+"""The key in ``state.data``: by the id of a message, its ``node`` and its ``text`` so far."""
+
+
+async def begin_stream(agent: AsyncSession) -> None:
+    """Drop what an interrupted attempt has streamed."""
+    # Unlike other changes, a token must not commit the effects that precede it.
+    agent._session._provisional = ("data", STREAM)
+    async with agent.change(level=WEAK) as state:
+        state.data[STREAM] = {}
+
+
+async def invoke_streaming(
+    agent: AsyncSession, graph: Pregel[Any, Any, Any, Any], *given: Any, **options: Any
+) -> Any:
+    """As ``graph.ainvoke`` with ``version="v2"``, after :func:`begin_stream`."""
+    latest, interrupts = None, list[Any]()
+    stream: Any = graph.astream(
+        *given, stream_mode=["values", "messages"], subgraphs=True, **options
+    )
+    async with aclosing(stream) as parts:
+        async for part in parts:
+            if part["type"] == "messages":
+                await _append(agent, *part["data"])
+            elif not part["ns"]:
+                latest = part["data"]
+                interrupts += part.get("interrupts", ())
+    return SimpleNamespace(value=latest, interrupts=tuple(interrupts))
+
+
+async def _append(agent: AsyncSession, message: object, metadata: dict[str, Any]) -> None:
+    if isinstance(message, AIMessage) and (token := str(message.text)):
+        async with agent.change(level=WEAK) as state:
+            empty = {"node": metadata.get("langgraph_node"), "text": ""}
+            state.data[STREAM].setdefault(str(message.id), empty)["text"] += token
