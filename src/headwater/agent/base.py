@@ -20,6 +20,7 @@ from headwater.agent.ledger_writer import SessionEffects
 from headwater.agent.notes import send_policy
 from headwater.agent.operations import BegunOperation
 from headwater.agent.receiving import SessionInbox
+from headwater.agent.traces import seal_traces
 from headwater.agent.turns import Turn
 from headwater.clock import wall_ms
 from headwater.config.checkpoint_policy import PolicySettings
@@ -41,6 +42,7 @@ from headwater.state.values import copy_value, heaviest, pack
 from headwater.state.version import STATE_VERSION, version_of
 from headwater.state.views import MapView
 from headwater.threads import Caller, current_caller
+from headwater.tracing import is_tracing
 
 T = TypeVar("T")
 
@@ -412,6 +414,8 @@ class SessionBase(FormerSession):
     def _seal_life(self, runtime: dict[str, Any]) -> None:
         unmarks = self._is_marked and not needs_redelivery(self._document)
         self._has_follow_up = unmarks or bool(runtime.get(OUTBOX))
+        if is_tracing():
+            seal_traces(self._recorder)
         if NEXT in runtime:
             seal_next(self._recorder, self._ended_wait, self._origin, self._now_ms())
 

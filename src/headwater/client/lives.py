@@ -19,6 +19,7 @@ from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step
+from headwater.agent.traces import TRACE
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.children import Children, ParentVersion
 from headwater.client.selecting import resting
@@ -43,7 +44,7 @@ from headwater.log.lives import Duty
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
-from headwater.state.inbox import TRACE, Message
+from headwater.state.inbox import Message
 from headwater.state.life import (
     FRESH,
     NODES_VERSION,

@@ -13,9 +13,9 @@ from types import FrameType
 from typing import Any
 
 from headwater.agent.session import Session
+from headwater.agent.traces import step_parent
 from headwater.clock import wall_ms
 from headwater.log.steps import StepFailure
-from headwater.state.traces import step_parent
 from headwater.text import clean_text
 from headwater.tracing import is_tracing, step_span
 

@@ -18,9 +18,8 @@ from headwater.state.reports import note_reports
 from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runtime
 from headwater.state.types import Types
 from headwater.state.values import unpack
-from headwater.tracing import is_tracing, link_to
 
-CURSOR, TRACE = "inbox", "trace"
+CURSOR = "inbox"
 
 
 class StoredMessage(NamedTuple):
@@ -183,9 +182,6 @@ class Inbox:
             cursor.store(draft)
             pairs = zip(found, messages, strict=True)
             note_reports(draft, [(each.sender, each.key, loaded.payload) for each, loaded in pairs])
-            if is_tracing() and (traces := [each.trace for each in found if each.trace]):
-                set_runtime(draft, TRACE, traces[0])
-                link_to(traces)
             counted = {each.id: each.attempts for each in messages if not each.set_aside}
             draft.taken = (draft.taken or {}) | counted
         return messages

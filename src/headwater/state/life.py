@@ -46,9 +46,8 @@ from headwater.state.runtime import (
     set_runtime,
 )
 from headwater.state.spawns import OUTBOX as OUTBOX
-from headwater.state.spawns import TRACES, VERSIONS
+from headwater.state.spawns import VERSIONS
 from headwater.state.types import Stored
-from headwater.tracing import current_traceparent
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
@@ -313,7 +312,6 @@ def add_child(
         if cancel_reason(draft.document) is not None:
             raise ChangeRejected("a cancelled agent spawns no children; use hw.start() instead")
         entries = {OUTBOX: [start._asdict(), task], CHILDREN: kind or start.kind}
-        entries |= {TRACES: trace} if (trace := current_traceparent()) else {}
         for name, value in (entries if version is None else {**entries, VERSIONS: version}).items():
             put_entry(draft, name, agent_id, value)
         await_report(draft, agent_id, start.topic, is_retry=kind is not None)
