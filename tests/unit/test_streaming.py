@@ -124,7 +124,7 @@ def test_a_token_does_not_commit_the_effects_before_it(streams):
             await effect.run(asyncio.to_thread, paid.append, name)
         version = agent.version
         await saying("a b")(state)
-        while streams and agent.version == version:
+        while streams and agent.version == version:  # noqa: ASYNC110 - until a token
             await asyncio.sleep(0)
         raise KeyError
 
