@@ -176,3 +176,19 @@ def test_nothing_is_stored_without_tracing_and_nothing_is_left_behind(request):
     request.getfixturevalue("spans")
     runtime = stored()[1].tool_contexts["headwater.runtime"]
     assert "trace" in runtime and "traces" not in runtime
+
+
+@pytest.mark.parametrize(
+    ("header", "is_valid"),
+    [(f"00-{7:032x}-{9:016x}-01", True), (f"00-{0:032x}-{9:016x}-01", False), ("\xff", False)],
+)
+def test_a_trace_follows_the_header_of_a_sources_record(spans, header, is_valid):
+    class Fed(Desk):
+        sources = (headwater.Source("question"),)
+
+    with Harness(Fed, Helper) as harness:
+        harness.feed("question", "PRIVATE", key="desk", headers={"traceparent": header.encode()})
+        assert harness.result("desk") == 1
+    first = spans("step")[0]
+    assert (first.parent and first.parent.span_id) == (9 if is_valid else None)
+    assert {each.context.trace_id == 7 for each in spans("step")} == {is_valid}

@@ -2,7 +2,6 @@
 
 import asyncio
 
-import pytest
 from langchain_core.language_models import GenericFakeChatModel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -114,21 +113,21 @@ def test_a_repeated_step_drops_the_half_answer():
     assert crash_at_every_point(scenario, hosted(saying("a b"))) > 10
 
 
-@pytest.mark.parametrize("streams", [True, False])
-def test_a_token_does_not_commit_the_effects_before_it(streams):
-    names, paid = iter(["first", "other"]), []
+def test_a_token_does_not_commit_the_effects_before_it():
+    unused = []
 
     async def paying(state):
         agent = AsyncSession(current_agent())
-        async with agent.effect(name := next(names)) as effect:
-            await effect.run(asyncio.to_thread, paid.append, name)
+        unused.append([each.name for each in current_agent().effect.unused()])
+        async with agent.effect("pay") as effect:
+            await effect.run(asyncio.sleep, 0)
         version = agent.version
         await saying("a b")(state)
-        while streams and agent.version == version:  # noqa: ASYNC110 - until a token
+        while agent.version == version:  # noqa: ASYNC110 - until a token
             await asyncio.sleep(0)
         raise KeyError
 
-    with Harness(hosted(paying, streams=streams), retry=True) as harness:
+    with Harness(hosted(paying), retry=True) as harness:
         start(harness)
         harness.advance(1)
-        assert paid == ["first"] and "diverged" in str(harness.errors[-1])
+        assert unused == [[], ["pay"]]
