@@ -133,7 +133,8 @@ class PausedSeekConsumer(BatchConsumer):
         async with self._fetching:
             await super().perform_seek()
             streams = (tp for tp in self.assignment() if not self._is_changelog_tp(tp))
-            if new := [tp for tp in streams if self._committed_offset[tp] is None]:
+            # The brokers' answer. Faust's own record also has the offsets of a commit that failed.
+            if new := [tp for tp in streams if self._read_offset[tp] is None]:
                 await self.seek_wait(await self.earliest_offsets(*new))
 
     async def _getmany(self, *args: Any, **options: Any) -> Any:
