@@ -13,6 +13,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from headwater import Config
+from headwater.clock import wall_ms
 from headwater.fleet.feed import Feed, decoded, partitions_of
 from headwater.fleet.records import (
     AgentReport,
@@ -32,6 +33,9 @@ from headwater.kafka.access import INSIGHTS
 from headwater.kafka.topics import connect_fleet
 from headwater.log.chain import partition_of
 from headwater.wire import codec
+from streams.insights.board import Board, Windows
+from streams.insights.cells import metric_key
+from streams.insights.samples import sample_beat, sample_commit, sample_outcome
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import Program, Programs, environment, eventually, programs
 
@@ -39,6 +43,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.faust]
 
 ARGUMENTS = ["--window-ms", "1000", "--sliding-ms", "4000"]
 SECONDS = 20
+PATIENCE_S = 90
 # A worker's fetch returns while it still seeks to the committed offsets.
 SLOW_SEEK = """
 import asyncio
@@ -208,6 +213,33 @@ def last_window(config: Config, second: int, first_ms: int) -> bool:
     return all(f"{c}|steps|1000|{start_ms}" in found for c in ("fleet", "node:n3", "kind:W"))
 
 
+def metrics_of(records: Sequence[Input]) -> dict[str, Metric]:
+    """The metrics of all windows, once each record is counted."""
+    readers = {
+        "heartbeats": lambda each: sample_beat(Heartbeat.decode(each.value), each.at_ms),
+        "commits": lambda each: sample_commit(codec("CompactorCommit").decode(each.value)),
+        "outcomes": lambda each: sample_outcome(RecoveryResult.decode(each.value)),
+    }
+    board = Board(Windows(pane_ms=1000, sliding_ms=4000))
+    for each in records:
+        board.take(readers[each.topic](each))
+    return {metric_key(metric): metric for metric in board.tick(wall_ms())}
+
+
+def differing(config: Config, expected: dict[str, Metric]) -> list[str]:
+    """The keys of the metrics that are missing, unexpected or different."""
+    found = published(config)
+    return sorted(key for key in found | expected if found.get(key) != expected.get(key))
+
+
+def await_metrics(config: Config, expected: dict[str, Metric], program: Program) -> None:
+    """Input partitions are read in any order, so no single metric shows that all are there."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    while keys := differing(config, expected):
+        assert time.monotonic() < deadline_s, f"{len(keys)} differ: {keys[:20]}\n{program.tail()}"
+        time.sleep(0.25)
+
+
 def test_a_killed_worker_changes_no_metric(
     configs: tuple[Config, Config], running: list[Program]
 ) -> None:
@@ -218,18 +250,20 @@ def test_a_killed_worker_changes_no_metric(
     half = len(everything) // 2
     for config in configs:
         write(config, everything[: half - 7])
-    eventually(lambda: last_window(disturbed, 7, first_ms), 40, "metrics come")
+    eventually(lambda: last_window(disturbed, 7, first_ms), PATIENCE_S, "metrics come")
     write(disturbed, everything[half - 7 : half])
     victim = worker(running[1])
     assert victim is not None
     victim.kill()
     write(disturbed, everything[half:])
     write(undisturbed, everything[half - 7 :])
-    last = SECONDS - 1
-    eventually(lambda: last_window(undisturbed, last, first_ms), 40, "all metrics")
-    eventually(lambda: last_window(disturbed, last, first_ms), 40, "all metrics after the kill")
+    expected = metrics_of(everything)
+    for config, program in zip(configs, running, strict=True):
+        await_metrics(config, expected, program)
+    for config, program in zip(configs, running, strict=True):
+        program.end()
+        assert differing(config, expected) == []
     found = published(disturbed)
-    assert found == published(undisturbed)
     steps = found[f"fleet|steps|4000|{first_ms + 4000}"]
     assert (steps.count, steps.complete) == (120, True)
     assert found[f"fleet|errors|1000|{first_ms + 9000}"].count == 3
@@ -239,8 +273,6 @@ def test_a_killed_worker_changes_no_metric(
     assert found[f"node:n1|recovery_ms|1000|{first_ms + 9000}"].p50 == 250.0
     assert found[f"node:n1|memory_share|1000|{first_ms + 9000}"].max == pytest.approx(0.11)
     assert found[f"fleet|states|4000|{first_ms + 9000}"].sum == 9
-    running[0].end()
-    running[1].end()
     group = clients.consumer(undisturbed, {}, group_id=INSIGHTS.group_id(undisturbed))
     commits = TopicPartition(undisturbed.topic("commits"), 0)
     with closing(group):
