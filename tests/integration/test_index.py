@@ -78,10 +78,12 @@ def test_one_agent_is_found_as_in_the_whole_index(
 def test_an_unreadable_entry_affects_no_other_agent(headwater_kafka: Kafka) -> None:
     """Its agent fails, with the reason, however many are read."""
     stage = Stage(fresh_config(headwater_kafka, partitions=1))
-    with compacting(stage.config):
+    with compacting(stage.config), closing(Recovery(stage.config, 1)) as recovery:
         stage.say("a", "1")
         stage.say("b", "1")
         stage.await_end()
+        # Until then, a listing decodes the entries, and leaves out the unreadable one.
+        eventually(lambda: recovery.lists(0) is not None, 60, "the lists are complete", 0.1)
     producer = clients.producer(stage.config)
     producer.produce(stage.config.topic("index"), b"rubbish", b"a", 0)
     assert producer.flush(10) == 0
