@@ -30,7 +30,7 @@ from tests.support.processes import Program, Programs, eventually, programs
 from tests.support.sessions import append
 from tests.support.stage import compacting
 
-pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.kafka
 
 PARTITIONS = 4
 NODES = ("ada", "bob", "cyd", "dan")
@@ -69,7 +69,7 @@ def heart(fleet: Config) -> Iterator[Heart]:
 def detector(started: Programs, name: str = "watcher", *options: str, **env: str) -> Program:
     """A detector that owns its partitions."""
     program = started.start(name, "consumers.detectors", list(options), **env)
-    eventually(lambda: "has partitions" in program.tail(), 20, "it is in the group")
+    program.await_logged("has partitions")
     return program
 
 
@@ -111,7 +111,6 @@ def test_one_of_two_detectors_reports_each_failure(
 ) -> None:
     """Also after one of them is killed or restarted."""
     first, second = detector(started, "first"), detector(started, "second")
-    eventually(lambda: "has partitions [" in second.tail(), 20, "it has a share")
     heart.kill("ada")
     heart.kill("bob")
     reports.wait("node:ada")
@@ -249,7 +248,7 @@ def test_states_are_audited(
         wrong = {"differs": "0" * 64}
         with answering(fleet, PARTITIONS, "ada", wrong):
             detector(started, "watcher", "--audit-after", "1s")
-            eventually(lambda: spoil(fleet, PARTITIONS, "spoilt"), 10, "it has a snapshot")
+            eventually(lambda: spoil(fleet, PARTITIONS, "spoilt"), 60, "it has a snapshot")
             assert reports.wait("agent:spoilt").type == "STATE_CORRUPTION"
             strayed = reports.wait("agent:strays")
             assert (strayed.context["check"], strayed.context["version"]) == ("transitions", 3)

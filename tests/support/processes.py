@@ -49,6 +49,18 @@ class Program(Child):
             lambda: process.status() == psutil.STATUS_STOPPED, timeout_s, f"{self.name} stops"
         )
 
+    def await_logged(self, text: str, timeout_s: float = 90.0) -> None:
+        """Wait until its log has a text. On a busy machine, a start takes tens of seconds."""
+        deadline_s = time.monotonic() + timeout_s
+        while True:
+            status = self.exit_status  # first, so that its last lines count
+            if text in self.log.read_text(errors="replace"):
+                return
+            problem = f"{self.name} has not logged {text!r}"
+            assert status is None, f"{problem}, and ended with {status}:\n{self.tail()}"
+            assert time.monotonic() < deadline_s, f"{problem} in {timeout_s:g} s:\n{self.tail()}"
+            time.sleep(0.02)
+
     def end(self, timeout_s: float = PATIENCE_S) -> None:
         """SIGTERM, and wait; it must end with status 0."""
         self.send_signal(signal.SIGTERM)
