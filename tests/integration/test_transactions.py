@@ -26,10 +26,17 @@ from headwater.kafka.outcomes import HEADER
 from headwater.kafka.writer import TransactionalWriter
 from headwater.log.chain import partition_of
 from tests.support.at_once import at_once
+from tests.support.clusters import fresh_config
 from tests.support.processes import programs
 from tests.support.sessions import append
 
 pytestmark = pytest.mark.kafka
+
+
+@pytest.fixture(scope="module")
+def config(headwater_kafka):
+    """A transaction is refused if the lease expires, as a short one does on a busy machine."""
+    return fresh_config(headwater_kafka, lease="30s")
 
 
 def messages(hw: Client, *names: str) -> list[list[Any]]:
@@ -367,7 +374,7 @@ def test_a_process_dies_in_a_transaction(
 ) -> None:
     """The next owner of its agents finds all changes or none, soon after the lease has expired."""
     names = [f"{place}-{number}" for number in range(3)]
-    with programs(config, tmp_path) as started:
+    with programs(config.with_(lease="2s"), tmp_path) as started:
         crash = {"HEADWATER_CRASH_AT": f"transaction.{place}"}
         started.start("dies", "tests.support.transactor", names, **crash).await_crash()
     began = time.monotonic()
