@@ -267,6 +267,8 @@ def test_verify_starts_from_a_snapshot_if_older_events_were_deleted(config: Conf
     records = run_json(short, "history", "alpha")
     assert records[0]["offset"] >= full.events_offset
     assert {each["outcome"] for each in records} == {"admitted"}
+    *_, changed, released = run_json(short, "history", "alpha", "--timeline")
+    assert (changed["kind"], changed["version"], released["kind"]) == ("change", 13, "released")
 
 
 def test_doctor_reports_a_missing_compactor(filled: Config) -> None:
