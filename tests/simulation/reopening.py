@@ -85,9 +85,9 @@ class ReopeningWorld(World):
         self.say(name, f"sends {number} of topic {topic} to {agent_id}")
         hw.send(agent_id, number, topic=topic, key=number, start=Ticket)
         self.acknowledged.add(number)
-        if topic == "user" and rng.random() < 0.4:
-            if number not in (result := hw.result(agent_id, timeout=2)):
-                raise BrokenPromise(f"after message {number}, {agent_id} has the result {result}")
+        asks = topic == "user" and rng.random() < 0.4
+        if asks and number not in (result := hw.result(agent_id, timeout=2)):
+            raise BrokenPromise(f"after message {number}, {agent_id} has the result {result}")
 
     def _judge(self):
         """It only looks: what a dead sender has left is completed without a further call."""

@@ -51,7 +51,7 @@ _STAGES = {
     LifeStatus.IDLE: [LifeStage.IDLE],
 }
 _ON_ITS_WAY = LifeStatus.PENDING, LifeStatus.RUNNING, LifeStatus.WAITING, LifeStatus.OWNED
-"""A cancelled agent is "cancelling" in place of these. The others say what holds up its clean-up."""
+"""A cancelled agent is "cancelling" in place of these. The others say what delays its clean-up."""
 
 StatusLike = str | Iterable[str]
 """A `LifeStatus` or its text, or several of them."""

@@ -227,9 +227,9 @@ class CommandExecutor:
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
 
         def release(slot: AgentSlot) -> AgentResult:
-            if command.arguments.get("unless_cancelled") and (run := slot.run) is not None:
-                if cancel_reason(run.session._document) is not None:
-                    return done(slot)  # the command is late, and must not interrupt the clean-up
+            run = slot.run if command.arguments.get("unless_cancelled") else None
+            if run is not None and cancel_reason(run.session._document) is not None:
+                return done(slot)  # the command is late, and must not interrupt the clean-up
             self._host.release(slot, grace_s, status, command.reason)
             if handover and not command.failure_id:
                 self._host.on_stolen(slot.agent_id, slot.epoch)
