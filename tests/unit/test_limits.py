@@ -241,6 +241,21 @@ def test_max_running_counts_agents_between_steps_but_not_waiting_parents():
     assert [each for each in steps if each != "parent"] == ["a", "a", "b", "b"]
 
 
+def test_a_cancelled_agent_cleans_up_while_all_places_are_taken():
+    cleaned = []
+    worker = kind(
+        lambda _, agent: Wait() if agent.agent_id == "queued" else None,
+        on_cancel=lambda _, agent: cleaned.append(agent.agent_id),
+        max_running=1,
+        pause="500ms",
+    )
+    with Harness(worker) as harness:
+        harness.start("queued", kind=worker)
+        harness.start("endless", kind=worker)
+        harness.cancel("queued")
+    assert cleaned == ["queued"]
+
+
 def waiting(number, allowance):
     return QueueEntry((0, number), PermitStage.WAITING, allowance, HOLDER)
 
