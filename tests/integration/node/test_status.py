@@ -174,17 +174,19 @@ def test_a_filter_recovers_only_agents_whose_outcome_the_index_lacks(fleet, monk
         recovered.update(agent_ids)
         return real(recovery, agent_ids)
 
+    def listing():
+        recovered.clear()
+        return listed(fleet.hw), recovered
+
     real, recovered = status_module.look_many, set()
     with compacting(fleet.config):
         await_compacted(fleet.config, 2)
         settles(lambda: in_console(fleet.url), EXPECTED)
-    monkeypatch.setattr(status_module, "look_many", look_many)
-    assert listed(fleet.hw) == EXPECTED
-    assert recovered == {"restored"}
+        monkeypatch.setattr(status_module, "look_many", look_many)
+        settles(listing, (EXPECTED, {"restored"}))
 
     monkeypatch.setattr(IndexPartition, "life", lambda *_: status_module.LifeEntry())  # format 3
-    assert listed(fleet.hw) == EXPECTED
-    assert recovered == EXPECTED.keys() - {"idle", "open", "reused"}
+    settles(listing, (EXPECTED, EXPECTED.keys() - {"idle", "open", "reused"}))
 
 
 @pytest.mark.long
