@@ -39,6 +39,7 @@ _FULL = {
 }
 _QUICK = _FULL | {"warm": 200, "records": 600, "calls": 100}
 _PARTITIONS = 6
+_RECORDS_OF_AGENT = 20
 _SETTLE_S, _PATIENCE_S = 2.0, 300.0
 
 
@@ -68,6 +69,7 @@ def run(*, quick: bool) -> Report:
             report.add_side(name, results[name])
         ours = results["headwater"]
         report.add(cpu_vs_dbos=ours["cpu_ms"] / results["dbos"]["cpu_ms"])
+        report.add(conversation_cpu_vs_dbos=ours["conversation_cpu_ms"] / results["dbos"]["cpu_ms"])
         report.add(**{field: ours[field] for field in TARGETS if field in ours})
     return report
 
@@ -85,6 +87,9 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
                 return _cost(engine, topics, params["warm"], params["records"])
             engine.start_node("worker", "Ticket")
             found = _cost(engine, topics, params["warm"], params["records"])
+            agents = params["records"] // _RECORDS_OF_AGENT
+            several = _load(engine, topics, "several", params["records"], agents)
+            found |= {f"conversation_{key}": value for key, value in several.items()}
             found |= _limit_use(engine, topics, params["calls"])
             return found | _backlogs(engine, topics, params["backlogs"], params["max_agents"])
 
@@ -112,12 +117,12 @@ class _IntakeTopics:
         admin = AdminClient(self._servers)
         admin.create_topics([NewTopic(topic, _PARTITIONS)])[topic].result()
 
-    def fill(self, topic: str, prefix: str, count: int) -> None:
-        """Tickets of 1 KB, each for an agent of its own."""
+    def fill(self, topic: str, prefix: str, count: int, agents: int = 0) -> None:
+        """Tickets of 1 KB, for so many agents in turn; by default each for one of its own."""
         producer = Producer(self._servers | {"queue.buffering.max.messages": count})
-        for name in (f"{prefix}-{number}" for number in range(count)):
-            value = json.dumps({"id": name, "text": random.randbytes(500).hex()})
-            producer.produce(topic, value.encode(), name.encode())
+        for number in range(count):
+            value = json.dumps({"id": f"{prefix}-{number}", "text": random.randbytes(500).hex()})
+            producer.produce(topic, value.encode(), f"{prefix}-{number % (agents or count)}")
         if producer.flush(_PATIENCE_S):
             raise TimeoutError(f"{topic} was not filled")
 
@@ -127,8 +132,8 @@ class _IntakeTopics:
         calls = (line.split() for line in lines if line.startswith(f"{prefix}-"))
         return {name: (float(began), float(ended)) for name, began, ended in calls}
 
-    def work_off(self, topic: str, prefix: str, count: int) -> None:
-        self.fill(topic, prefix, count)
+    def work_off(self, topic: str, prefix: str, count: int, agents: int = 0) -> None:
+        self.fill(topic, prefix, count, agents)
         self.wait(lambda: len(self.calls(prefix)) == count)
 
     def committed(self, kind: str) -> int:
@@ -150,8 +155,14 @@ class _IntakeTopics:
 def _cost(engine: Engine, topics: _IntakeTopics, warm: int, count: int) -> dict[str, float]:
     topics.work_off(TICKETS, "warm", warm)
     time.sleep(_SETTLE_S)
+    return _load(engine, topics, "load", count)
+
+
+def _load(
+    engine: Engine, topics: _IntakeTopics, prefix: str, count: int, agents: int = 0
+) -> dict[str, float]:
     before, began_s = engine.cpu_s(), time.monotonic()
-    topics.work_off(TICKETS, "load", count)
+    topics.work_off(TICKETS, prefix, count, agents)
     took_s = time.monotonic() - began_s
     time.sleep(_SETTLE_S)  # the results, and work that is left to the background
     used = engine.cpu_s() - before
@@ -166,7 +177,7 @@ def _limit_use(engine: Any, topics: _IntakeTopics, count: int) -> dict[str, floa
     config = Config(bootstrap_servers=engine.settings["kafka"])
     topics.wait(lambda: nodes <= {each.node_id for each in read_processes(config)})
     topics.work_off("Limited", "early", 4 * PERMITS)
-    topics.work_off("Limited", "limited", count)
+    topics.work_off("Limited", "limited", count, agents=4 * PERMITS)
     return permit_use(list(topics.calls("limited").values()))
 
 

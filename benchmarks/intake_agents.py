@@ -12,38 +12,39 @@ _model = headwater.Limit("model", concurrency=PERMITS)
 
 
 class Ticket(headwater.HostedAgent):
-    """Makes one recorded call for its record, and finishes."""
+    """Makes one recorded call for each record, and finishes when it has no more."""
 
     sources = (headwater.Source(TICKETS),)
 
     async def step(self, agent: headwater.AsyncSession) -> object:
-        """The whole life."""
+        """One record."""
         if not (unread := agent.state.inbox.peek(limit=1)):
             return headwater.Wait(topics=[TICKETS])
         async with agent.effect("classify", idempotent=True) as effect:
             answer = await effect.run(classify, unread[0].payload)
         async with agent.change() as state:
             state.inbox.take(limit=1)
-            state.then(headwater.Done(answer))
+            state.step += 1
+            if not len(state.inbox):
+                state.then(headwater.Done(answer))
         return None
 
 
 class Limited(headwater.HostedAgent):
-    """Makes one slow call within a limit, and finishes."""
+    """Makes one slow call within a limit for each record."""
 
     sources = (headwater.Source("Limited"),)
 
     async def step(self, agent: headwater.AsyncSession) -> object:
-        """The whole life."""
-        if not len(agent.state.inbox):
+        """One record."""
+        if not (unread := agent.state.inbox.peek(limit=1)):
             return headwater.Wait(topics=["Limited"])
         async with _model:
             began_s = time.monotonic()
             await asyncio.sleep(CALL_S)
-            note_call(agent.agent_id, began_s)
+            note_call(unread[0].payload["id"], began_s)
         async with agent.change() as state:
-            state.inbox.take()
-            state.then(headwater.Done(None))
+            state.inbox.take(limit=1)
         return None
 
 

@@ -52,7 +52,7 @@ BLOCKED_S = 60.0
 DEAD_LETTERS_S = 3600.0
 """For this long after a dead letter, its alert fires."""
 
-_AT_ONCE = 8
+_AT_ONCE = 32
 _ROUND_S = 2.0
 """After so long a round begins no more work, so that the member polls and commits."""
 _FIRST_WAIT_S, _IDLE_S, _RETRY_S, _REJOIN_S = 0.02, 0.5, 2.0, 5.0
