@@ -192,18 +192,3 @@ def test_a_trace_follows_the_header_of_a_sources_record(spans, header, is_valid)
     first = spans("step")[0]
     assert (first.parent and first.parent.span_id) == (9 if is_valid else None)
     assert {each.context.trace_id == 7 for each in spans("step")} == {is_valid}
-
-
-def test_a_step_continues_the_trace_of_a_sources_record(spans):
-    class Fed(headwater.HostedAgent):
-        sources = (headwater.Source("tickets"),)
-
-        def step(self, agent):
-            with agent.change() as state:
-                state.inbox.take()
-            return headwater.Done(None)
-
-    with Harness(Fed) as harness:
-        harness.feed("tickets", 1, key="a", headers={"traceparent": f"00-{7:032x}-{9:016x}-01"})
-    (step,) = spans("step")
-    assert (step.context.trace_id, step.parent.span_id) == (7, 9)
