@@ -57,9 +57,8 @@ def start(request, monkeypatch):
         given = []
         monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", "x:1")
         main = importlib.import_module(f"{package}.__main__")
-        for module in ("app", "__main__"):
-            monkeypatch.setattr(f"{package}.{module}.run", lambda config, **_: given.append(config))
-        monkeypatch.setattr(main, "run_program", lambda name, work: work())
+        monkeypatch.setattr(f"{package}.app.run", lambda config, **_: given.append(config))
+        monkeypatch.setattr("headwater.process.program.run_program", lambda name, work: work())
         monkeypatch.setattr("sys.argv", ["", *flags.replace("snapshots-keep", "history").split()])
         with pytest.deprecated_call():
             if request.param == "module":

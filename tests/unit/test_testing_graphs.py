@@ -37,7 +37,7 @@ def test_a_test_lists_and_deletes_threads():
         saver.delete_thread("chat")
         assert harness.agents() == []
         with pytest.raises(ConfigError, match="headwater_kafka"):
-            harness.hw.transaction()
+            harness.hw.fork("chat", 1, "copy")
 
 
 @pytest.mark.parametrize(
