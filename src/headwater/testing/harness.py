@@ -80,7 +80,7 @@ from headwater.state.types import Types
 from headwater.testing.cancelling import MemoryCancellation
 from headwater.testing.client import MemoryClient
 from headwater.testing.feeding import MemoryTopics, deliver_record
-from headwater.testing.memory import MemoryCluster, MemoryProcess
+from headwater.testing.memory import Crash, MemoryCluster, MemoryProcess
 from headwater.testing.transactions import SentRecord
 from headwater.text import error_text
 from headwater.threads import ElasticThreads, retire_threads
@@ -140,6 +140,7 @@ class Harness:
         self._in_step = False
         self._failures = FailureNotes()
         self._loop = asyncio.new_event_loop()
+        self._loop.set_exception_handler(_report_unless_crash)
         self._close = weakref.finalize(self, self._loop.close)
 
     def _use(self, kinds: Sequence[type[HostedAgent]]) -> None:
@@ -574,6 +575,12 @@ def _owner(head: Head, held: _HarnessSlot | None) -> NodeProcess:
     restarts = int(held is not None and bool(held.slot.last_error))
     report = AgentReport(agent_id=head.agent_id, kind="", state=mode, restarts=restarts)
     return NodeProcess("", head.incarnation, 0, 0.0, 0.0, beat, {head.agent_id: report})
+
+
+def _report_unless_crash(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """A background task that has died with its process is no error."""
+    if not isinstance(context.get("exception"), Crash):
+        loop.default_exception_handler(context)
 
 
 async def _cancel_tasks() -> None:
