@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -47,6 +48,25 @@ def echo(messages):
     return {"role": "assistant", "content": " ".join(["About:", question, *notes])}
 
 
+class FiveAtOnce:
+    """Echoes slowly, and refuses a sixth call at the same time."""
+
+    def __init__(self, work=lambda: time.sleep(0.2)):
+        self.work, self.lock, self.running, self.refused = work, threading.Lock(), 0, 0
+
+    def __call__(self, messages):
+        """The next message, or None for a 429."""
+        with self.lock:
+            if self.running == 5:
+                self.refused += 1
+                return None
+            self.running += 1
+        self.work()
+        with self.lock:
+            self.running -= 1
+        return echo(messages)
+
+
 def chunks(completion):
     """A completion's text as server-sent events: word by word, or as an iterator yields it."""
     content = completion["choices"][0]["message"]["content"]
@@ -64,6 +84,11 @@ class ChatHandler(BaseHTTPRequestHandler):
         """A chat completion."""
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         message = self.server.reply(request["messages"])
+        if message is None:
+            self.send_response(429)
+            self.send_header("Retry-After", "1")
+            self.end_headers()
+            return
         reason = "tool_calls" if message.get("tool_calls") else "stop"
         completion = {
             "id": f"chatcmpl-{len(request['messages'])}",
@@ -109,12 +134,12 @@ def local_services():
 
 
 @contextmanager
-def local_fleet(module):
+def local_fleet(module, reply=echo):
     """The same, with Headwater's services and a node for the agents in a module."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: sys.exit())
     with ExitStack() as stack:
-        if scratch := _start_missing(stack, echo):
+        if scratch := _start_missing(stack, reply):
             os.environ["XDG_DATA_HOME"] = scratch  # for the backup and emergency files
         for words in (["up"], ["node", "run", module]):
             command = [sys.executable, "-m", "headwater", *words]

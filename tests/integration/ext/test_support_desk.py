@@ -1,0 +1,219 @@
+"""The example support desk: in memory, and on nodes through a kill and a rolling deploy."""
+
+import json
+import os
+import threading
+import time
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from importlib import import_module
+
+import httpx
+import pytest
+from confluent_kafka import TopicPartition
+from openai import AsyncOpenAI
+
+import headwater
+from examples.mock_server import FiveAtOnce, mock_server
+from examples.support_desk import topics
+from headwater.testing import Harness, crash_at_every_point
+from tests.support.clusters import fresh_config, ours
+from tests.support.processes import eventually, programs
+
+AGENTS = "examples.support_desk.agents"
+FIRST_RELEASE = [AGENTS]
+SECOND_RELEASE = ["tests.support.desk_in_cents", f"{AGENTS}:Check", f"{AGENTS}:Digest"]
+TICKETS = 2000 if os.environ.get("HEADWATER_TEST_ALL") else 200
+PATIENCE_S = 100 + TICKETS
+WITHDRAWN = "The ticket was withdrawn."
+
+
+def question(number, text="Help.", refund=0, customer="ann"):
+    return {"id": number, "customer": customer, "text": text, "refund": refund}
+
+
+@pytest.fixture
+def replies():
+    """What the mock answers next; None is a 429."""
+    return []
+
+
+@pytest.fixture
+def agents(monkeypatch, replies):
+    def reply(_):
+        return replies.pop(0) if replies else {"role": "assistant", "content": "Yes."}
+
+    with mock_server(reply) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        module = import_module(AGENTS)
+        monkeypatch.setattr(module, "llm", None)
+        yield module
+
+
+def renew_client(agents):
+    client = httpx.AsyncClient(verify=False, trust_env=False)  # loading certificates is slow
+    agents.llm = AsyncOpenAI(http_client=client, max_retries=0)
+
+
+def sent(harness):
+    return [(each.key.decode(), json.loads(each.value)) for each in harness.sent("results")]
+
+
+@pytest.mark.long
+def test_each_question_has_one_result_wherever_the_node_dies(agents):
+    def scenario(harness):
+        renew_client(agents)
+        harness.feed("tickets", question(1, refund=120))
+        harness.send("ticket-1", True, topic="approval-1")
+        assert harness.result("ticket-1") == "Yes."
+        harness.feed("tickets", question(1, refund=80))
+        harness.send("ticket-1", True, topic="approval-1")
+        harness.cancel(labels={"customer": "ann"})
+        assert sent(harness) == [
+            ("ticket-1", {"question": 1, "answer": "Yes.", "refund": 120}),
+            ("ticket-1", {"question": 2, "answer": WITHDRAWN, "refund": 0}),
+        ]
+
+    assert crash_at_every_point(scenario, agents.Ticket, agents.Check) > 30
+
+
+def test_a_429_a_bad_record_and_the_digest(agents, replies):
+    renew_client(agents)
+    replies.append(None)
+    kinds = agents.Ticket, agents.Check, agents.Digest
+    with Harness(*kinds, now=datetime(2027, 1, 4, tzinfo=UTC)) as harness:
+        harness.hw.schedule("digest", kind=agents.Digest, cron="0 2 * * *")
+        harness.feed("tickets", question(1))
+        harness.feed("tickets", {"id": 2})
+        harness.feed("tickets", question(3, refund=5))
+        harness.advance("1d")
+        assert [error.status_code for error in harness.errors] == [429]
+        assert len(harness.dead_letters) == 1
+        assert sent(harness) == [
+            ("ticket-1", {"question": 1, "answer": "Yes.", "refund": 0}),
+            ("digest@2027-01-04T02:00:00Z", {"waiting": ["ticket-3"]}),
+        ]
+
+
+class Results:
+    """The committed records of `results`, by ticket and question."""
+
+    def __init__(self):
+        self.consumer, self.found = topics.results(), {}
+
+    def read(self):
+        for record in self.consumer.consume(10_000, 0.2):
+            assert not record.error(), record.error()
+            result = json.loads(record.value())
+            key = int(record.key().removeprefix(b"ticket-")), result["question"]
+            assert key not in self.found, f"{key} has two results"
+            self.found[key] = result
+        return self.found
+
+    def wait_for(self, numbers, question=1):
+        wanted = {(number, question) for number in numbers}
+        eventually(lambda: wanted <= self.read().keys(), PATIENCE_S, f"{len(wanted)} results")
+
+    def read_to_the_end(self):
+        def is_at_the_end():
+            self.read()
+            return self.consumer.position([partition])[0].offset >= end - 1  # a commit marker
+
+        partition = TopicPartition("results", 0)
+        end = self.consumer.get_watermark_offsets(partition, timeout=PATIENCE_S)[1]
+        eventually(is_at_the_end, PATIENCE_S, "all results are read")
+        return self.found
+
+    def close(self):
+        self.consumer.close()
+
+
+@pytest.mark.kafka
+@pytest.mark.fault
+@pytest.mark.timeout(3 * PATIENCE_S)
+def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypatch):
+    kafka = ours(headwater_kafka)  # the example's topics have no prefix
+    config = fresh_config(kafka, partitions=2, profile="default", lease="60s")
+    monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
+    numbers = range(TICKETS)
+    quarters = [numbers[part * TICKETS // 4 : (part + 1) * TICKETS // 4] for part in range(4)]
+    refunds = numbers[7::20]
+    withdrawn = refunds[: len(refunds) // 2 : 2]
+    followed_up = numbers[: TICKETS // 2 : 10]
+    answering = threading.Event()
+    model = FiveAtOnce(lambda: (answering.wait(PATIENCE_S), time.sleep(0.02)))
+
+    def submit(part, text="Help"):
+        def record(number):
+            customer = "eve" if number in withdrawn else "ann"
+            return question(number, f"{text} {number}", number * (number in refunds), customer)
+
+        topics.submit(*((number, json.dumps(record(number))) for number in part))
+
+    def plain(part):
+        return [number for number in part if number not in refunds]
+
+    def node(name, release, **env):
+        words = ["node", "run", *release, "--no-supervise", "--replicas", "0"]
+        words += ["--data-dir", str(tmp_path / name)]
+        started = run.start(name, "headwater", words, **variables, **env)
+        eventually(lambda: " started at " in started.log.read_text(), PATIENCE_S, name, 0.1)
+        return started
+
+    def await_asking(number):
+        def is_asking():
+            with suppress(headwater.errors.AgentNotFound):
+                return hw.get(f"ticket-{number}").state.status == "asking"
+
+        eventually(is_asking, PATIENCE_S, f"ticket {number} waits for its approval", 0.2)
+
+    topics.create_topics()
+    with (
+        mock_server(model) as variables,
+        programs(config, tmp_path) as run,
+        headwater.connect(config) as hw,
+        closing(Results()) as results,
+    ):
+        run.start("services", "headwater", ["services", "compactor", "detector", "strategies"])
+        submit(quarters[0])
+        doomed = node("a", FIRST_RELEASE, HEADWATER_LEASE="10s")
+        eventually(lambda: model.running == 5, PATIENCE_S, "node a has all permits")
+        old = node("b", FIRST_RELEASE)
+        submit(quarters[1])
+        assert model.refused == 0
+        doomed.kill()
+        answering.set()
+        results.wait_for(plain([*quarters[0], *quarters[1]]))
+        refused_in_the_kill = model.refused
+        for number in refunds[: len(refunds) // 2]:
+            await_asking(number)
+
+        node("c", SECOND_RELEASE)
+        submit(quarters[2])
+        assert len(hw.cancel(labels={"customer": "eve"}, timeout=PATIENCE_S)) == len(withdrawn)
+        results.wait_for(quarters[2][:1])
+        submit(quarters[3])
+        old.end(PATIENCE_S)
+        submit(followed_up, "Thanks")
+        results.wait_for(plain(numbers))
+        for number in sorted(set(refunds) - set(withdrawn)):
+            hw.send(f"ticket-{number}", True, topic="approval-1", start="Ticket")
+        results.wait_for(numbers)
+        results.wait_for(followed_up, question=2)
+        for number in set(numbers) - set(withdrawn):
+            hw.result(f"ticket-{number}", timeout=PATIENCE_S)
+        found = results.read_to_the_end()
+
+    assert model.refused == refused_in_the_kill
+    assert len(found) == TICKETS + len(followed_up)
+    for number in numbers:
+        result = found[number, 1]
+        if number in withdrawn:
+            assert (result["answer"], result["refund"]) == (WITHDRAWN, 0)
+        elif number in refunds:
+            assert (result["refund"], result["release"]) == (number, 2)
+        else:
+            assert result["answer"] == f"About: Help {number}"
+    for number in followed_up:
+        assert found[number, 2]["answer"] == f"About: Thanks {number}"
