@@ -25,7 +25,7 @@ from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled,
 from headwater.clock import back_off, wall_ms
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed, TerminalError, Unavailable
 from headwater.log.limits import PermitHolder, PermitQueue
-from headwater.state.patch import Op, encode_patch
+from headwater.state.patch import SET, Op, encode_patch
 from headwater.text import Throttle, error_text
 
 log = logging.getLogger("headwater.limits")
@@ -329,6 +329,8 @@ class LimitWriter:
             return max(0.0, again_ms - wall_ms()) / 1000
         if state.head.owned:
             raise owned_by(state.head, "it is a limit; open and release this id")
+        if not state.agent.document["session_id"]:  # only a valid state gets a full snapshot
+            ops += [(SET, (name,), "limit") for name in ("session_id", "status")]
         state.append("CHANGE", encode_patch(ops))
         self._losses = 0 if state.outcome() else self._losses + 1
         state.sent = None

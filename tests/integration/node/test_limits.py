@@ -19,6 +19,7 @@ from headwater.log.limits import kind_address
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.report import agent_record
+from headwater.state.model import broken_rule
 from tests.support.clusters import fresh_config
 from tests.support.limited import Gauge, model_api, queue_of, stored, waiters
 from tests.support.outage import failing_call
@@ -127,6 +128,12 @@ def test_no_permit_is_lost_if_a_write_fails_or_is_in_doubt(hw, other, number):
         await_true(lambda: failed and not stored(hw, model._address), "it is released")
     with model.using(other):
         assert len(queue_of(hw, model._address).entries) == 1
+
+
+def test_a_limits_state_is_valid_so_that_it_gets_full_snapshots(hw):
+    model = Limit("valid", concurrency=1)
+    with model.using(hw):
+        assert broken_rule(hw._recovery.look(model._address.state_id).agent.document) is None
 
 
 def test_a_dead_holders_permit_returns_and_a_close_writes_the_last_release(hw, config):
