@@ -1,7 +1,6 @@
 """`python -m examples.support_desk`: Headwater's services, a node and three tickets."""
 
 import json
-import os
 from contextlib import closing, suppress
 
 import headwater
@@ -19,7 +18,6 @@ with suppress(KeyboardInterrupt), local_fleet("examples.support_desk.agents", Fi
     with headwater.connect() as hw:
         hw.schedule("digest", kind="Digest", cron="0 2 * * *", zone="Europe/Berlin")
     submit(*((ticket["id"], json.dumps(ticket)) for ticket in TICKETS))
-    print("export HEADWATER_BOOTSTRAP_SERVERS=" + os.environ["HEADWATER_BOOTSTRAP_SERVERS"])
     with closing(results()) as consumer:
         while True:
             if (record := consumer.poll(0.5)) and not record.error():

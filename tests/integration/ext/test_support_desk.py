@@ -25,6 +25,13 @@ FIRST_RELEASE = [AGENTS]
 SECOND_RELEASE = ["tests.support.desk_in_cents", f"{AGENTS}:Check", f"{AGENTS}:Digest"]
 TICKETS = 2000 if os.environ.get("HEADWATER_TEST_ALL") else 200
 PATIENCE_S = 100 + TICKETS
+NUMBERS = range(TICKETS)
+QUARTERS = [NUMBERS[part * TICKETS // 4 : (part + 1) * TICKETS // 4] for part in range(4)]
+REFUNDS = NUMBERS[7::20]
+EARLY_REFUNDS = REFUNDS[: len(REFUNDS) // 2]
+"""They wait for their approvals through the deploy, unless they are cancelled."""
+CANCELLED = EARLY_REFUNDS[::2]
+FOLLOWED_UP = NUMBERS[: TICKETS // 2 : 10]
 WITHDRAWN = "The ticket was withdrawn."
 
 
@@ -118,7 +125,7 @@ class Results:
     def read_to_the_end(self):
         def is_at_the_end():
             self.read()
-            return self.consumer.position([partition])[0].offset >= end - 1  # a commit marker
+            return self.consumer.position([partition])[0].offset >= end
 
         partition = TopicPartition("results", 0)
         end = self.consumer.get_watermark_offsets(partition, timeout=PATIENCE_S)[1]
@@ -129,46 +136,56 @@ class Results:
         self.consumer.close()
 
 
+def submit(numbers, text="Help"):
+    def record(number):
+        customer = "eve" if number in CANCELLED else "ann"
+        return question(number, f"{text} {number}", number * (number in REFUNDS), customer)
+
+    topics.submit(*((number, json.dumps(record(number))) for number in numbers))
+
+
+def start_node(run, name, release, **env):
+    words = ["node", "run", *release, "--no-supervise", "--replicas", "0"]
+    started = run.start(name, "headwater", [*words, "--data-dir", str(run.directory / name)], **env)
+    eventually(lambda: " started at " in started.log.read_text(), PATIENCE_S, name, 0.1)
+    return started
+
+
+def await_asking(hw, number):
+    def is_asking():
+        with suppress(headwater.errors.AgentNotFound):
+            return hw.get(f"ticket-{number}").state.status == "asking"
+
+    eventually(is_asking, PATIENCE_S, f"ticket {number} waits for its approval", 0.2)
+
+
+def check_results(found):
+    assert len(found) == TICKETS + len(FOLLOWED_UP)
+    for number in NUMBERS:
+        result = found[number, 1]
+        if number in CANCELLED:
+            assert (result["answer"], result["refund"]) == (WITHDRAWN, 0)
+        elif number in REFUNDS:
+            assert (result["refund"], result["release"]) == (number, 2)
+        else:
+            assert result["answer"] == f"About: Help {number}"
+    for number in FOLLOWED_UP:
+        assert found[number, 2]["answer"] == f"About: Thanks {number}"
+
+
 @pytest.mark.kafka
 @pytest.mark.fault
 @pytest.mark.timeout(3 * PATIENCE_S)
 def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypatch):
+    def have_all_ended():
+        return len(list(hw.agents(kind="Ticket", status=["done", "cancelled"]))) == TICKETS
+
     kafka = ours(headwater_kafka)  # the example's topics have no prefix
     config = fresh_config(kafka, partitions=2, profile="default", lease="60s")
     monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
-    numbers = range(TICKETS)
-    quarters = [numbers[part * TICKETS // 4 : (part + 1) * TICKETS // 4] for part in range(4)]
-    refunds = numbers[7::20]
-    withdrawn = refunds[: len(refunds) // 2 : 2]
-    followed_up = numbers[: TICKETS // 2 : 10]
+    topics.create_topics()
     answering = threading.Event()
     model = FiveAtOnce(lambda: (answering.wait(PATIENCE_S), time.sleep(0.02)))
-
-    def submit(part, text="Help"):
-        def record(number):
-            customer = "eve" if number in withdrawn else "ann"
-            return question(number, f"{text} {number}", number * (number in refunds), customer)
-
-        topics.submit(*((number, json.dumps(record(number))) for number in part))
-
-    def plain(part):
-        return [number for number in part if number not in refunds]
-
-    def node(name, release, **env):
-        words = ["node", "run", *release, "--no-supervise", "--replicas", "0"]
-        words += ["--data-dir", str(tmp_path / name)]
-        started = run.start(name, "headwater", words, **variables, **env)
-        eventually(lambda: " started at " in started.log.read_text(), PATIENCE_S, name, 0.1)
-        return started
-
-    def await_asking(number):
-        def is_asking():
-            with suppress(headwater.errors.AgentNotFound):
-                return hw.get(f"ticket-{number}").state.status == "asking"
-
-        eventually(is_asking, PATIENCE_S, f"ticket {number} waits for its approval", 0.2)
-
-    topics.create_topics()
     with (
         mock_server(model) as variables,
         programs(config, tmp_path) as run,
@@ -176,44 +193,31 @@ def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypa
         closing(Results()) as results,
     ):
         run.start("services", "headwater", ["services", "compactor", "detector", "strategies"])
-        submit(quarters[0])
-        doomed = node("a", FIRST_RELEASE, HEADWATER_LEASE="10s")
+        submit(QUARTERS[0])
+        doomed = start_node(run, "a", FIRST_RELEASE, HEADWATER_LEASE="10s", **variables)
         eventually(lambda: model.running == 5, PATIENCE_S, "node a has all permits")
-        old = node("b", FIRST_RELEASE)
-        submit(quarters[1])
+        old = start_node(run, "b", FIRST_RELEASE, **variables)
+        submit(QUARTERS[1])
         assert model.refused == 0
         doomed.kill()
         answering.set()
-        results.wait_for(plain([*quarters[0], *quarters[1]]))
+        results.wait_for({*QUARTERS[0], *QUARTERS[1]} - {*REFUNDS})
         refused_in_the_kill = model.refused
-        for number in refunds[: len(refunds) // 2]:
-            await_asking(number)
+        for number in EARLY_REFUNDS:
+            await_asking(hw, number)
 
-        node("c", SECOND_RELEASE)
-        submit(quarters[2])
-        assert len(hw.cancel(labels={"customer": "eve"}, timeout=PATIENCE_S)) == len(withdrawn)
-        results.wait_for(quarters[2][:1])
-        submit(quarters[3])
+        start_node(run, "c", SECOND_RELEASE, **variables)
+        submit(QUARTERS[2])
+        assert len(hw.cancel(labels={"customer": "eve"}, timeout=PATIENCE_S)) == len(CANCELLED)
+        results.wait_for(QUARTERS[2][:1])
+        submit(QUARTERS[3])
         old.end(PATIENCE_S)
-        submit(followed_up, "Thanks")
-        results.wait_for(plain(numbers))
-        for number in sorted(set(refunds) - set(withdrawn)):
+        submit(FOLLOWED_UP, "Thanks")
+        results.wait_for({*NUMBERS} - {*REFUNDS})
+        for number in {*REFUNDS} - {*CANCELLED}:
             hw.send(f"ticket-{number}", True, topic="approval-1", start="Ticket")
-        results.wait_for(numbers)
-        results.wait_for(followed_up, question=2)
-        for number in set(numbers) - set(withdrawn):
-            hw.result(f"ticket-{number}", timeout=PATIENCE_S)
-        found = results.read_to_the_end()
-
+        results.wait_for(NUMBERS)
+        results.wait_for(FOLLOWED_UP, question=2)
+        eventually(have_all_ended, PATIENCE_S, "all tickets have ended", 0.5)
+        check_results(results.read_to_the_end())
     assert model.refused == refused_in_the_kill
-    assert len(found) == TICKETS + len(followed_up)
-    for number in numbers:
-        result = found[number, 1]
-        if number in withdrawn:
-            assert (result["answer"], result["refund"]) == (WITHDRAWN, 0)
-        elif number in refunds:
-            assert (result["refund"], result["release"]) == (number, 2)
-        else:
-            assert result["answer"] == f"About: Help {number}"
-    for number in followed_up:
-        assert found[number, 2]["answer"] == f"About: Thanks {number}"
