@@ -590,7 +590,7 @@ def _refused_records(states: list[PartitionState]) -> Iterator[CheckResult]:
             "dead letters", message, "see `headwater dead-letters`", dead_letters=letters
         )
     else:
-        yield _ok("dead letters", "none")
+        yield _ok("dead letters", "none from events")
 
 
 def _restorable(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:

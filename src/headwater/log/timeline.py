@@ -91,7 +91,8 @@ class _Changes:
             self._fields |= dict.fromkeys(found.changed_fields + found.removed_fields)
         names = [*self._fields][:_MOST_FIELDS] + ["more"] * (len(self._fields) > _MOST_FIELDS)
         parts = [f"took {counted(self.taken, 'message')}"] * bool(self.taken)
-        self.activity.text = "; ".join(parts + [f"changed {', '.join(names)}"] * bool(names))
+        parts += [f"changed {', '.join(names)}"] * bool(names)
+        self.activity.text = "; ".join(parts) or "changed no field"
 
 
 class Timeline:
