@@ -221,3 +221,18 @@ def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypa
         eventually(have_all_ended, PATIENCE_S, "all tickets have ended", 0.5)
         check_results(results.read_to_the_end())
     assert model.refused == refused_in_the_kill
+
+
+@pytest.mark.kafka
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_one_command_starts_everything(tmp_path):
+    def has_answered():
+        assert desk.running, desk.tail()
+        return 'ticket-1 {"question": 1' in desk.log.read_text()
+
+    unset = "HEADWATER_BOOTSTRAP_SERVERS", "HEADWATER_NODE_ID", "OPENAI_API_KEY", "OPENAI_BASE_URL"
+    with programs(headwater.Config(bootstrap_servers="unused", partitions=1), tmp_path) as run:
+        desk = run.start("all", "examples.support_desk", [], **dict.fromkeys(unset, ""))
+        eventually(has_answered, 300, "the first ticket has its result", 0.3)
+        desk.end(PATIENCE_S)
