@@ -10,6 +10,7 @@ from __future__ import annotations
 import builtins
 import heapq
 import random
+import sys
 import traceback
 from collections.abc import Callable
 from math import log
@@ -76,9 +77,9 @@ class Thread:
     """A thread of a simulated process."""
 
     __slots__ = (
-        "__weakref__", "alarm", "blocked", "busy_s", "clock_reads", "greenlet", "loop", "name",
-        "number", "proc", "recent_reads", "run", "second_ends", "sentinels", "serial", "statements",
-        "woken",
+        "__weakref__", "alarm", "blocked", "busy_s", "clock_reads", "greenlet", "hooks", "loop",
+        "name", "number", "proc", "recent_reads", "run", "second_ends", "sentinels", "serial",
+        "statements", "woken",
     )  # fmt: skip
 
     def __init__(self, number: int, proc: Process, run: Callable[[], object], name: str) -> None:
@@ -97,6 +98,8 @@ class Thread:
         self.sentinels: list[Any] = []
         """Locks that its end releases."""
         self.loop: Any = None
+        self.hooks: Any = None, None
+        """Its loop's for asynchronous generators. Greenlets share those of their real thread."""
         self.alarm: tuple[int, BaseException] | None = None
         """An exception, and how many statements before it strikes."""
 
@@ -346,10 +349,11 @@ class Simulation:
         self.current = thread
         self._deal(thread)
         set_running_loop(thread.loop)
+        sys.set_asyncgen_hooks(*thread.hooks)
         # The first switch to a greenlet starts it with these arguments.
         thread.greenlet.switch(*(() if thread.greenlet else (thread,)))
         self._charge(thread)
-        thread.loop = get_running_loop()
+        thread.loop, thread.hooks = get_running_loop(), sys.get_asyncgen_hooks()
         set_running_loop(None)
         _left = NEVER
         self.current = None
