@@ -28,6 +28,7 @@ from headwater.recovery.layers import (
     REPLICA,
     SourceUnanswered,
 )
+from headwater.text import suggested
 
 from .agent_steps import replica_nodes, running, send_command, start, stop
 from .context import RecoveryContext
@@ -55,7 +56,7 @@ class StateCorruptionStrategy:
             # The state is proved, and others may have acted on it.
             said = (
                 f"{failure.description}; only reported: the change stays and the agent is not "
-                f"stopped, see `headwater history {agent}`"
+                f"stopped, see {suggested('history', agent)}"
             )
             context.require_acknowledgement(said)
             return StrategyResult(success=True, message=said)
@@ -138,7 +139,7 @@ class StateCorruptionStrategy:
         # Before: an instance that continues after a crash finds an agent that looks intact.
         context.require_acknowledgement(
             f"a repair of {agent} was interrupted, and may have discarded state; see "
-            f"`headwater history {agent}` and `headwater dead-letters`"
+            f"{suggested('history', agent)} and `headwater dead-letters`"
         )
         repaired = context.client.repair(
             agent, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM
@@ -160,7 +161,8 @@ class StateCorruptionStrategy:
             f"{agent} continues from version {repaired.version} ({layer})",
             tried=[f"{a.layer} {a.version}: {a.refused}" for a in repaired.tried],
         )
-        undo = f"; if a backup appears, see `headwater restore {agent} {repaired.head} --dry-run`"
+        restore = suggested("restore", agent, repaired.head, dry_run=True)
+        undo = f"; if a backup appears, see {restore}"
         if repaired.version == 0 and repaired.head:
             said = (
                 f"{agent} has no recoverable state: it starts empty, and {lost} versions are "

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -87,6 +88,34 @@ def printable(value: object) -> str:
 
 def _written_out(match: re.Match[str]) -> str:
     return match[0].encode("unicode_escape", "surrogatepass").decode("ascii")
+
+
+def shell_word(word: str) -> str:
+    """A word for the shell, without any character that is invisible or controls a terminal."""
+    if printable(word) == word:
+        return shlex.quote(word)
+    data = word.encode(errors="replace")
+    return "$'" + "".join(chr(b) if bytes([b]).isalnum() else f"\\{b:03o}" for b in data) + "'"
+
+
+def command_line(
+    program: Sequence[str], verb: str, /, *arguments: object, **options: object
+) -> str:
+    """A command to copy. ``verb`` is quoted already; ``arguments`` never count as options, and an
+    option that is True has no value.
+    """
+    words = [str(each) for each in arguments]
+    flags = [
+        f"--{name.replace('_', '-')}{'' if value is True else f'={value}'}"
+        for name, value in options.items()
+    ]
+    rest = [*flags, "--", *words] if any(w.startswith("-") for w in words) else [*words, *flags]
+    return " ".join(map(shell_word, [*program, *shlex.split(verb), *rest]))
+
+
+def suggested(verb: str, /, *arguments: object, **options: object) -> str:
+    """A :func:`command_line` of ``headwater`` for a message, in backticks."""
+    return f"`{command_line(['headwater'], verb, *arguments, **options)}`"
 
 
 def utc(milliseconds: int) -> str | None:

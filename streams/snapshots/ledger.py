@@ -46,7 +46,7 @@ from headwater.log.lives import LIFE_HEADER, LIFE_KEY, RUNTIME_MARK
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, decode_entry
-from headwater.text import Throttle
+from headwater.text import Throttle, suggested
 
 from .lives import LifeTable, life_in
 from .policy import OFF, Schedule, triggered
@@ -390,11 +390,11 @@ class Ledger:
             self._add_dead_letter(message, offset, str(error), headers=headers)
         except UnsupportedFormat as error:
             command = (
-                f"skip-record {self.partition}@{offset} --reason TEXT"
+                suggested(f"skip-record {self.partition}@{offset} --reason TEXT")
                 if change is None
-                else f"repair {change.agent_id}"
+                else suggested("repair", change.agent_id)
             )
-            remedy = f"if no release can read it: `headwater {command}`"
+            remedy = f"if no release can read it: {command}"
             self.parked = Parked(offset=offset, reason=str(error), remedy=remedy)
             return False
         return True

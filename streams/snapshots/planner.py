@@ -32,6 +32,7 @@ from headwater.log.snapshots import (
 )
 from headwater.state.model import validate
 from headwater.state.patch import decode_patch
+from headwater.text import suggested
 
 from .proof import StateReader
 from .strategy import FULL, INCREMENT, RECORD_BYTES, Decision, SnapshotStrategy, newest
@@ -194,8 +195,8 @@ class Planner:
         nothing proves the agent's state until it is replaced.
         """
         log.error(
-            "agent %r: no snapshot proves its state: %s; see `headwater repair %s --dry-run`",
-            dirty.head.agent_id, reason, dirty.head.agent_id,
+            "agent %r: no snapshot proves its state: %s; see %s",
+            dirty.head.agent_id, reason, suggested("repair", dirty.head.agent_id, dry_run=True),
         )  # fmt: skip
         chain = dirty.chain
         missing = increment(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from contextlib import closing
 from glob import escape
 
@@ -14,7 +13,7 @@ from headwater.errors import HeadwaterError
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.local import backup_dir
-from headwater.text import without_password
+from headwater.text import shell_word, without_password
 from headwater.tiers import open_tier
 
 log = logging.getLogger("headwater.backup")
@@ -34,7 +33,7 @@ def restore_advice(config: Config, partitions: int) -> str | None:
     return (
         "this cluster is empty, but there is a backup with agents. To get them back, stop the "
         "services and, before any agent starts, run "
-        f"`headwater restore-cluster --from {shlex.quote(without_password(place))}`"
+        f"`headwater restore-cluster --from {shell_word(without_password(place))}`"
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -39,6 +38,7 @@ from headwater.cli.output import (
     size,
 )
 from headwater.errors import AgentNotFound
+from headwater.text import shell_word
 
 if TYPE_CHECKING:
     from headwater.fleet.status import LifeStatus
@@ -146,7 +146,7 @@ def _rows(
             matches = (each for each in listed if not statuses or each.status in statuses)
             found = list(islice(matches, limit))
             if next(matches, None) is not None:
-                say(f"more agents follow: --after {shlex.quote(found[-1].entry.head.agent_id)}")
+                say(f"more agents follow: --after {shell_word(found[-1].entry.head.agent_id)}")
             entries = [each.entry for each in found]
             fleet = Predictor(recovery).fleet(entries) if predicting and entries else None
             predictions = fleet.agents if fleet else [None] * len(entries)

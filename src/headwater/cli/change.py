@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -42,8 +41,10 @@ from headwater.cli.output import (
     say_invalid,
     size,
 )
+from headwater.cli.values import parse_value, tagged_option
 from headwater.config.durations import format_duration
 from headwater.errors import AgentNotFound, AgentOwned, CorruptData, HeadwaterError, RetryableError
+from headwater.text import suggested
 
 if TYPE_CHECKING:
     from headwater.agent.session import Restored
@@ -159,7 +160,7 @@ def _restore(client: Client, agent_id: str, moment: Any, **options: Any) -> Rest
     try:
         return client.restore(agent_id, moment, **options)
     except AgentOwned as error:
-        advice = f"end its session, or run `headwater stop {agent_id}`, then try again"
+        advice = f"end its session, or run {suggested('stop', agent_id)}, then try again"
         raise AgentOwned(f"{error}; {advice}", error.epoch) from error
 
 
@@ -363,15 +364,23 @@ def _verify(recovery: Recovery, found: Checkpoint) -> tuple[str | None, str | No
     is_flag=True,
     help="Store the state with the checkpoint at retention's next pass, not after an hour.",
 )
+@tagged_option
 @json_option
 def create(
-    agent_id: str, type_: str, label: str, metadata: str, self_contained: bool, as_json: bool
+    agent_id: str,
+    type_: str,
+    label: str,
+    metadata: str,
+    *,
+    tagged: bool,
+    self_contained: bool,
+    as_json: bool,
 ) -> None:
     """Create a checkpoint of an agent's current state, and print its id.
 
     Works whether or not the agent is running or hangs.
     """
-    details = _parse_metadata(metadata)
+    details = _parse_metadata(metadata, tagged)
     with connected() as client:
         made = client.checkpoint(
             _checked(agent_id), type_, label, details, self_contained=self_contained
@@ -383,13 +392,8 @@ def create(
         echo(made.checkpoint_id)
 
 
-def _parse_metadata(text: str) -> dict[str, Any]:
-    from headwater.state.tagged import from_tagged
-
-    try:
-        value = from_tagged(json.loads(text))
-    except ValueError as error:
-        raise click.UsageError(f"--metadata is not JSON: {error}") from error
+def _parse_metadata(text: str, tagged: bool) -> dict[str, Any]:
+    value = parse_value(text, "--metadata", tagged=tagged)
     if not isinstance(value, dict):
         raise click.UsageError("--metadata must be a JSON object")
     return value

@@ -34,7 +34,6 @@ from headwater.cli.connection import (
 )
 from headwater.cli.errors import Exit, NoTopics
 from headwater.cli.life import label_option
-from headwater.cli.messages import parse_value
 from headwater.cli.nodes import complete_node_ids
 from headwater.cli.options import (
     agents_argument,
@@ -43,6 +42,7 @@ from headwater.cli.options import (
     number_option,
 )
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say
+from headwater.cli.values import parse_task, tagged_option
 from headwater.clock import wall_ms
 from headwater.errors import AgentExists, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
 from headwater.fleet.processes import read_nodes, read_processes
@@ -85,6 +85,7 @@ def _send_options(command: Callable[..., Any]) -> Any:
 )
 @click.option("--force", is_flag=True, help="Start quarantined agents too.")
 @click.option("--task", metavar="VALUE", help="The task of new agents: JSON or plain text.")
+@tagged_option
 @label_option("A label of new agents; repeat for more.")
 @_send_options
 def start(
@@ -99,7 +100,7 @@ def start(
     kept, nodes, routes = task is not None or bool(labels), [], {}
     if kept and (node_id or force):
         raise click.UsageError("--task and --label cannot be combined with --node or --force")
-    task = task and parse_value(task, "--task", "write it as a JSON string")
+    task = parse_task(task, options.pop("tagged"))
     try:
         config = fleet_config()
         routes = {} if kept and kind else _routes(config, agent_ids)

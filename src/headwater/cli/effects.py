@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -14,9 +13,11 @@ from headwater.cli.errors import Exit, NoTopics
 from headwater.cli.options import agent_argument, change_options, complete_agent_ids, json_option
 from headwater.cli.output import confirm as ask
 from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
+from headwater.cli.values import parse_value, tagged_option
 from headwater.clock import wall_ms
 from headwater.errors import AgentOwned, Conflict, PointNotFound
 from headwater.fleet.incidents import read_incidents
+from headwater.text import suggested
 
 if TYPE_CHECKING:
     from headwater.agent.effects import EffectLedger
@@ -108,19 +109,15 @@ _key_argument = click.argument("key", metavar="KEY")
 @click.option(
     "--result", default="null", metavar="JSON", help="What the call returned, for the agent."
 )
+@tagged_option
 @change_options
-def confirm(agent_id: str, key: str, result: str, **options: Any) -> None:
+def confirm(agent_id: str, key: str, result: str, tagged: bool, **options: Any) -> None:
     """Record that an effect took place.
 
     It is not repeated: the agent continues with the result that you pass. The agent must be
     stopped.
     """
-    from headwater.state.tagged import from_tagged
-
-    try:
-        value = from_tagged(json.loads(result))
-    except ValueError as error:
-        raise click.UsageError(f"--result is not JSON: {error}") from error
+    value = parse_value(result, "--result", tagged=tagged)
     _decide(agent_id, key, "confirm", lambda ledger: ledger.confirm(key, value), **options)
 
 
@@ -160,7 +157,7 @@ def _decide(
                 if now is None or (now.token, now.ended_at) != (effect.token, effect.ended_at):
                     raise Conflict(
                         f"effect {key!r} of agent {agent_id!r} has changed in the meantime; see "
-                        f"`headwater effects --agent {agent_id}`"
+                        f"{suggested('effects', agent=agent_id)}"
                     )
                 decide(session.effect)
                 left = len(session.effect.pending())
@@ -174,7 +171,7 @@ def _decide(
     elif left:
         say(f"done; {left} effects of the agent are still undecided")
     elif left == 0:
-        say(f"done; `headwater start {agent_id}` starts the agent if a node has stopped it")
+        say(f"done; {suggested('start', agent_id)} starts the agent if a node has stopped it")
 
 
 def _find(client: Client, agent_id: str, key: str) -> RecordedEffect:
@@ -196,7 +193,7 @@ def _owned(client: Client, agent_id: str) -> Iterator[Session]:
         with client.agent(agent_id, claim="refuse", **ids) as session:
             yield session
     except AgentOwned as error:
-        advice = f"end its session, or run `headwater stop {agent_id}`, then try again"
+        advice = f"end its session, or run {suggested('stop', agent_id)}, then try again"
         advice += "; if the process has died, wait until its lease has expired"
         raise AgentOwned(f"{error}; {advice}", error.epoch) from error
 

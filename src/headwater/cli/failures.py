@@ -40,6 +40,7 @@ from headwater.clock import wall_ms
 from headwater.errors import PointNotFound
 from headwater.fleet.incidents import FINISHED, Incident, find, read_incidents, timeline
 from headwater.fleet.records import EscalationStatus, FailureType
+from headwater.text import suggested
 
 if TYPE_CHECKING:
     from headwater.config import Config
@@ -202,7 +203,7 @@ def _incident_fields(found: Incident) -> Iterator[tuple[str, object]]:
     if (escalation := found.escalation) is not None:
         yield "escalation", f"{escalation.status.value}: {escalation.message}"
         if found.needs_person and found.status in FINISHED:
-            yield "next", f"review it, then `headwater acknowledge {found.failure_id[:8]}`"
+            yield "next", f"review it, then {suggested('acknowledge', found.failure_id[:8])}"
         elif found.needs_person and _name(found) != found.type:
             yield "next", found.advice
         if escalation.by:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import signal
 import socket
 import sys
@@ -47,7 +46,7 @@ from headwater.console.access import DEFAULT_ADDRESS
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.process.services import SERVICES
 from headwater.process.signals import handling
-from headwater.text import install_hint, printable
+from headwater.text import install_hint, printable, shell_word
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -303,9 +302,9 @@ def _announce(config: Config, compactors: int, missing: Mapping[str, str]) -> No
         say(f"The backup is in {without_password(config.backup)}.")
     say("Ctrl-C stops everything. In another terminal:")
     say("")
-    echo(f"export HEADWATER_BOOTSTRAP_SERVERS={config.bootstrap_servers}")
+    echo(f"export HEADWATER_BOOTSTRAP_SERVERS={shell_word(config.bootstrap_servers)}")
     if config.prefix != "headwater.":
-        echo(f"export HEADWATER_PREFIX={shlex.quote(config.prefix or EMPTY)}")
+        echo(f"export HEADWATER_PREFIX={shell_word(config.prefix or EMPTY)}")
     say("")
     say("and try:  headwater demo   |   headwater agents   |   headwater doctor")
 
@@ -425,7 +424,7 @@ def start_kafka(brokers: str, data_dir: Path | None, port: int | None, version: 
         status = cluster.status
         count = counted(len(status.nodes), "broker")
         say(f"Kafka {status.kafka} is running ({count}, data in {directory}).")
-        option = "" if data_dir is None else f" --data-dir {directory}"
+        option = "" if data_dir is None else f" --data-dir {shell_word(str(directory))}"
         say(f"Stop it with: headwater kafka stop{option}")
     _warn_if_unused([cluster.status])
     echo(cluster.bootstrap_servers)

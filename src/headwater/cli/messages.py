@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli.connection import audit_request, connected, reading
+from headwater.cli.connection import audit_request, connected, load_config, reading
 from headwater.cli.life import label_option
 from headwater.cli.options import agent_argument, agents_argument, change_options, json_option
 from headwater.cli.output import (
@@ -19,7 +19,8 @@ from headwater.cli.output import (
     record_json,
     say,
 )
-from headwater.errors import AgentNotFound, UndecodableRecord
+from headwater.cli.values import parse_task, parse_value, read_input, tagged_option
+from headwater.errors import AgentNotFound
 
 if TYPE_CHECKING:
     from headwater.state.inbox import Message
@@ -38,6 +39,7 @@ _SHOWN = 60
 )
 @click.option("--task", metavar="TASK", help="JSON or plain text: the task of a first start.")
 @label_option("A label for a first start. Repeat for more.")
+@tagged_option
 @json_option
 def send(
     agent_id: str, payload: str, text: bool, task: str | None, as_json: bool, **options: Any
@@ -46,15 +48,15 @@ def send(
 
     PAYLOAD is JSON or plain text; - reads it from standard input.
     """
+    tagged = options.pop("tagged")
     if payload == "-":
-        try:
-            payload = click.get_binary_stream("stdin").read().decode("utf-8-sig")
-        except UnicodeDecodeError as error:
-            raise click.UsageError(f"standard input is not UTF-8: {error.reason}") from error
-    value = payload if text else parse_value(payload, "PAYLOAD", "pass --text")
+        payload = read_input(load_config().max_message_bytes)
+    value = (
+        payload if text else parse_value(payload, "PAYLOAD", tagged=tagged, for_text="pass --text")
+    )
     options["labels"] = options["labels"] or None
     if task is not None:
-        options["task"] = parse_value(task, "--task", "quote it as a JSON string")
+        options["task"] = parse_task(task, tagged)
     if options["start"] is None and (task is not None or options["labels"]):
         raise click.UsageError("--task and --label need --start")
     with connected() as client:
@@ -63,18 +65,6 @@ def send(
         emit_json({"agent_id": agent_id, "id": message_id})
     else:
         say(f"{agent_id}: message {message_id} is stored")
-
-
-def parse_value(payload: str, name: str, for_text: str) -> Any:
-    """JSON or plain text. ``for_text`` says how to pass text that begins like JSON."""
-    from headwater.state.tagged import from_tagged
-
-    try:
-        return from_tagged(json.loads(payload))
-    except (ValueError, RecursionError, UndecodableRecord) as error:
-        if payload.lstrip().startswith(("{", "[")):
-            raise click.UsageError(f"{name} is not JSON: {error}; for text, {for_text}") from None
-        return payload
 
 
 @click.command()

@@ -56,6 +56,7 @@ from headwater.errors import (
     PointNotFound,
     Unavailable,
 )
+from headwater.text import suggested
 
 if TYPE_CHECKING:
     from headwater.client.repair import Repaired
@@ -421,7 +422,7 @@ def repair(agent_id: str, reason: str, dry_run: bool, yes: bool, as_json: bool) 
     elif done:
         say(f"done: {agent_id!r} has the state of version {found.version}")
         if found.version < found.head:
-            say(f"if a backup appears later: `headwater restore {agent_id} {found.head}`")
+            say(f"if a backup appears later: {suggested('restore', agent_id, found.head)}")
     elif not found.broken:
         say(f"nothing to repair: {agent_id!r} is intact at version {found.version}")
 

@@ -9,9 +9,9 @@ import click
 
 from headwater.cli.connection import audit_request, connected
 from headwater.cli.life import label_option
-from headwater.cli.messages import parse_value
 from headwater.cli.options import change_options, json_option
 from headwater.cli.output import confirm, emit_columns, emit_json, record_json, say, utc
+from headwater.cli.values import parse_task, tagged_option
 from headwater.errors import AgentNotFound
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ def list_(as_json: bool) -> None:
 @click.option("--cron", required=True, metavar="EXPR", help="When, such as '0 2 * * *' or @daily.")
 @click.option("--zone", default="UTC", metavar="ZONE", help="Such as Europe/Berlin. Default: UTC.")
 @click.option("--task", metavar="TASK", help="The task of each run: JSON or plain text.")
+@tagged_option
 @label_option("A label of each run; repeat for more.")
 @click.option(
     "--missed",
@@ -68,7 +69,7 @@ def list_(as_json: bool) -> None:
 def set_(name: str, task: str | None, **options: Any) -> None:
     """Create a schedule, or replace its whole definition."""
     given = {key: options[key] for key in ("kind", "cron", "zone", "labels", "missed", "overlap")}
-    value = None if task is None else parse_value(task, "--task", "put it in double quotes")
+    value = parse_task(task, options.pop("tagged"))
     _change("set", (name,), lambda hw, each: hw.schedule(each, task=value, **given), options)
 
 

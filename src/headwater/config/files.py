@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import math
 import os
+from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from headwater.errors import ConfigError
 
@@ -15,7 +17,8 @@ def read_text(path: Path, max_bytes: float = math.inf, errors: str = "strict") -
     ends. Raises :class:`OSError`, or a :class:`ConfigError` to which the caller adds the path.
     """
     try:
-        data = _read(path, max_bytes)
+        with path.open("rb") as file:
+            data = read_limited(file, max_bytes)
         text = data.decode(json.detect_encoding(data), errors)
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
@@ -23,12 +26,13 @@ def read_text(path: Path, max_bytes: float = math.inf, errors: str = "strict") -
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _read(path: Path, max_bytes: float) -> bytearray:
-    data = bytearray()
-    with path.open("rb") as file:
+def read_limited(file: BinaryIO, max_bytes: float) -> bytearray:
+    """All of a stream. :class:`ConfigError` as soon as it is known to have over ``max_bytes``."""
+    data, size_bytes = bytearray(), 0
+    with suppress(OSError):  # a stream in memory
         size_bytes = os.fstat(file.fileno()).st_size  # 0 for a pipe
-        while max(size_bytes, len(data)) <= max_bytes:
-            if not (chunk := file.read(1 << 20)):
-                return data
-            data += chunk
+    while max(size_bytes, len(data)) <= max_bytes:
+        if not (chunk := file.read(1 << 20)):
+            return data
+        data += chunk
     raise ConfigError(f"it is larger than the limit of {max_bytes:,} bytes")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +18,7 @@ from headwater.config.convert import as_count
 from headwater.console.values import clipped, differing, preview
 from headwater.fleet.alerts import Alert
 from headwater.fleet.incidents import Incident
-from headwater.text import age, counted, duration, printable, size, utc
+from headwater.text import age, command_line, counted, duration, printable, size, utc
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
 _TONES = {
@@ -84,22 +83,6 @@ def link(base: str, /, **query: object) -> str:
 def agent_url(agent_id: str) -> str:
     """The path of an agent. Browsers resolve "." and "..", so those get a "!", as no id starts."""
     return f"/agents/{'!' * (agent_id in ('.', '..'))}{quote(agent_id, safe='', errors='replace')}"
-
-
-def shell_word(word: str) -> str:
-    """A word for the shell, without any character that is invisible or controls a terminal."""
-    if printable(word) == word:
-        return shlex.quote(word)
-    data = word.encode(errors="replace")
-    return "$'" + "".join(chr(b) if bytes([b]).isalnum() else f"\\{b:03o}" for b in data) + "'"
-
-
-def command_line(program: Sequence[str], verb: str, *arguments: object, **options: object) -> str:
-    """A command to copy. ``verb`` is quoted already; ``arguments`` never count as options."""
-    words = [str(each) for each in arguments]
-    flags = [f"--{name}={value}" for name, value in options.items()]
-    rest = [*flags, "--", *words] if any(w.startswith("-") for w in words) else [*words, *flags]
-    return " ".join(map(shell_word, [*program, *shlex.split(verb), *rest]))
 
 
 def _visible(value: object) -> object:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import re
-import shlex
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
@@ -34,6 +33,7 @@ from headwater.fleet.records import (
     Severity,
 )
 from headwater.fleet.routes import RouteTable
+from headwater.text import shell_word
 
 FAILED_STEPS = 3
 """An agent is failing after so many failed steps in a row."""
@@ -163,8 +163,8 @@ def _command(rule: AlertRule, escalation: Escalation) -> str:
     role = role_of(escalation.component)
     command = rule.command if name.startswith("-") else rule.command.replace(" -- ", " ")
     return command.format(
-        name=shlex.quote(name),
-        id=shlex.quote(escalation.failure_id),
+        name=shell_word(name),
+        id=shell_word(escalation.failure_id),
         service=SERVICES.get(role) if role else "",
     )
 

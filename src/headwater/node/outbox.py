@@ -26,6 +26,7 @@ from headwater.log.steps import FAILURE_HEADER, encode_step
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.observing import FailureNotes
 from headwater.state.ledger import RecordedEffect
+from headwater.text import suggested
 
 log = logging.getLogger("headwater.node")
 
@@ -181,7 +182,7 @@ class Outbox:
         self.audit(
             "agent.paused",
             agent_component(slot.agent_id),
-            message=f"{reason}; `headwater resume {slot.agent_id}` continues it",
+            message=f"{reason}; {suggested('resume', slot.agent_id)} continues it",
             kind=slot.kind.name,
             epoch=slot.epoch,
         )

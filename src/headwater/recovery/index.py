@@ -26,6 +26,7 @@ from headwater.log.pages import NO_ROOT, ROOT_KEY, PageRoot, RootPointer, decode
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
+from headwater.text import suggested
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.index")
@@ -112,7 +113,8 @@ def _decoded(key: bytes, value: bytes | None) -> IndexEntry | None:
     except UndecodableRecord as error:
         agent_id = key.decode(errors="replace")
         raise UndecodableRecord(
-            f"index entry of agent {agent_id!r}: {error}; `headwater repair {agent_id}` replaces it"
+            f"index entry of agent {agent_id!r}: {error}; "
+            f"{suggested('repair', agent_id)} replaces it"
         ) from error
 
 

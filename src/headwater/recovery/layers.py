@@ -42,6 +42,7 @@ from headwater.log.snapshots import (
 )
 from headwater.recovery.log_reader import LogReader
 from headwater.state.model import Document, new_document, state_hash
+from headwater.text import suggested
 
 # The layers, in the order of the search.
 NEWEST = "newest snapshot"
@@ -168,8 +169,8 @@ def unprovable(head: Head, tried: Sequence[Attempt]) -> Unprovable:
     listed = [str(attempt) for attempt in tried]
     return Unprovable(
         f"agent {head.agent_id!r}: nothing proves version {head.version}: {'; '.join(listed)}. "
-        f"`headwater repair {head.agent_id} --dry-run` shows the last version that can be proved, "
-        "and which events a repair would drop",
+        f"{suggested('repair', head.agent_id, dry_run=True)} shows the last version that can be "
+        "proved, and which events a repair would drop",
         listed,
     )
 
