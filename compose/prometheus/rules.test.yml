@@ -256,3 +256,27 @@ tests:
           - exp_labels: {severity: medium, kind: FirstScrape}
             exp_annotations: *failed
       - {alertname: HeadwaterAgentFailed, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="headwater",service="compactor",instance="c"}', values: 1x9 stale _x9 1x30}
+      - {series: 'up{job="headwater",service="node",instance="replaced"}', values: 1x9 stale}
+      - {series: 'up{job="headwater",service="node",instance="n"}', values: 1x50}
+    alert_rule_test:
+      - {alertname: HeadwaterServiceMissing, eval_time: 9m}
+      - alertname: HeadwaterServiceMissing
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high, service: compactor}
+            exp_annotations: &missing
+              summary: A service, or all of Headwater, has no target.
+              runbook: docs/monitoring.md#servicemissing
+      - {alertname: HeadwaterServiceMissing, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="another"}', values: 1x50}
+    alert_rule_test:
+      - alertname: HeadwaterServiceMissing
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high, job: headwater}
+            exp_annotations: *missing

@@ -105,6 +105,16 @@ groups:
         annotations:
           summary: No instance of a service answers.
           runbook: docs/monitoring.md#servicedown
+      - alert: HeadwaterServiceMissing
+        # A target that service discovery drops has no `up` at all.
+        expr: >-
+          (count by (service) (last_over_time(up{job="headwater"}[1d])) unless on (service) up{job="headwater"})
+          or absent(up{job="headwater"})
+        for: 2m
+        labels: {severity: high}
+        annotations:
+          summary: A service, or all of Headwater, has no target.
+          runbook: docs/monitoring.md#servicemissing
       - alert: HeadwaterServiceCrashLooping
         expr: max by (service) (changes(process_start_time_seconds{job="headwater"}[5m])) >= 3
         labels: {severity: high}

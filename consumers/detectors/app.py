@@ -35,7 +35,9 @@ def run(
     Webhooks and ``commands`` get one alert: that the strategies, which send all others, are down.
     """
     monitor = Monitor(config, ProcessRole.DETECTOR)
-    notifiers = make_notifiers(webhooks, [shlex.split(each) for each in commands], slack_webhooks)
+    notifiers = make_notifiers(
+        webhooks, [shlex.split(each) for each in commands], slack_webhooks, config
+    )
     running: list[DetectionService] = []
 
     def work(stop: threading.Event) -> None:

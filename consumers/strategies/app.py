@@ -68,7 +68,7 @@ def run(
     settings = ServiceSettings(
         patience=RetryPolicy(attempts=attempts),
         notifiers=make_notifiers(
-            webhooks, [shlex.split(each) for each in commands], slack_webhooks
+            webhooks, [shlex.split(each) for each in commands], slack_webhooks, config
         ),
     )
     own = built_in(quarantine_after=quarantine_after, partition_patience=partition_patience)

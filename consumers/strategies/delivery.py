@@ -12,13 +12,13 @@ from headwater.clock import back_off
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Escalation
 
-from .notifiers import Notifier
+from .notifiers import Notifier, RateLimited
 
 log = logging.getLogger("headwater.strategies")
 
 RETRY_FOR_S = 12 * 3600.0
-REPEAT_S = 1200.0
-"""How often alerts are sent again to notifiers that let them expire."""
+REPEAT_S = 60.0
+"""How often alerts are sent again to notifiers that let them expire, or lose them at a restart."""
 _FIRST_S = 1.0
 _LONGEST_S = 60.0
 _MOST_WAITING = 1000
@@ -30,7 +30,9 @@ OnDelivery = Callable[[Escalation, Notifier, str], None]
 
 @dataclass(slots=True, eq=False)
 class Delivery:
-    """A notification on its way. ``tried`` is set after its first attempt."""
+    """A notification on its way. ``tried`` is set after its first attempt, or while its receiver
+    asks for a pause.
+    """
 
     escalation: Escalation
     queued_s: float
@@ -41,7 +43,7 @@ class Delivery:
 
 class DeliveryQueue:
     """The notifications of one notifier. Those of one escalation arrive in order; one that is
-    refused does not hold up other escalations. Thread-safe.
+    refused does not hold up other escalations, unless the receiver asks for a pause. Thread-safe.
     """
 
     def __init__(self, notifier: Notifier, on_delivery: OnDelivery = lambda *_: None) -> None:
@@ -50,6 +52,7 @@ class DeliveryQueue:
         self._changed = threading.Condition()
         self._waiting: list[Delivery] = []
         self._running = self._closed = False
+        self._spaced_until_s = self._paused_until_s = float("-inf")
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -64,6 +67,8 @@ class DeliveryQueue:
                 self._drop(self._waiting[0])
             delivery = Delivery(escalation, time.monotonic(), time.monotonic())
             self._waiting.append(delivery)
+            if self._paused_until_s > delivery.queued_s:
+                delivery.tried.set()
             self._changed.notify_all()
             if not self._running:
                 threading.Thread(target=self._run, name="notifier", daemon=True).start()
@@ -84,6 +89,7 @@ class DeliveryQueue:
             if not problem or delivery.attempts == 1:
                 self._on_delivery(delivery.escalation, self.notifier, problem)
             with self._changed:
+                self._spaced_until_s = time.monotonic() + getattr(self.notifier, "spacing_s", 0.0)
                 delivery.due_s = time.monotonic() + back_off(
                     delivery.attempts, _FIRST_S, _LONGEST_S
                 )
@@ -98,9 +104,10 @@ class DeliveryQueue:
             while self._waiting:
                 firsts = {each.escalation.failure_id: each for each in reversed(self._waiting)}
                 delivery = min(firsts.values(), key=lambda each: each.due_s)
-                if self._closed and delivery.attempts:
+                if self._closed and (delivery.attempts or self._paused_until_s > time.monotonic()):
                     break
-                if (left_s := delivery.due_s - time.monotonic()) <= 0:
+                due_s = max(delivery.due_s, self._spaced_until_s, self._paused_until_s)
+                if (left_s := due_s - time.monotonic()) <= 0:
                     return delivery
                 self._changed.wait(left_s)
             self._running = False
@@ -112,11 +119,19 @@ class DeliveryQueue:
             self.notifier.notify(escalation)
         except HeadwaterError as error:
             log.error("escalation %s not delivered, retrying: %s", escalation.failure_id, error)
+            if isinstance(error, RateLimited):
+                self._pause(error.pause_s)
             return str(error)
         except Exception as error:
             log.exception("notifier %s failed", self.notifier.name)
             return f"{self.notifier.name}: {type(error).__name__}"
         return ""
+
+    def _pause(self, pause_s: float) -> None:
+        with self._changed:
+            self._paused_until_s = time.monotonic() + pause_s
+            for each in self._waiting:  # no recovery waits for the pause's end
+                each.tried.set()
 
     def _remove(self, delivery: Delivery) -> None:
         self._waiting = [each for each in self._waiting if each is not delivery]

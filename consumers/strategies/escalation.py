@@ -167,6 +167,8 @@ class Escalator:
         )
 
     def _note(self, escalation: Escalation, notifier: Notifier, problem: str) -> None:
+        if not problem and self.receipts.has(escalation, notifier):
+            return  # a repetition
         # Without waiting for Kafka, whose outage must not delay further notifications.
         try:
             if not problem and not isinstance(notifier, LogNotifier):

@@ -12,17 +12,21 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from http.client import HTTPException
 from string import punctuation
 from typing import Any, Protocol
 from urllib.error import HTTPError
 from urllib.parse import SplitResult, quote, unquote, urlsplit, urlunsplit
 
+from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.alerts import Alert, condition_name
 from headwater.fleet.records import Escalation, EscalationStatus
-from headwater.text import clean_text, printable
+from headwater.text import clean_text, command_line, printable
 
 log = logging.getLogger("headwater.strategies")
 
@@ -32,13 +36,23 @@ _URL = re.compile(r"(\w+://)(?:\S*@)?([^/?#\s]*)\S*")
 _ALERTS = "/api/v2/alerts"
 # Alertmanager ends an alert after this time, unless it is repeated.
 _LASTS = timedelta(hours=1)
+_SLACK_SPACING_S = 1.0
+_USUAL_PAUSE_S, _LONGEST_PAUSE_S = 10.0, 3600.0
+
+
+class RateLimited(Unavailable):
+    """A receiver takes no notification at all for ``pause_s`` seconds."""
+
+    def __init__(self, message: str, pause_s: float) -> None:
+        super().__init__(message)
+        self.pause_s = pause_s
 
 
 class Notifier(Protocol):
     """Notifies a person of an escalation, and of its end when the status is RESOLVED.
 
     May be called repeatedly for the same escalation. Raises Headwater's errors if the notification
-    fails.
+    fails. An attribute ``spacing_s``, if it has one, is the least time between two calls.
     """
 
     @property
@@ -62,10 +76,13 @@ class LogNotifier:
     name = "log"
     repeats = False
 
+    def __init__(self, config: Config | None = None) -> None:
+        self._config = config
+
     def notify(self, escalation: Escalation) -> None:
         """Log an error while the escalation is open, and an info message when it is resolved."""
         over = escalation.status is EscalationStatus.RESOLVED
-        named = Alert.of(escalation)
+        named = _named(escalation, self._config)
         log.log(
             logging.INFO if over else logging.ERROR,
             "escalation %s: %s (%s): %s [%s]",
@@ -79,18 +96,19 @@ class CommandNotifier:
 
     repeats = False
 
-    def __init__(self, command: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str], config: Config | None = None) -> None:
         if not command:
             raise ConfigError("a command to notify is empty")
         self.name = f"command {command[0]}"
         self._command = list(command)
+        self._config = config
 
     def notify(self, escalation: Escalation) -> None:
         """Run the command for ten seconds at most. Raises :class:`Unavailable` if it fails."""
         try:
             done = subprocess.run(
                 self._command,
-                input=json.dumps(escalation_json(escalation)).encode(),
+                input=json.dumps(escalation_json(escalation, self._config)).encode(),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
                 timeout=_TIMEOUT_S,
@@ -122,10 +140,12 @@ class WebhookNotifier:
     the rest may be secret.
     """
 
-    def __init__(self, url: str, *, slack: bool = False) -> None:
+    def __init__(self, url: str, *, slack: bool = False, config: Config | None = None) -> None:
         parts = _split(url.strip())
         self._slack = slack or parts.hostname in _SLACK_HOSTS
         self.repeats = not self._slack
+        self.spacing_s = _SLACK_SPACING_S if self._slack else 0.0
+        self._config = config
         place = parts._replace(netloc=parts.netloc.rpartition("@")[2])
         self.name = f"webhook {place.scheme}://{place.netloc}"
         path = parts.path if parts.path.strip("/") or self._slack else _ALERTS
@@ -140,7 +160,10 @@ class WebhookNotifier:
 
     def notify(self, escalation: Escalation) -> None:
         """Post one alert. Raises :class:`Unavailable` unless the answer's status is 2xx."""
-        body = slack_message(escalation) if self._slack else [alert(escalation, datetime.now(UTC))]
+        config, now = self._config, datetime.now(UTC)
+        body = (
+            slack_message(escalation, config) if self._slack else [alert(escalation, now, config)]
+        )
         request = urllib.request.Request(self._url, json.dumps(body).encode(), self._headers)
         try:
             with urllib.request.build_opener(_NoRedirects).open(request, timeout=_TIMEOUT_S):
@@ -148,6 +171,9 @@ class WebhookNotifier:
         # Never the text of an answer, which may quote the URL.
         except HTTPError as error:
             error.close()
+            after = error.headers.get("Retry-After", "")
+            if error.code == HTTPStatus.TOO_MANY_REQUESTS or after:
+                raise RateLimited(f"{self.name}: status {error.code}", _pause_s(after)) from None
             moved = ", a redirect: configure the final URL" if 300 <= error.code < 400 else ""
             problem = f"status {error.code}{moved}"
         except OSError as error:
@@ -155,6 +181,34 @@ class WebhookNotifier:
         except (HTTPException, ValueError) as error:
             problem = type(error).__name__
         raise Unavailable(f"{self.name}: {problem}")
+
+
+def _pause_s(retry_after: str) -> float:
+    """The seconds of a ``Retry-After`` header, which is a number or a date."""
+    pause_s = _USUAL_PAUSE_S
+    with suppress(ValueError, TypeError, OverflowError):
+        if re.fullmatch(r"[0-9.]+", retry_after.strip()):
+            pause_s = float(retry_after)
+        else:
+            pause_s = (parsedate_to_datetime(retry_after) - datetime.now(UTC)).total_seconds()
+    return min(max(pause_s, 0.0), _LONGEST_PAUSE_S)
+
+
+def _origin(config: Config | None) -> dict[str, str]:
+    """The installation that an alert is from."""
+    if config is None:
+        return {}
+    servers = sorted(config.bootstrap_servers.split(","))
+    return {"prefix": config.prefix, "cluster": ",".join(servers)}
+
+
+def _named(escalation: Escalation, config: Config | None) -> Alert:
+    """The alert, with a command that acts on the topics that it is about."""
+    named = Alert.of(escalation)
+    if config is None or config.prefix == "headwater.":
+        return named
+    program = command_line(["headwater"], "", prefix=config.prefix)
+    return replace(named, command=program + named.command.removeprefix("headwater"))
 
 
 def _split(url: str) -> SplitResult:
@@ -173,12 +227,14 @@ def summary(escalation: Escalation) -> str:
     return f"{condition_name(escalation) or escalation.type} of {escalation.component}"
 
 
-def slack_message(escalation: Escalation) -> dict[str, Any]:
+def slack_message(escalation: Escalation, config: Config | None = None) -> dict[str, Any]:
     """A message for an incoming webhook of Slack. Ids and errors stay text, and mention no one."""
-    named = Alert.of(escalation)
+    named = _named(escalation, config)
     is_open = escalation.status is EscalationStatus.OPEN
     status = f"FIRING, {escalation.severity.lower()}" if is_open else escalation.status
     lines = [f"[{status}] {named.name}: {named.component}", clean_text(named.message)]
+    if origin := _origin(config):
+        lines.append(f"prefix {origin['prefix']!r} at {origin['cluster']}")
     if is_open:
         lines += [named.advice, f"$ {named.command}"]
     elif escalation.by.startswith("user:"):
@@ -187,10 +243,10 @@ def slack_message(escalation: Escalation) -> dict[str, Any]:
     return {"text": text, "mrkdwn": False, "unfurl_links": False, "unfurl_media": False}
 
 
-def alert(escalation: Escalation, now: datetime) -> dict[str, Any]:
+def alert(escalation: Escalation, now: datetime, config: Config | None = None) -> dict[str, Any]:
     """An alert for Alertmanager's API (v2). The labels identify the escalation."""
     over = escalation.status is EscalationStatus.RESOLVED
-    named = Alert.of(escalation)
+    named = _named(escalation, config)
     opened = datetime.fromtimestamp(escalation.opened_at / 1000, UTC)
     return {
         "labels": {
@@ -199,6 +255,7 @@ def alert(escalation: Escalation, now: datetime) -> dict[str, Any]:
             "type": escalation.type.value,
             "severity": escalation.severity.value.lower(),
             "component": escalation.component,
+            **_origin(config),
         },
         "annotations": {
             "summary": summary(escalation),
@@ -214,24 +271,27 @@ def alert(escalation: Escalation, now: datetime) -> dict[str, Any]:
     }
 
 
-def escalation_json(escalation: Escalation) -> dict[str, Any]:
+def escalation_json(escalation: Escalation, config: Config | None = None) -> dict[str, Any]:
     """An escalation as JSON for commands, with ``tried`` as a list."""
-    named = Alert.of(escalation)
+    named = _named(escalation, config)
     about = {"alert": named.name, "advice": named.advice, "command": named.command}
-    return {**escalation.to_record(), "tried": escalation.tried, **about}
+    return {**escalation.to_record(), "tried": escalation.tried, **about, **_origin(config)}
 
 
 def make_notifiers(
-    webhooks: Sequence[str] = (), commands: Sequence[Sequence[str]] = (), slack: Sequence[str] = ()
+    webhooks: Sequence[str] = (),
+    commands: Sequence[Sequence[str]] = (),
+    slack: Sequence[str] = (),
+    config: Config | None = None,
 ) -> list[Notifier]:
-    """The log notifier, and one for each webhook and command."""
+    """The log notifier, and one for each webhook and command. Alerts name ``config``'s cluster."""
     made: list[WebhookNotifier | CommandNotifier] = [
-        *(WebhookNotifier(url) for url in webhooks),
-        *(WebhookNotifier(url, slack=True) for url in slack),
-        *(CommandNotifier(command) for command in commands),
+        *(WebhookNotifier(url, config=config) for url in webhooks),
+        *(WebhookNotifier(url, slack=True, config=config) for url in slack),
+        *(CommandNotifier(command, config) for command in commands),
     ]
     names: Counter[str] = Counter()
     for each in made:  # receipts and the audit tell them apart by name
         names[each.name] += 1
         each.name += f" #{names[each.name]}" if names[each.name] > 1 else ""
-    return [LogNotifier(), *made]
+    return [LogNotifier(config), *made]

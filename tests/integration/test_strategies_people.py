@@ -133,7 +133,7 @@ def test_a_failed_recovery_is_escalated_and_resumed(
         reported = failure(FailureType.TIMEOUT, "agent:stuck")
         detector.report(reported)
         assert detector.ended(reported).status is RecoveryStatus.ESCALATED
-        (alert,) = alertmanager.alerts
+        alert = alertmanager.alerts[0]
         assert alert["labels"]["failure_id"] == reported.failure_id
         assert alert["labels"]["severity"] == "medium"
         assert alert["annotations"]["attempts"] == "2"
@@ -217,9 +217,11 @@ def test_critical_failures_are_escalated_at_once(
 
         def of(reported: FailureEvent) -> list[str]:
             return sorted(
-                alert["annotations"]["status"]
-                for alert in alertmanager.alerts
-                if alert["labels"]["failure_id"] == reported.failure_id
+                {
+                    alert["annotations"]["status"]
+                    for alert in tuple(alertmanager.alerts)
+                    if alert["labels"]["failure_id"] == reported.failure_id
+                }
             )
 
         eventually(lambda: of(critical) == ["OPEN", "RESOLVED"], 10, "both are told")

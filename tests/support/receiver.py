@@ -15,11 +15,20 @@ class Receiver(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Request)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.status, self.accepted, self.requests = 200, [], 0
+        self.retry_after = None
 
     def statuses(self, name):
-        """The statuses that were posted for an alert, in Alertmanager's format."""
-        notes = [each[0]["annotations"] for each in self.accepted]
-        return [each["status"] for each in notes if each["alert"] == name]
+        """The statuses that were posted for an alert, in Alertmanager's format, without the
+        repetitions of one that has not ended.
+        """
+        last, found = {}, []
+        for (alert,) in tuple(self.accepted):
+            notes, key = alert["annotations"], (alert["labels"]["failure_id"], alert["startsAt"])
+            status = notes["status"]
+            if notes["alert"] == name and (last.get(key) != status or status == "RESOLVED"):
+                found.append(status)
+            last[key] = status
+        return found
 
 
 class _Request(BaseHTTPRequestHandler):
@@ -30,6 +39,8 @@ class _Request(BaseHTTPRequestHandler):
         self.server.requests += 1
         self.send_response(status, f"about {self.path}")
         self.send_header("Location", "/elsewhere")
+        if self.server.retry_after is not None:
+            self.send_header("Retry-After", self.server.retry_after)
         self.end_headers()
 
     def do_GET(self):

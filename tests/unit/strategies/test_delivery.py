@@ -1,6 +1,7 @@
 """Notifications: retries, redirects, secrets, and Slack's format."""
 
 import sys
+import time
 import traceback
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from consumers.strategies.delivery import DeliveryQueue
 from consumers.strategies.escalation import Escalator
 from consumers.strategies.notifiers import CommandNotifier, WebhookNotifier, make_notifiers
 from headwater.clock import wall_ms
+from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.alerts import Alert, escalation_of, resolved
 from headwater.fleet.conditions import Condition
@@ -71,6 +73,7 @@ def test_notifications_are_retried_and_arrive_once_in_order(receiver, monkeypatc
     receiver.status = 200
     eventually(lambda: not queue, 90, "all are delivered")
     assert receiver.statuses("AgentPaused") == ["OPEN", "RESOLVED"]
+    assert len(receiver.accepted) == 2
 
 
 def test_the_next_instance_delivers_only_what_has_no_receipt(receiver):
@@ -90,3 +93,54 @@ def test_the_next_instance_delivers_only_what_has_no_receipt(receiver):
     fired = escalation_of(PAUSED, "", then)
     over = resolved(fired, then + 1, "")
     assert [take_over(each) for each in (over, fired, fired, over, over)] == [0, 2, 2, 4, 4]
+
+
+@pytest.mark.parametrize(
+    ("header", "pause_s"),
+    [("30", 30), (None, 10), ("soon", 10), ("Fri, 31 Dec 1999 23:59:59 GMT", 0), ("99999", 3600)],
+)
+def test_a_rate_limit_says_how_long_to_pause(receiver, header, pause_s):
+    receiver.status, receiver.retry_after = 429, header
+    with pytest.raises(notifiers.RateLimited, match="status 429") as raised:
+        WebhookNotifier(receiver.url + PATH).notify(OPEN)
+    assert raised.value.pause_s == pause_s and is_discreet(raised)
+
+
+def test_a_pause_holds_back_all_alerts_but_no_recovery(receiver):
+    receiver.status, receiver.retry_after = 429, "3000"
+    queue = DeliveryQueue(WebhookNotifier(receiver.url))
+    for mark in "abc":
+        assert queue.put(escalation_of(PAUSED, mark, 1)).tried.wait(60)
+    queue.close()
+    assert (receiver.requests, len(queue)) == (1, 3)
+
+
+def test_slack_gets_one_message_a_second(receiver):
+    queue, began_s = DeliveryQueue(WebhookNotifier(receiver.url, slack=True)), time.monotonic()
+    for mark in "ab":
+        queue.put(escalation_of(PAUSED, mark, 1))
+    eventually(lambda: not queue, 60, "both are delivered")
+    assert len(receiver.accepted) == 2 and time.monotonic() - began_s >= 1
+
+
+def test_alerts_name_their_installation(receiver):
+    config = Config(bootstrap_servers="b:1,a:1", prefix="shop.")
+    for each in make_notifiers([receiver.url], slack=[receiver.url], config=config):
+        each.notify(OPEN)
+    (alert,), message = receiver.accepted
+    command = "headwater --prefix=shop. resume -- '-a; b'"
+    assert (alert["labels"]["prefix"], alert["labels"]["cluster"]) == ("shop.", "a:1,b:1")
+    assert alert["annotations"]["command"] == command
+    assert "prefix 'shop.' at a:1,b:1" in message["text"] and command in message["text"]
+
+
+def test_alertmanager_gets_an_open_alert_again_within_minutes_and_the_audit_once(receiver):
+    topics = []
+    sender = SimpleNamespace(send=lambda topic, *_, **__: topics.append(topic))
+    escalator = Escalator(sender, None, [WebhookNotifier(receiver.url)], "h")
+    fired, written = escalation_of(PAUSED, "", wall_ms() - 60_000), []
+    for _ in range(2):
+        escalator.notify_later(fired, again=True)
+        eventually(lambda: not escalator.undelivered, 60, "it is delivered")
+        written.append(len(topics))
+    assert len(receiver.accepted) == 2 and written[0] == written[1] > 0
