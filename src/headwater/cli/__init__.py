@@ -213,7 +213,7 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 @click.option(
     "--config",
     type=click.Path(exists=True, dir_okay=False),
-    help="A TOML file with settings. Default: HEADWATER_CONFIG.",
+    help="A TOML file with settings, or a Kafka client's .properties. Default: HEADWATER_CONFIG.",
 )
 @click.option(
     "--profile",

@@ -27,6 +27,8 @@ _NOT_SETTINGS = re.compile(
     # Those of a local Kafka, and those that Kubernetes sets for a service named headwater-...
     r"^HEADWATER_KAFKA_(HEAP_MB$|ARCHIVE$|SERVICE_|PORT)|_SERVICE_HOST$|_PORT(_|$)"
 )
+_PROPERTY = re.compile(r"^[ \t]*(bootstrap\.servers|security\.protocol)\b", re.MULTILINE)
+_TOML_ONLY = re.compile(r"^[ \t]*(\[|bootstrap_servers)", re.MULTILINE)
 _QUOTED = re.compile(r"""(["'])(.*)\1""")
 
 
@@ -42,14 +44,32 @@ def stored_settings(environ: Mapping[str, str], names: Collection[str]) -> list[
 def _from_file(path: str, names: Collection[str]) -> dict[str, Any]:
     file = Path(os.path.expanduser(path))  # noqa: PTH111 - Path's raises for an unknown user
     try:
-        table = _parse(read_text(file, _MAX_FILE_BYTES))
-        check_names(table, names, "settings")
+        return _settings_in(file, names)
     except (ConfigError, OSError) as error:
         # The variable may hold the file's content instead of its path.
         shown = "that HEADWATER_CONFIG names" if "=" in path else path
         cause = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"cannot read the configuration file {shown}: {cause}") from None
-    return table
+
+
+def _settings_in(file: Path, names: Collection[str]) -> dict[str, Any]:
+    """Those of a TOML file, or of a Kafka client's properties."""
+    suffix = file.suffix.lower()
+    is_java = suffix == ".properties"
+    text = read_text(file, _MAX_FILE_BYTES, "surrogateescape" if is_java else "strict")
+    text = re.sub("[\udc80-\udcff]", lambda byte: chr(ord(byte[0]) & 0xFF), text)  # Java's Latin-1
+    try:
+        table = _parse(text)
+        check_names(table, names, "settings")
+    except ConfigError:
+        is_like_java = _PROPERTY.search(text) and not _TOML_ONLY.search(text)
+        if not (is_java or (is_like_java and suffix != ".toml")):
+            raise
+    else:
+        return table
+    from headwater.config.client_file import client_settings
+
+    return {"kafka": client_settings(text)}
 
 
 def _parse(text: str) -> dict[str, Any]:
