@@ -107,6 +107,7 @@ def test_translations(load, text, meant):
         ("ssl.truststore.location=/t.jks\nssl.truststore.password=hunter2", "keytool -list"),
         ("ssl.keystore.location=/k.jks\nssl.keystore.password=hunter2", "keytool -import"),
         ("interceptor.classes=hunter2", "interceptor.classes works only in Java"),
+        ('sasl.username="hunter2"', "line 2: remove the quotes"),
         ("ssl.enabled.protocols=TLSv1.3", "cannot exclude"),
         ("sasl.password=\\uhunter2", "line 2 has .u without"),
     ],

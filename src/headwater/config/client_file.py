@@ -89,6 +89,8 @@ def _entries(text: str) -> Iterator[tuple[str, str]]:
                 f"line {number} is not a Kafka property such as security.protocol=SSL; if it "
                 "continues a value, end the line before it with a backslash and no space"
             )
+        if re.fullmatch(r"([\"']).*\1", value) and not name.endswith(("password", "secret")):
+            raise ConfigError(f"line {number}: remove the quotes, which would be part of the value")
         yield name, value
 
 
