@@ -20,17 +20,19 @@ from headwater.agent.barriers import Barriers
 from headwater.agent.claim import ask_for_release, same_session
 from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
+from headwater.agent.restored import Restored
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
 from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.client.lives import AgentLives
 from headwater.client.repair import Repairer
+from headwater.client.restoring import restore_owned
 from headwater.client.selecting import AgentFinder
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, AgentOwned, Conflict, Unprovable
+from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
-from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote
+from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote, UndoNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
@@ -96,6 +98,18 @@ class AgentDeleter:
         ):
             deletion.finish(deletion.resume(found, stops=head.epoch != life.deletion_epoch))
         return not is_past
+
+    def restore_owned(self, session: Session, target: Recovered, reason: str) -> Restored:
+        """A RESTORE ends the undoing of a deletion. So one that does not complete it first takes
+        back what an interrupted call has returned.
+        """
+        recovery, agent_id = self._context().recovery, session.agent_id
+        with suppress(UndecodableRecord):  # its index entry is being repaired
+            life = noted_life(recovery, agent_id)
+            same = UndoNote(version=session.version, target=target.version)
+            if Duty.UNDO in life.owed and life.undo is not None and life.undo != same:
+                self.delete_returned(recovery.look(agent_id), life.undo.version)
+        return restore_owned(session, target, reason)
 
     def delete_returned(self, found: Recovered, version: int) -> None:
         """Take back the undoing of the deletion at ``version``, which a write has overtaken."""

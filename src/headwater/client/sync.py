@@ -50,7 +50,6 @@ from headwater.client.lives import AgentLives
 from headwater.client.migrations import Migrations, upgrade_session
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.repair import Reconstructed, Repaired, Repairer
-from headwater.client.restoring import restore_owned
 from headwater.client.results import ResultWatch
 from headwater.client.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules
 from headwater.client.selecting import Selection
@@ -166,7 +165,7 @@ class Client:
             permits=self._permits,
             operations=OperationRecorder(config, self._lease.incarnation, self._publisher),
             delete=self._deleter.delete_owned,
-            restore=restore_owned,
+            restore=self._deleter.restore_owned,
             state_version=migrations.current if migrations is not None else None,
         )
         self._context.claimer.before_revival = self._inboxes.renew
