@@ -110,7 +110,7 @@ def test_a_person_decides_an_unknown_effect(hw: Client, config: Config) -> None:
         assert [e["status"] for e in run_json(config, "effects", "--agent", "asks")] == [
             "STARTED"
         ] * 2
-        confirm = ("effects", "confirm", "asks", "k", "--tagged", "--result", '{"$tuple": [7]}')
+        confirm = ("effects", "confirm", "asks", "k", "--result", '{"$tuple": [7]}')
         owned = run(config, *confirm, code=Exit.FAILED)
         assert "headwater stop asks" in owned.stderr
     (first, _) = listed = run_json(config, "effects", "--agent", "asks")

@@ -41,7 +41,7 @@ from headwater.cli.output import (
     say_invalid,
     size,
 )
-from headwater.cli.values import parse_value, tagged_option
+from headwater.cli.values import parse_typed
 from headwater.config.durations import format_duration
 from headwater.errors import AgentNotFound, AgentOwned, CorruptData, HeadwaterError, RetryableError
 from headwater.text import suggested
@@ -364,23 +364,15 @@ def _verify(recovery: Recovery, found: Checkpoint) -> tuple[str | None, str | No
     is_flag=True,
     help="Store the state with the checkpoint at retention's next pass, not after an hour.",
 )
-@tagged_option
 @json_option
 def create(
-    agent_id: str,
-    type_: str,
-    label: str,
-    metadata: str,
-    *,
-    tagged: bool,
-    self_contained: bool,
-    as_json: bool,
+    agent_id: str, type_: str, label: str, metadata: str, self_contained: bool, as_json: bool
 ) -> None:
     """Create a checkpoint of an agent's current state, and print its id.
 
     Works whether or not the agent is running or hangs.
     """
-    details = _parse_metadata(metadata, tagged)
+    details = _parse_metadata(metadata)
     with connected() as client:
         made = client.checkpoint(
             _checked(agent_id), type_, label, details, self_contained=self_contained
@@ -392,8 +384,8 @@ def create(
         echo(made.checkpoint_id)
 
 
-def _parse_metadata(text: str, tagged: bool) -> dict[str, Any]:
-    value = parse_value(text, "--metadata", tagged=tagged)
+def _parse_metadata(text: str) -> dict[str, Any]:
+    value = parse_typed(text, "--metadata")
     if not isinstance(value, dict):
         raise click.UsageError("--metadata must be a JSON object")
     return value

@@ -13,7 +13,7 @@ from headwater.cli.errors import Exit, NoTopics
 from headwater.cli.options import agent_argument, change_options, complete_agent_ids, json_option
 from headwater.cli.output import confirm as ask
 from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
-from headwater.cli.values import parse_value, tagged_option
+from headwater.cli.values import parse_typed
 from headwater.clock import wall_ms
 from headwater.errors import AgentOwned, Conflict, PointNotFound
 from headwater.fleet.incidents import read_incidents
@@ -109,15 +109,14 @@ _key_argument = click.argument("key", metavar="KEY")
 @click.option(
     "--result", default="null", metavar="JSON", help="What the call returned, for the agent."
 )
-@tagged_option
 @change_options
-def confirm(agent_id: str, key: str, result: str, tagged: bool, **options: Any) -> None:
+def confirm(agent_id: str, key: str, result: str, **options: Any) -> None:
     """Record that an effect took place.
 
     It is not repeated: the agent continues with the result that you pass. The agent must be
     stopped.
     """
-    value = parse_value(result, "--result", tagged=tagged)
+    value = parse_typed(result, "--result")
     _decide(agent_id, key, "confirm", lambda ledger: ledger.confirm(key, value), **options)
 
 

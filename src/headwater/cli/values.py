@@ -59,6 +59,25 @@ def parse_value(text: str, name: str, *, tagged: bool, for_text: str | None = No
         raise click.UsageError(f"{name} is not tagged JSON: {error}") from None
 
 
+def parse_typed(text: str, name: str) -> Any:
+    """The value of an argument that is tagged JSON, unless its ``$`` keys cannot be tags."""
+    with suppress(ValueError, RecursionError):
+        if _has_other_keys(json.loads(text.removeprefix(_BOM))):
+            return parse_value(text, name, tagged=False)
+    return parse_value(text, name, tagged=True)
+
+
+def _has_other_keys(value: Any) -> bool:
+    from headwater.state.tagged import is_tag
+
+    if isinstance(value, dict):
+        first = next(iter(value), "")
+        if first.startswith("$") and not first.startswith("$$") and not is_tag(value):
+            return True
+        value = list(value.values())
+    return isinstance(value, list) and any(map(_has_other_keys, value))
+
+
 def parse_task(text: str | None, tagged: bool) -> Any:
     """The value of ``--task``; None without it."""
     if text is None:

@@ -76,6 +76,13 @@ def from_tagged(value: Any) -> Any:
     return NO_TYPES.load(NO_TYPES.store(_read(value))[0])
 
 
+def is_tag(value: dict[str, Any]) -> bool:
+    """Whether an object has the shape of a tagged value."""
+    tag, *others = value
+    is_shaped = not isinstance(value[tag], dict) and _DETAILS.issuperset(others)
+    return tag in _READERS and is_shaped
+
+
 def _read(value: Any) -> Any:
     if isinstance(value, list):
         return [_read(each) for each in value]
@@ -178,6 +185,8 @@ def _elements(value: set[Any] | frozenset[Any]) -> list[Any]:
         for each in sorted(value, key=lambda each: canonical(NO_TYPES.store(each)[0]))
     ]
 
+
+_DETAILS = frozenset({"zone", "fold", "name", "offset_us", "fields", "unset", "as_json"})
 
 _WRITERS: dict[type, Callable[[Any], Any]] = {
     bytes: lambda value: {"$bytes": base64.b64encode(value).decode()},

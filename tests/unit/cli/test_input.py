@@ -28,6 +28,8 @@ COMMANDS = {
     "schedules set s --kind K --cron @daily --task": lambda hw: hw.schedule.call_args.kwargs[
         "task"
     ],
+}
+TYPED = {
     "effects confirm a k --result": lambda hw: hw.confirm.call_args.args[1],
     "checkpoint create a --metadata": lambda hw: hw.checkpoint.call_args.args[3],
 }
@@ -64,6 +66,17 @@ def test_json_is_json_whatever_its_keys_and_has_types_on_request(hw, command):
     assert given(day) == (json.loads(day), True)
     assert given(day, "--tagged") == ({"on": date(2026, 1, 2)}, False)
     assert run(*command.split(), '{"$schema": 1}', "--tagged").exit_code == 2
+
+
+@pytest.mark.parametrize("command", TYPED)
+def test_results_and_metadata_have_types_unless_a_key_is_no_tag(hw, command):
+    def given(value):
+        assert run(*command.split(), json.dumps(value)).exit_code == 0
+        return TYPED[command](hw)
+
+    assert given({"on": {"$date": "2026-01-02"}}) == {"on": date(2026, 1, 2)}
+    for value in ({"$set": {"name": "Ada"}}, {"$set": [1], "id": 7}, {"a": [{"$schema": "x"}]}):
+        assert given(value) == value
 
 
 @pytest.mark.parametrize("text", ["", "it's [fine]", '"a" or "b"', "NaN", "Infinity", "007"])
