@@ -193,7 +193,7 @@ class StateAuditor:
     def _wrong(
         self, number: int, ids: Sequence[str], replayed: dict[str, ReplayResult]
     ) -> list[str]:
-        """The agents that fail the verification. Adds those that pass it to ``replayed``."""
+        """The agents that fail the verification. Adds verified agents to ``replayed``."""
         wrong, seen = [], {agent_id: ReplayResult() for agent_id in ids}
 
         def observe(step: ReplayStep) -> None:

@@ -66,7 +66,7 @@ _cleanups: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly."""
 _MOST_SHAPES = 4096
 _fitting_calls: set[tuple[object, ...]] = set()
-"""Code and arguments' names of calls that were checked: a signature takes long to read."""
+"""The code and argument names of calls that passed the check, since `signature` is slow."""
 
 
 class _OtherInputs(EffectUnknown, ChangeRejected):

@@ -243,7 +243,7 @@ class LimitWriter:
         self.tickets: dict[str, dict[Ticket, None]] = {}
         """By key, in the order of arrival."""
         self.version = -1
-        """Of the state, as far as it was read."""
+        """The last version of the state that was read."""
         self.others: frozenset[PermitHolder] = frozenset()
         """The other processes that have entries."""
         self._losses = 0
@@ -253,7 +253,7 @@ class LimitWriter:
         self.thread = threading.Thread(target=self._run, name="headwater-limit", daemon=True)
 
     def all_tickets(self) -> list[Ticket]:
-        """Those of all keys."""
+        """The tickets of all keys."""
         with self._permits.lock:
             return [each for tickets in list(self.tickets.values()) for each in list(tickets)]
 

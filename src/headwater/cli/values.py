@@ -51,7 +51,7 @@ def parse_value(text: str, name: str, *, tagged: bool, for_text: str | None = No
         raise click.UsageError(f"{name} is not JSON: {cause}{advice}") from None
     if not tagged:
         if _has_tags(text, value):
-            say(f"{name}: keys that start with $ are kept as they are; for types, pass --tagged")
+            say(f"{name}: keys that start with $ are stored unchanged; for types, pass --tagged")
         return value
     try:
         return from_tagged(value)

@@ -100,8 +100,8 @@ class AgentDeleter:
         return not is_past
 
     def restore_owned(self, session: Session, target: Recovered, reason: str) -> Restored:
-        """A RESTORE ends the undoing of a deletion. So one that does not complete it first takes
-        back what an interrupted call has returned.
+        """Restore an agent. A RESTORE ends an interrupted undoing of a deletion, so if its target
+        differs, the belongings that were already restored are deleted again first.
         """
         recovery, agent_id = self._context().recovery, session.agent_id
         with suppress(UndecodableRecord):  # its index entry is being repaired

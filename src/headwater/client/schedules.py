@@ -121,7 +121,7 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
         return plan
 
     def next_due(self, now_s: int) -> int:
-        """The due time to deal with next, without those that ``missed`` leaves out."""
+        """The next due time that the ``missed`` policy does not skip."""
         times, missed_s = self.times, now_s - MISSED_AFTER_S
         first_s = times.next_after(self.after_s)
         if first_s > missed_s or self.missed == "all":

@@ -545,7 +545,7 @@ class Client:
         timeout: DurationLike = CLAIM_TIMEOUT,
     ) -> list[str]:
         """End hosted agents and their descendants for good, by id or all with these ``labels``.
-        Returns once none of them can take a further step, with the ids of those that are cancelled:
+        Returns once none of them can take a further step, with the ids of the cancelled agents:
         one that had finished keeps its outcome. A node then calls ``on_cancel``, if the kind has
         that and ``clean_up`` is true.
 

@@ -40,7 +40,7 @@ OnProgress = Callable[[int, int], None]
 
 class RecentEvents(NamedTuple):
     """An agent's index entry, and its events from there to before the offset ``end``. Of a young
-    agent, ``earlier`` has the events before those that the follower still has.
+    agent, ``earlier`` has the buffered events that the entry already covers.
     """
 
     entry: IndexEntry | None
