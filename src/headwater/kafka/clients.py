@@ -13,8 +13,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
+from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, ClusterMetadata
+
+# Tracing libraries replace the package's classes. OpenTelemetry's consumer must stay on one thread,
+# and its producer appends to the caller's list of headers, which here is often a shared one.
+from confluent_kafka.cimpl import Consumer, Producer
 
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -15,6 +17,23 @@ def test_a_consumer_accepts_larger_messages_than_a_fetch_has_by_default() -> Non
     """A limit of fetches below that of messages would be refused by librdkafka."""
     large = Config(bootstrap_servers="none:1", kafka={"message.max.bytes": 10_000_000})
     clients.consumer(large, clients.SCANS).close()
+
+
+def test_classes_that_a_tracing_library_has_replaced_are_not_used() -> None:
+    """OpenTelemetry's instrumentation replaces them before the application is imported."""
+    code = """
+import confluent_kafka
+plain = confluent_kafka.Consumer, confluent_kafka.Producer
+confluent_kafka.Consumer, confluent_kafka.Producer = (type("Traced", (c,), {}) for c in plain)
+from headwater import Config
+from headwater.kafka import clients
+config = Config(bootstrap_servers="127.0.0.1:1")
+made = clients.consumer(config, {}), clients.producer(config)
+print(*(type(each).__name__ for each in made))
+made[0].close()
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert done.stdout.split() == ["Consumer", "Producer"], done.stderr
 
 
 class MortalProducer:
