@@ -1,4 +1,7 @@
-"""Checks the documentation: every relative link resolves, and the README stays short."""
+"""Checks the documentation: links resolve, each page is listed, and the README stays short.
+
+With `--ratios`, prints how many words of prose each page has for each of its examples.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,17 @@ from urllib.parse import unquote
 
 ROOT = Path(__file__).resolve().parent.parent
 README_LINES = 120
+WORDS_PER_EXAMPLE = 150
+FIRST_GUIDES = (("Start",), ("Build",), ("Frameworks",))
+"""The headings in docs/README.md of the pages that a newcomer needs; subgroups are for later."""
 
-FENCE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)
+FENCE = re.compile(r"^ *(```|~~~).*?^ *\1", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"`[^`\n]*`")
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)>\s]+)>?[^)]*\)|^\[[^\]]+\]:\s*(\S+)", re.MULTILINE)
 HEADING = re.compile(r"^#+\s+(.*?)\s*#*$", re.MULTILINE)
+ENTRY = re.compile(r"- \[([^\]]+)\]\(([^)#]+)\)")
+INDENTED = re.compile(r"(?<=\n\n) {4}.*(\n+ {4}.*)*")
+TABLE_ROW = re.compile(r"^ *\|.*", re.MULTILINE)
 
 
 def links(text: str) -> list[str]:
@@ -49,6 +58,47 @@ def broken_links(page: Path) -> Iterator[str]:
             yield f"links to {link}, but that page has no such heading"
 
 
+def contents(root: Path) -> Iterator[tuple[tuple[str, ...], str, str]]:
+    """The headings above each entry of docs/README.md, its title and its link."""
+    index = root / "docs" / "README.md"
+    headings: tuple[str, ...] = ()
+    for line in index.read_text().splitlines() if index.exists() else ():
+        if heading := re.match(r"#(#+) (.*)", line):
+            headings = (*headings[: len(heading[1]) - 1], heading[2])
+        elif entry := ENTRY.match(line):
+            yield headings, entry[1], entry[2]
+
+
+def unlisted(root: Path) -> Iterator[str]:
+    """One line for each page that the README of its folder does not list."""
+    for index in sorted(root.glob("docs/**/README.md")):
+        listed = {index.name, *(link for _, link in ENTRY.findall(index.read_text()))}
+        for page in sorted(index.parent.glob("*.md")):
+            if page.name not in listed:
+                yield f"{page.relative_to(root)}: is not listed in {index.relative_to(root)}"
+
+
+def prose_and_examples(text: str) -> tuple[int, int]:
+    """The number of words outside of code blocks, tables and headings, and that of code blocks."""
+    text, fenced = FENCE.subn("", text)
+    text, indented = INDENTED.subn("", text)
+    words = HEADING.sub("", TABLE_ROW.sub("", text)).split()
+    return sum(bool(re.search(r"\w", word)) for word in words), fenced + indented
+
+
+def ratios(root: Path) -> Iterator[str]:
+    """A table of words and examples, in which the guides that are over their limit are marked."""
+    yield f"{'page':26} words examples ratio"
+    for headings, _, link in contents(root):
+        if "/" in link:
+            continue
+        words, examples = prose_and_examples((root / "docs" / link).read_text())
+        ratio = words / max(examples, 1)
+        verdict = "too much prose" if ratio > WORDS_PER_EXAMPLE else "ok"
+        note = verdict if headings in FIRST_GUIDES else ""
+        yield f"{link:26} {words:5} {examples:8} {ratio:5.0f} {note}".rstrip()
+
+
 def problems(root: Path) -> Iterator[str]:
     """Everything that is wrong with the documentation below `root`, one line each."""
     readme = root / "README.md"
@@ -60,9 +110,13 @@ def problems(root: Path) -> Iterator[str]:
     for page in sorted(pages):
         for problem in broken_links(page):
             yield f"{page.relative_to(root)}: {problem}"
+    yield from unlisted(root)
 
 
 if __name__ == "__main__":
+    if "--ratios" in sys.argv:
+        print(*ratios(ROOT), sep="\n")
+        sys.exit()
     found = list(problems(ROOT))
     print(*found, sep="\n", end="\n" if found else "")
     sys.exit(1 if found else 0)
