@@ -16,7 +16,8 @@ from typing import Any
 
 import headwater
 
-PAGE = Path(__file__).resolve().parent.parent / "docs" / "api.md"
+ROOT = Path(__file__).resolve().parent.parent
+PAGE = ROOT / "docs" / "api.md"
 WIDTH = 100
 
 INTRODUCTION = """\
@@ -68,6 +69,48 @@ FORMER = {
 CONSTRUCTED = ("Harness", "LocalKafka", "Wait")
 """Classes whose `__init__` users call."""
 
+ADAPTERS = {
+    "langgraph.HeadwaterSaver": "__init__ setup threads agent_id get_transcript copy_thread prune "
+    "delete_for_runs delete_thread",
+    "langgraph.copy_threads": "",
+    "langgraph.acopy_threads": "",
+    "langgraph.HostedGraph": "*",
+    "langchain.HeadwaterMiddleware": "__init__",
+    "openai_agents.HeadwaterSession": "__init__ get_items add_items pop_item clear_session",
+    "openai_agents.DurableModel": "__init__",
+    "openai_agents.durable_tool": "",
+    "pydantic_ai.HeadwaterDurability": "__init__",
+    "pydantic_ai.HeadwaterConversationStore": "__init__ agent_id",
+}
+"""Below `headwater.ext`, each with the members that users call; `*` is all public ones."""
+
+STRATEGIES = {
+    "Strategy": "*",
+    "StrategyResult": "*",
+    "FailureEvent": "*",
+    "RecoveryContext": "client lease_s cleared check step begun note measure must_finish "
+    "require_acknowledgement escalate sleep wait_for wait_for_person command send ask",
+    "FleetView": "nodes processes instances route routes metric outcome escalations",
+    "AgentReplies": "",
+    "HandedOver": "",
+}
+PARSED = (
+    *("src/headwater/ext/**/*.py", "consumers/strategies/*.py"),
+    *("src/headwater/fleet/commands.py", "src/headwater/fleet/records.py"),
+)
+"""Where these are defined. The files are not imported, since the frameworks take seconds."""
+
+ADAPTERS_INTRODUCTION = """\
+Each needs its [extra](installation.md). The guides are [LangGraph](langgraph.md),
+[hosted graphs](langgraph-hosted.md), [LangChain](langchain.md),
+[OpenAI Agents SDK](openai-agents.md) and [Pydantic AI](pydantic-ai.md). Methods that only a
+framework calls are left out."""
+
+STRATEGIES_INTRODUCTION = """\
+For [recoveries](recovery.md) of your own. `headwater.loader.load_app("consumers.strategies")`
+returns the module that has `StrategyResult`. A strategy is given a `FailureEvent` and a
+`RecoveryContext`, whose `fleet` is a `FleetView`."""
+
 
 @cache
 def known() -> dict[str, tuple[str, Any]]:
@@ -100,17 +143,29 @@ def tree_of(value: Any) -> Any:
     return definitions(sys.modules[value.__module__])[value.__name__]
 
 
+@cache
+def parsed() -> dict[str, Any]:
+    """The syntax trees of the classes and functions in `PARSED`."""
+    files = [file for pattern in PARSED for file in sorted(ROOT.glob(pattern))]
+    nodes = (node for file in files for node in ast.parse(file.read_bytes()).body)
+    return {node.name: node for node in nodes if hasattr(node, "name")}
+
+
 def members(cls: type) -> dict[str, tuple[ast.stmt, str]]:
     """Definition and docstring of each method and field, inherited ones included."""
+    bases = [base for base in reversed(cls.__mro__) if base.__module__.startswith("headwater")]
+    return {name: each for base in bases for name, each in members_in(tree_of(base)).items()}
+
+
+def members_in(tree: ast.ClassDef) -> dict[str, tuple[ast.stmt, str]]:
+    """Definition and docstring of each method and field in the body of a class."""
     found = {}
-    for base in reversed(cls.__mro__):
-        body = tree_of(base).body if base.__module__.startswith("headwater") else []
-        for node, following in pairwise([*body, ast.Pass()]):
-            match node:
-                case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
-                    found[name] = node, ast.get_docstring(node) or ""
-                case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]):
-                    found[name] = node, ast.get_docstring(ast.Module([following], [])) or ""
+    for node, following in pairwise([*tree.body, ast.Pass()]):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+                found[name] = node, ast.get_docstring(node) or ""
+            case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]):
+                found[name] = node, ast.get_docstring(ast.Module([following], [])) or ""
     return found
 
 
@@ -137,7 +192,7 @@ def parameters(name: str, node: ast.FunctionDef, function: Any) -> str:
     args = deepcopy(node.args)
     keywords = zip(args.kwonlyargs, args.kw_defaults, strict=True)
     shown = {arg: default for arg, default in keywords if arg.arg not in hidden(name)}
-    for arg in shown:
+    for arg in shown if function else ():
         value = inspect.signature(function).parameters[arg.arg].default
         if isinstance(value, timedelta):
             shown[arg] = ast.Name(f"timedelta(seconds={value.total_seconds():g})")
@@ -169,7 +224,7 @@ def async_note(twin: ast.stmt | None) -> str:
 
 def is_method(node: ast.stmt) -> bool:
     """Whether a member is called, and not read."""
-    return isinstance(node, ast.FunctionDef) and not any(
+    return isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not any(
         ast.unparse(each).endswith("property") for each in node.decorator_list
     )
 
@@ -210,15 +265,44 @@ def describe(name: str) -> Iterator[str]:
         yield from describe_members(name, value)
 
 
+def describe_parsed(path: str, wanted: str) -> Iterator[str]:
+    """The paragraphs of a class or function of `PARSED`, with the wanted members."""
+    name = path.rpartition(".")[2]
+    tree = parsed()[name]
+    yield f"### `{path}`"
+    own = members_in(tree) if isinstance(tree, ast.ClassDef) else {}
+    names = [each for each in own if not each.startswith("_")] if wanted == "*" else wanted.split()
+    if "__init__" in names:
+        names.remove("__init__")
+        yield signature(f"{name}.__init__", own["__init__"][0], None)
+    elif is_method(tree):
+        yield signature(name, tree, None, async_note(tree))
+    yield markdown(ast.get_docstring(tree) or "")
+    yield "\n".join(attribute(each, *own[each]) for each in names if not is_method(own[each][0]))
+    for each in names:
+        node, docstring = own[each]
+        if is_method(node):
+            note = f"  # or await a{each}" if f"a{each}" in own else async_note(node)
+            yield f"#### `{name}.{each}`"
+            yield signature(f"{name}.{each}", node, None, note)
+            yield markdown(docstring)
+
+
 def paragraphs() -> Iterator[str]:
     """The page, with some empty paragraphs."""
     yield INTRODUCTION
-    titles = [*SECTIONS, "Errors"]
+    titles = [*SECTIONS, "Adapters", "Strategies", "Errors"]
     yield "\n".join(f"- [{title}](#{title.lower().replace(' ', '-')})" for title in titles)
     for title, names in SECTIONS.items():
         yield f"## {title}"
         for name in names.split():
             yield from describe(name)
+    yield from ("## Adapters", ADAPTERS_INTRODUCTION)
+    for path, wanted in ADAPTERS.items():
+        yield from describe_parsed(f"headwater.ext.{path}", wanted)
+    yield from ("## Strategies", STRATEGIES_INTRODUCTION)
+    for name, wanted in STRATEGIES.items():
+        yield from describe_parsed(name, wanted)
     yield "## Errors"
     yield "Import them from `headwater`. [What to do](agents.md#errors-and-what-to-do)."
     yield markdown(inspect.getdoc(headwater.errors))

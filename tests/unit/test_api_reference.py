@@ -28,6 +28,17 @@ def test_every_exported_name_is_on_the_page(page):
     }  # a former spelling
 
 
+def test_every_adapter_is_on_the_page_with_its_arguments(page):
+    text = page.read_text()
+    for file in (api_reference.ROOT / "src/headwater/ext").rglob("*.py"):
+        for exported in re.findall(r"(?m)^__all__ = \[([^]]*)\]", file.read_text()):
+            module = file.parent.name if file.stem == "__init__" else file.stem
+            for name in re.findall(r"\w+", exported):
+                assert f"### `headwater.ext.{module}.{name}`" in text
+    assert re.search(r"\nHeadwaterSaver\([^`]*on_conflict", text)
+    assert "#### `Strategy.recover`" in text
+
+
 def test_calls_are_shown_without_the_internal_protocol_or_former_keywords(page):
     text = page.read_text()
     assert "\nflush() -> Settled  # await\n" in text
