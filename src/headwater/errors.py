@@ -44,6 +44,7 @@
         ├── InDoubt                 an earlier change is undecided until the log has been read
         ├── ChangesDropped          changes that were sent, but are not in the log
         └── Unavailable             the brokers did not answer in time
+            ├── KeyUnavailable          an encryption key is missing or wrong; the data is untouched
             └── TooStale                a read did not get as new as its level promises in time
 """
 
@@ -327,6 +328,12 @@ class ChangesDropped(RetryableError):
 
 class Unavailable(RetryableError):
     """The brokers did not answer in time."""
+
+
+class KeyUnavailable(Unavailable):
+    """An encryption key is missing or wrong, or its source does not answer. What it encrypts is
+    unknown, not damaged.
+    """
 
 
 class TooStale(Unavailable):

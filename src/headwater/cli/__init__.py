@@ -80,6 +80,7 @@ SECTIONS = {
     "Operate": {
         "backup": ("backup", "Back up all agents to a storage tier."),
         "restore-cluster": ("backup", "Fill an empty cluster from a backup."),
+        "encryption": ("encryption", "Make and rotate the keys that encrypt content."),
         "upgrade": ("upgrade", "Migrate a stopped installation from format 1."),
         "prune": ("services", "Delete expired snapshots, checkpoints and events."),
         "drill": ("drill", "Cause a failure and measure the recovery."),

@@ -131,6 +131,7 @@ class Settings(TypedDict, total=False):
     kafka: Mapping[str, Any] | None
     topics: Mapping[str, Any] | None
     max_change_bytes: SizeLike | None
+    encryption_key: str | os.PathLike[str] | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,6 +167,8 @@ class Config:
 
     Services and nodes serve metrics at ``metrics_listen`` or the next free port, unless it is
     "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert.
+
+    ``encryption_key`` turns encryption on: master keys, ``file:PATH`` or ``module:function``.
     """
 
     bootstrap_servers: str
@@ -205,8 +208,10 @@ class Config:
     kafka: Mapping[str, Any] = field(default_factory=dict)
     topics: Mapping[str, str] = field(default_factory=dict)
     max_change_bytes: int = field(default=_ANY_CHANGE_BYTES, repr=False)
+    encryption_key: str | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "encryption_key", _as_key_source(self.encryption_key))
         object.__setattr__(self, "bootstrap_servers", _as_servers(self.bootstrap_servers))
         object.__setattr__(self, "profile", as_choice(self.profile, "profile", PROFILES))
         if str(self.metrics_listen).strip().lower() in ("off", "no", "false"):
@@ -363,6 +368,15 @@ def _as_servers(value: object) -> str:
     parts = value if isinstance(value, list | tuple) else [value]
     text = ",".join(as_text(part, "bootstrap_servers") for part in parts)
     return ",".join(re.findall(r"[^\s,;]+", text))
+
+
+def _as_key_source(value: object) -> str | None:
+    """The setting ``encryption_key`` as text. The error does not show it."""
+    if isinstance(value, os.PathLike):
+        return f"file:{os.fspath(value)}"
+    if value is None or (isinstance(value, str) and value.strip()):
+        return value
+    raise ConfigError("encryption_key must be text: keys, file:PATH or module:function")
 
 
 def _merged(environ: Mapping[str, str] | None, settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -43,6 +43,8 @@ def child_environment(
         "NODE_ID": node_id,
         **partitions,
     }
+    if config.encryption_key is not None:
+        settings["ENCRYPTION_KEY"] = config.encryption_key
     own = {f"HEADWATER_{name}": value for name, value in settings.items()}
     return {**(os.environ if inherited is None else inherited), **own}
 
