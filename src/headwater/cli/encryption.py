@@ -9,7 +9,7 @@ from headwater.cli.output import emit_exactly
 
 @click.group()
 def encryption() -> None:
-    """Make and rotate the keys that encrypt stored content."""
+    """Make and rotate the keys that encrypt content."""
 
 
 @encryption.command("new-key")

@@ -208,7 +208,7 @@ class Config:
     kafka: Mapping[str, Any] = field(default_factory=dict)
     topics: Mapping[str, str] = field(default_factory=dict)
     max_change_bytes: int = field(default=_ANY_CHANGE_BYTES, repr=False)
-    encryption_key: str | None = field(default=None, repr=False)
+    encryption_key: str | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "encryption_key", _as_key_source(self.encryption_key))
@@ -280,6 +280,7 @@ class Config:
         }
         for name in ("backup", "replica"):
             shown[name] = without_password(shown[name]) if shown[name] else None
+        shown["encryption_key"] = self.encryption_key and "***"
         return f"Config({', '.join(f'{k}={v!r}' for k, v in shown.items())})"
 
     @property

@@ -48,8 +48,9 @@ def _from_file(path: str) -> list[MasterKey]:
 
 def _from_function(spec: str) -> list[MasterKey]:
     module, _, name = spec.partition(":")
+    top = module.partition(".")[0]
     try:
-        if find_spec(module.partition(".")[0]) is None and str(Path.cwd()) not in sys.path:
+        if top not in sys.modules and find_spec(top) is None and str(Path.cwd()) not in sys.path:
             sys.path.append(str(Path.cwd()))  # where a node finds its agents, too
         found = getattr(import_module(module), name)()
     except Exception as error:  # noqa: BLE001 - the application's code may raise anything
