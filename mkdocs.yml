@@ -4,7 +4,9 @@ site_description: Durable, self-recovering state for AI agents on Apache Kafka
 site_dir: build/site
 use_directory_urls: false
 hooks: [tools/site_hooks.py]
-plugins: [search]
+plugins:
+  - search:
+      separator: '[\s\-.,:;=()\[\]"`/]+' # so that "start" finds hw.start(...)
 extra_css: [assets/site.css]
 not_in_nav: |
   /decisions/
@@ -21,6 +23,7 @@ theme:
     - navigation.footer
     - navigation.sections
     - navigation.tabs
+    - navigation.tabs.sticky
     - search.highlight
   palette:
     - media: "(prefers-color-scheme: light)"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -20,8 +21,15 @@ from tools.check_docs import CODE, FENCE, LINK, ROOT, contents, links
 DOCS = ROOT / "docs"
 COPIES = "repository"
 KEPT_SUFFIXES = (".md", ".png", ".svg")
+AFTER_GUIDES = ("api.md", "benchmarks.md", "decisions/", f"{COPIES}/")
+"""These pages rank lower in a search."""
+
 CODE_OR_LINK = re.compile(
     f"{FENCE.pattern}|{CODE.pattern}|(?P<link>{LINK.pattern})", re.MULTILINE | re.DOTALL
+)
+CODE_OR_ITEM = re.compile(
+    FENCE.pattern + r"|^(?P<first>(?P<marker>- |\d\. )[^\n]*)(?P<rest>(\n+  [^\n]*)+)",
+    re.MULTILINE | re.DOTALL,
 )
 
 
@@ -45,6 +53,13 @@ def uri_of(path: Path) -> str:
 def path_of(uri: str) -> Path:
     """The file of a page."""
     return ROOT / uri.removeprefix(f"{COPIES}/") if uri.startswith(f"{COPIES}/") else DOCS / uri
+
+
+def indent_item(found: re.Match[str]) -> str:
+    """A list item with four spaces before its further lines: MkDocs ends the list at fewer."""
+    if not found["marker"]:
+        return found[0]
+    return found["first"] + indent(found["rest"], " " * (4 - len(found["marker"])))
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -80,6 +95,8 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     """Point each relative link at its target's place in the site."""
     uri = page.file.src_uri
+    if uri.startswith(AFTER_GUIDES):
+        page.meta["search"] = {"boost": 0.3}
 
     def relink(found: re.Match[str]) -> str:
         for link in links(found["link"] or ""):
@@ -89,4 +106,14 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
                 return before + moved + "".join(link.partition("#")[1:]) + after
         return found[0]
 
-    return CODE_OR_LINK.sub(relink, markdown)
+    return CODE_OR_LINK.sub(relink, CODE_OR_ITEM.sub(indent_item, markdown))
+
+
+def on_page_content(_: str, page: Page, **__: Any) -> None:
+    """Mend the table of contents, of which the theme shows only what is below the first title."""
+    if page.toc.items:
+        first, *others = page.toc.items
+        first.children += others
+        for section in first.children:
+            for entry in section.children:  # the column is too narrow for a module's path
+                entry.title = re.sub(r"^headwater\.(\w+\.)*", "", entry.title)

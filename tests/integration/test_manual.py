@@ -52,6 +52,10 @@ def test_the_readme_stores_a_state_that_show_and_diff_print(terminal):
     assert follow("README.md", terminal).count("searching") == 2
 
 
+def test_the_three_ways_to_run_an_agent_work(terminal):
+    assert "invoice 18 sent" in follow("docs/concepts.md", terminal)
+
+
 def test_the_example_of_a_users_test_passes(terminal):
     output = follow("docs/testing.md", terminal)
     assert "2 passed" in output and "1 passed" in output
