@@ -76,6 +76,8 @@ def lived(config, hw):
         hw.start("refund", kind=Refund)
         hw.send("refund", "yes", topic="approval", sender="ann")
         hw.result("refund", timeout=90)
+        # The result can be read before the release, and a closed node releases nothing.
+        eventually(lambda: not hw.recover("refund").head.owned, 90, "it is released")
 
 
 def test_the_command_line_tells_a_life(config, lived):
