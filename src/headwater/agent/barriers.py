@@ -14,6 +14,7 @@ from headwater.agent.notes import outside_record
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.quotas import quota_clause
 from headwater.log.records import READERS, Kind
 from headwater.threads import check_cancelled
 
@@ -61,7 +62,7 @@ class Barriers:
                 return barrier
         raise Unavailable(
             f"events[{partition}]: the brokers did not acknowledge a barrier in time, perhaps "
-            "because most replicas are out of reach; try again"
+            f"because most replicas are out of reach{quota_clause()}; try again"
         )
 
     def _await(self, barrier: Barrier, timeout_s: float) -> bool:

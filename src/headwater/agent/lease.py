@@ -30,6 +30,7 @@ from headwater.fleet.records import NodeMode
 from headwater.kafka import clients
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.quotas import Throttling, quota_clause
 from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
 from headwater.text import Throttle, error_text
@@ -121,10 +122,17 @@ class Heartbeats:
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal's handler
         self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        # Its own client: a backlog of changes must not hold a heartbeat up. One that is not
-        # delivered within a lease is worth nothing.
+        self.throttling = Throttling()
+        # Its own client and client id: neither a backlog of changes nor their quota must hold a
+        # heartbeat up. One that is not delivered within a lease is worth nothing.
+        self._client_id = f"headwater-{self.node_id}-lease"
         self._producer = clients.LastingProducer(
-            config, linger_ms=0, message_timeout_ms=max(self.lease_ms, 1000), **properties
+            config,
+            client_id=self._client_id,
+            linger_ms=0,
+            message_timeout_ms=max(self.lease_ms, 1000),
+            throttle_cb=self.throttling,
+            **properties,
         )
 
     def begin(self) -> None:
@@ -208,7 +216,10 @@ class Heartbeats:
                 self._stop.wait(interval_s / 4)
 
     def _due_s(self, last_s: float, interval_s: float) -> float:
-        return min(last_s + self._share * interval_s, next_in_phase(last_s, interval_s))
+        due_s = min(last_s + self._share * interval_s, next_in_phase(last_s, interval_s))
+        # On a muted connection heartbeats would queue up, and each would wait for all before it.
+        muted_s = self.throttling.muted_for_s
+        return max(due_s, self.clock.now() + muted_s) if muted_s else due_s
 
     def _pause(self, left_s: float) -> None:
         """Wait for an acknowledgement, or else until the next heartbeat is due."""
@@ -237,7 +248,8 @@ class Heartbeats:
             if error is not None:
                 if (skipped := self._warnings.allow()) is not None:
                     more = f" ({skipped} more since the last warning)" if skipped else ""
-                    log.warning("heartbeat not acknowledged: %s%s", error.str(), more)
+                    why = error.str() + quota_clause()
+                    log.warning("heartbeat not acknowledged: %s%s", why, more)
                 return
             self.clock.acknowledged(sent_s)
             self._acknowledged_s = max(self._acknowledged_s, sent_s)
@@ -281,7 +293,9 @@ class Lease(Heartbeats):
         super().__init__(config, clock)
         self._longest_pause_s = _LONGEST_PAUSE_S
         # Many go as few requests, one for each partition: they linger until all are handed over.
-        self._claims = clients.LastingProducer(config, linger_ms=_LINGER_MS)
+        self._claims = clients.LastingProducer(
+            config, client_id=self._client_id, linger_ms=_LINGER_MS
+        )
         self._search = clients.LeaderSearch(self._claims)
 
     def start(self) -> int:
@@ -297,7 +311,7 @@ class Lease(Heartbeats):
             if left <= 0:
                 raise Unavailable(
                     "no heartbeat was acknowledged in "
-                    f"{self.config.send_timeout.total_seconds():g} s; try again"
+                    f"{self.config.send_timeout.total_seconds():g} s{quota_clause()}; try again"
                 )
             self._first.clear()
             self._first.wait(min(left, 0.05))

@@ -98,11 +98,15 @@ def send_notes(context: Context, notes: Iterable[Sent], timeout_s: float) -> Non
 
     Each holds its outcome: an ``offset`` or an ``error``.
     """
-    deadline = time.monotonic() + timeout_s
     flight = list(notes)
+    for sent in flight:
+        if isinstance(sent.note, bytes):  # a part of a change, which waits for its turn
+            _queue(context, sent, block=True)
+    deadline = time.monotonic() + timeout_s
     while not all(_queue(context, sent) for sent in flight) and time.monotonic() < deadline:
-        # The send buffer is full of changes: they were first.
+        # The send buffer is full of changes, which were first; or a quota holds the note back.
         context.publisher.wait(lambda: False, _RETRY_S)
+        time.sleep(_RETRY_S)
     left_s = max(0.0, deadline - time.monotonic())
     context.publisher.wait(lambda: all(sent.done for sent in flight if sent.queued), left_s)
     for sent in flight:
@@ -113,7 +117,7 @@ def send_notes(context: Context, notes: Iterable[Sent], timeout_s: float) -> Non
             )
 
 
-def _queue(context: Context, sent: Sent) -> bool:
+def _queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
     if sent.queued or sent.done:
         return True
     partition = context.recovery.partition_of(sent.agent_id)
@@ -124,7 +128,7 @@ def _queue(context: Context, sent: Sent) -> bool:
             if isinstance(note, bytes)
             else outside_record(context.lease, sent.agent_id, Kind.BARRIER, encode_note(note))
         )
-        context.publisher.send(partition, sent.agent_id.encode(), value, sent, block=False)
+        context.publisher.send(partition, sent.agent_id.encode(), value, sent, block=block)
     except BufferError:
         return False
     except HeadwaterError as error:

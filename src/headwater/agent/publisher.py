@@ -12,6 +12,7 @@ from functools import partial
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from headwater.agent.causality import Delivered, Headers
+from headwater.agent.pacing import PACED_BYTES, Pacer
 from headwater.agent.pending import Pending
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
@@ -19,6 +20,7 @@ from headwater.fleet.records import AuditRecord
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.headers import with_headers
+from headwater.kafka.quotas import Throttling, quota_clause
 from headwater.threads import CallCancelled, check_cancelled, is_cancelled, waker
 
 log = logging.getLogger("headwater.publisher")
@@ -26,20 +28,26 @@ log = logging.getLogger("headwater.publisher")
 NOT_SENT = (BufferError, HeadwaterError, CallCancelled)
 
 _STEP_S = 0.01
+_TURN_S = 0.02
 _CROWD, _CROWD_S = 4, 0.002
 # Only where no caller waits, or so many that one request serves them better: see `hurried`.
 _LINGER_MS = 20
 
 
 class Publisher:
-    """Sends records of the events topic. Safe for use by several threads."""
+    """Sends records of the events topic. Safe for use by several threads. Large records wait
+    while a quota slows the ``heartbeats``.
+    """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, heartbeats: Throttling | None = None) -> None:
         self._topic = config.topic("events")
         self._audit_topic = config.topic("audit")
         self._operations_topic = config.topic("operations")
         self._timeout_s = config.send_timeout.total_seconds()
-        self._producer = clients.LastingProducer(config, linger_ms=_LINGER_MS)
+        self._pacer = Pacer(heartbeats or Throttling(), config.timing.lease_ms / 1000)
+        self._producer = clients.LastingProducer(
+            config, linger_ms=_LINGER_MS, throttle_cb=self._pacer.throttling
+        )
         self._search = clients.LeaderSearch(self._producer)
         self._busy = threading.Event()
         self._hurry = threading.Event()
@@ -68,10 +76,13 @@ class Publisher:
     ) -> None:
         """Queue a record. While too much waits for the brokers it blocks, or without ``block``
         raises BufferError; raises :class:`Unavailable` when that lasts ``Config.send_timeout``.
+        It waits in the same way, but without a limit, for its turn under a broker's quota.
 
         Where it raises one of :data:`NOT_SENT`, the record was not sent. After any other exception,
         as from a signal, it may have been.
         """
+        if len(value) >= PACED_BYTES:
+            delivered = self._take_turn(len(value), delivered, block=block)
         client = self._producer.client
         try:
             if headers:
@@ -114,6 +125,15 @@ class Publisher:
             log.debug("an operation was not recorded: %s", error)
         self._busy.set()
 
+    def _take_turn(self, size: int, delivered: Delivered, *, block: bool) -> Delivered:
+        while (report := self._pacer.admit(size, delivered)) is None:
+            if not block:
+                raise BufferError
+            check_cancelled()
+            if self._stop.wait(_TURN_S):
+                raise Unavailable(f"the connection was closed{quota_clause()}; nothing was sent")
+        return report
+
     def _send_when_possible(
         self,
         partition: int,
@@ -135,7 +155,7 @@ class Publisher:
             return
         raise Unavailable(
             f"the brokers have taken nothing for {self._timeout_s:g} s and the send buffer is "
-            "full; nothing was sent: try again"
+            f"full{quota_clause()}; nothing was sent: try again"
         )
 
     def wait(self, done: Callable[[], bool], timeout_s: float) -> bool:
@@ -156,7 +176,8 @@ class Publisher:
                     return False
                 if not self._flush():
                     return done()
-                self._search.waited(self._topic, now - started)
+                if not self._pacer.throttling.muted_for_s:  # then the silence has another cause
+                    self._search.waited(self._topic, now - started)
         finally:
             self._waiting.discard(caller)
         return True

@@ -137,7 +137,7 @@ class Client:
         self._migrations = migrations
         self.partitions = connect_topics(config)
         self._lease = Lease(config)
-        self._publisher = Publisher(config)
+        self._publisher = Publisher(config, self._lease.throttling)
         self._recovery = Recovery(config, self.partitions, follow_index, types=named)
         self._recovery.stay_connected()
         self._predictor = Predictor(self._recovery)

@@ -27,6 +27,7 @@ from headwater.kafka.errors import is_refused_login, mapped
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
+from headwater.kafka.quotas import Throttling
 from headwater.kafka.stranded import StrandedCheck
 
 T = TypeVar("T")
@@ -158,6 +159,7 @@ def producer(config: Config, **properties: Any) -> Producer:
         "queue.buffering.max.kbytes": max(1, config.max_in_flight_bytes // 1024),
         "queue.buffering.max.messages": 1_000_000,
         "message.max.bytes": 1_000_000,
+        "throttle_cb": Throttling(),
     }
     if config.retries is not None and "message.send.max.retries" not in config.kafka:
         base["retries"] = max(1, config.retries)  # idempotence requires one
@@ -308,6 +310,7 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
         "auto.offset.reset": "error",
         "isolation.level": "read_committed",
         "check.crcs": True,
+        "throttle_cb": Throttling(),
     }
     if "message.max.bytes" not in config.kafka:  # librdkafka refuses a smaller limit for fetches
         base["fetch.max.bytes"] = _FETCH_BYTES
@@ -384,4 +387,7 @@ def _check_login(client: _ReportingAdmin, config: Config) -> None:
 
 
 def _dotted(properties: dict[str, Any]) -> dict[str, Any]:
-    return {name.replace("_", "."): value for name, value in properties.items()}
+    return {
+        name if name.endswith("_cb") else name.replace("_", "."): value
+        for name, value in properties.items()
+    }

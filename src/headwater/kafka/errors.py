@@ -20,6 +20,7 @@ from headwater.errors import (
     TopicMismatch,
     Unavailable,
 )
+from headwater.kafka.quotas import quota_clause
 
 _FENCED = frozenset(
     {
@@ -159,7 +160,7 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     if code in _CORRUPT:
         return CorruptData(f"{text}; the log itself is damaged there", "crc")
     if code in _UNAVAILABLE or error.retriable():
-        return Unavailable(f"{text}; the call can be made again")
+        return Unavailable(f"{text}{quota_clause()}; the call can be made again")
     return TerminalError(text)
 
 

@@ -30,6 +30,7 @@ from headwater.config import Config
 from headwater.errors import RetryableError, TopicMismatch, Unavailable, Unprovable
 from headwater.kafka.clients import LeaderSearch, consumer, stranded_check
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.quotas import quota_clause
 from headwater.threads import check_cancelled
 
 log = logging.getLogger("headwater.reader")
@@ -173,7 +174,9 @@ class Reader:
                 search.waited(topic, now - heard)
                 self._check_stranded(where)
                 if now > heard + self._timeout_s:
-                    raise Unavailable(f"{where}: no answer in {self._timeout_s:g} s; try again")
+                    raise Unavailable(
+                        f"{where}: no answer in {self._timeout_s:g} s{quota_clause()}; try again"
+                    )
             if None in left.values() and now > began + _BUSY_S:
                 # It grows as fast as it is read, and no fetch comes back empty.
                 left |= {p: self.range(topic, p)[1] for p in left if left[p] is None}

@@ -17,6 +17,7 @@ from headwater.errors import Fenced, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.headers import with_headers
+from headwater.kafka.quotas import quota_clause
 
 log = logging.getLogger("headwater.kafka")
 
@@ -95,7 +96,10 @@ class Writer:
         if failed is not None:
             raise to_headwater(failed, self._doing)
         if left:
-            raise Unavailable(f"{self._doing}: {left} records not written in {self._timeout_s:g} s")
+            raise Unavailable(
+                f"{self._doing}: {left} records not written in {self._timeout_s:g} s"
+                + quota_clause()
+            )
 
     def _delivered(self, written: Written | None, error: KafkaError | None, sent: Message) -> None:
         if error is not None:

@@ -17,6 +17,7 @@ from headwater.agent.notes import new_note
 from headwater.agent.session import Session
 from headwater.clock import wall_ms
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
+from headwater.kafka.quotas import quota_clause
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.exports import encode_export
 from headwater.log.notes import CheckpointType
@@ -106,7 +107,7 @@ class LeaseGuard:
         host = self._host
         host.fenced = True
         self._fenced_at_ms = wall_ms()
-        cause = self._explain_stall()
+        cause = self._explain_stall() + quota_clause()
         error = SessionClosed(f"the lease of node {self._lease.node_id!r} expired{cause}")
         sessions = host.abandon_all(error)
         message = f"the lease expired; {len(sessions)} agents were stopped{cause}"
