@@ -20,8 +20,7 @@ keeps parts for longer than this; parts that are named later may have been delet
 _MARK_START = MARK_BYTES[0]
 """One byte is found much faster than several."""
 _TRIES = 3
-_AT_ONCE = 2
-"""Parts in flight. A quota shows only in their answers, and each further part delays heartbeats."""
+_AT_ONCE = 8
 
 
 def in_one_record(context: Context, agent_id: str, patch: bytes, block: bool) -> bytes:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from typing import NamedTuple
 
 from confluent_kafka import KafkaError, Message
 
@@ -15,14 +16,24 @@ from headwater.kafka.quotas import Throttling
 
 PACED_BYTES = 4096
 """Smaller records are never held back: the muting of their connection slows them enough."""
-_IN_FLIGHT_BYTES = 1_000_000
 _LEASE_SHARE = 1 / 8
-_LONGEST_HOLD_S = 12.0
-"""By then a broker has forgotten what this process sent. Others may still exceed the quota."""
+
+
+class _Pace(NamedTuple):
+    from_bytes: int
+    in_flight_bytes: int
+    longest_hold_s: float
+
+
+# A quota shows only in an answer, and all that is in flight by then delays the heartbeats. The hold
+# is short, since a partition without a leader may fill the window.
+_UNLIMITED = _Pace(256_000, 2_000_000, 0.5)
+# After this hold a broker has forgotten what this process sent. Others may still exceed the quota.
+_NEAR_A_QUOTA = _Pace(PACED_BYTES, 1_000_000, 12.0)
 
 
 class Pacer:
-    """Decides when a producer that has met a quota sends its next large record. Thread-safe."""
+    """Decides when a producer sends its next large record. Thread-safe."""
 
     def __init__(self, heartbeats: Throttling, lease_s: float) -> None:
         self.throttling = Throttling()
@@ -35,13 +46,13 @@ class Pacer:
 
     def admit(self, size: int, delivered: Delivered) -> Delivered | None:
         """The callback with which a record of ``size`` bytes is sent now; None if it must wait."""
-        if not self.throttling.is_recent:
-            self._sent_s = time.monotonic()
+        pace = _NEAR_A_QUOTA if self.throttling.is_recent else _UNLIMITED
+        if size < pace.from_bytes:
             return delivered
         with self._lock:
-            if time.monotonic() > self._sent_s + _LONGEST_HOLD_S:
-                self._in_flight.clear()  # of records that were admitted, but not sent
-            elif self._must_wait(size):
+            if time.monotonic() > self._sent_s + pace.longest_hold_s:
+                self._in_flight.clear()  # also of records that were admitted, but not sent
+            elif self._is_full(size, pace) or (pace is _NEAR_A_QUOTA and self._is_muted()):
                 return None
             self._sent_s, record = time.monotonic(), object()
             self._in_flight[record] = size
@@ -52,10 +63,9 @@ class Pacer:
 
         return report
 
-    def _must_wait(self, size: int) -> bool:
+    def _is_full(self, size: int, pace: _Pace) -> bool:
         in_flight = sum(tuple(self._in_flight.values()))
-        return (
-            self.throttling.muted_for_s > 0
-            or self._heartbeats.throttle_s > self._bearable_s
-            or (in_flight > 0 and in_flight + size > _IN_FLIGHT_BYTES)
-        )
+        return in_flight > 0 and in_flight + size > pace.in_flight_bytes
+
+    def _is_muted(self) -> bool:
+        return self.throttling.muted_for_s > 0 or self._heartbeats.throttle_s > self._bearable_s

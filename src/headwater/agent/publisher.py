@@ -28,7 +28,7 @@ log = logging.getLogger("headwater.publisher")
 NOT_SENT = (BufferError, HeadwaterError, CallCancelled)
 
 _STEP_S = 0.01
-_TURN_S = 0.02
+_TURN_S, _LIMITED_TURN_S = 0.001, 0.02
 _CROWD, _CROWD_S = 4, 0.002
 # Only where no caller waits, or so many that one request serves them better: see `hurried`.
 _LINGER_MS = 20
@@ -130,7 +130,9 @@ class Publisher:
             if not block:
                 raise BufferError
             check_cancelled()
-            if self._stop.wait(_TURN_S):
+            is_over_quota = self._pacer.throttling.is_recent
+            self._flush()
+            if self._stop.wait(_LIMITED_TURN_S if is_over_quota else _TURN_S):
                 raise Unavailable(f"the connection was closed{quota_clause()}; nothing was sent")
         return report
 

@@ -32,7 +32,7 @@ def heartbeats():
 @pytest.fixture
 def pacer(clock, heartbeats):
     made = pacing.Pacer(heartbeats, lease_s=3.0)
-    assert made.admit(PART, print) is print
+    made.admit(PART, lambda *_: None)(None, None)
     return made
 
 
@@ -40,8 +40,11 @@ def throttled(seconds):
     return ThrottleEvent("broker:9092", 2, seconds)
 
 
-def test_without_a_quota_nothing_waits(pacer):
-    assert all(pacer.admit(PART, print) is print for _ in range(100))
+def test_without_a_quota_only_a_third_part_waits_and_not_for_long(clock, pacer):
+    assert all(pacer.admit(100_000, print) is print for _ in range(100))
+    assert [pacer.admit(PART, print) is None for _ in range(3)] == [False, False, True]
+    clock.now_s += 0.6
+    assert pacer.admit(PART, print) is not None
 
 
 def test_a_record_waits_until_its_connection_is_read_again(clock, pacer):
@@ -61,7 +64,7 @@ def test_near_a_quota_one_part_is_in_flight(clock, pacer):
     report(None, "message")
     assert reports == [(None, "message")] and pacer.admit(PART, print) is not None
     clock.now_s += quotas.RECENT_S
-    assert pacer.admit(PART, print) is print
+    assert pacer.admit(5000, print) is print
 
 
 def test_records_wait_for_heartbeats_that_share_the_quota(clock, pacer, heartbeats):
