@@ -240,7 +240,7 @@ def _print_location(route: Route, node: ProcessView, as_json: bool) -> None:
         status = f"DOWN: node {node.node_id} has sent no heartbeat for a minute or more"
         if node.silent_ms is not None:
             status = f"DOWN: node {node.node_id} sent its last heartbeat {age(node.silent_ms)} ago"
-    fields = [("agent", route.agent_id), ("node", route.node_id), ("status", status)]
+    fields = [("agent", route.agent_id), ("node", route.node_id or "-"), ("status", status)]
     names = ("reason", "address", "epoch", "kind")
     emit_fields(
         [*fields, *((name, getattr(route, name)) for name in names if getattr(route, name))]
