@@ -78,6 +78,13 @@ def unlisted(root: Path) -> Iterator[str]:
                 yield f"{page.relative_to(root)}: is not listed in {index.relative_to(root)}"
 
 
+def unnumbered(root: Path) -> Iterator[str]:
+    """One line for each decision whose title does not begin with the number of its file."""
+    for page in sorted(root.glob("docs/decisions/[0-9]*.md")):
+        if not page.read_text().startswith(f"# {page.name[:4]} "):
+            yield f"{page.relative_to(root)}: its title must begin with '{page.name[:4]} '"
+
+
 def prose_and_examples(text: str) -> tuple[int, int]:
     """The number of words outside of code blocks, tables and headings, and that of code blocks."""
     text, fenced = FENCE.subn("", text)
@@ -111,6 +118,7 @@ def problems(root: Path) -> Iterator[str]:
         for problem in broken_links(page):
             yield f"{page.relative_to(root)}: {problem}"
     yield from unlisted(root)
+    yield from unnumbered(root)
 
 
 if __name__ == "__main__":

@@ -60,6 +60,25 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
     assert "121 lines" in only
 
 
+def manual(root: Path, pages: dict[str, str]) -> list[str]:
+    """What the check says of these pages below docs."""
+    (root / "README.md").write_text("")
+    (root / "docs" / "decisions").mkdir(parents=True, exist_ok=True)
+    for name, text in pages.items():
+        (root / "docs" / name).write_text(text)
+    return list(check_docs.problems(root))
+
+
+def test_docs_check_finds_unlisted_pages_and_unnumbered_decisions(tmp_path: Path) -> None:
+    """A page that is not listed would be missing in the site's navigation."""
+    pages = {"README.md": "- [A](a.md): see [b](b.md)\n", "a.md": "", "b.md": ""}
+    decisions = {"decisions/0001-a.md": "# 0001 A\n", "decisions/0002-b.md": "# B\n"}
+    assert manual(tmp_path, pages | decisions) == [
+        "docs/b.md: is not listed in docs/README.md",
+        "docs/decisions/0002-b.md: its title must begin with '0002 '",
+    ]
+
+
 @pytest.mark.parametrize(
     ("path", "source", "problem"),
     [
@@ -80,6 +99,8 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
         ("consumers/x.py", "import headwater.fleet.records\nreply.results", "use AgentReplies"),
         ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),
         ("consumers/x/__main__.py", "def main(): ...\n", "use process/services.py"),
+        ("src/headwater/demo/worker.py", "", "use nodes"),
+        ("compose/x.py", "class Auditor: ...\n", "use that of demo/auditor.py"),
     ],
 )
 def test_layout_check_finds(path: str, source: str, problem: str) -> None:
