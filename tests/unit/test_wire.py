@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,8 @@ from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.wire import RecordCodec, codec, fingerprint, schemas_root
 
 OLD = Path(__file__).parent / "old_schemas"
-NAMES = sorted(p.name.removesuffix(".avsc") for p in schemas_root().iterdir() if p.is_file())
+NAMES = sorted(p.stem for p in schemas_root().glob("*.avsc"))
+README = (schemas_root() / "README.md").read_text()
 
 
 def named_fields(schema: Any) -> list[dict[str, Any]]:
@@ -69,3 +71,22 @@ def test_round_trip(name: str) -> None:
 def test_fingerprints_are_avros() -> None:
     """CRC-64-AVRO, little-endian: the specification's own example."""
     assert fingerprint(fastavro.parse_schema("int")).hex() == "8f5c393f1ad57572"
+
+
+def test_fingerprints_are_published() -> None:
+    rows = [
+        f"| [{path.stem}]({path.relative_to(schemas_root())}) | `{fingerprint(schema).hex()}` |"
+        for path in sorted(schemas_root().rglob("*.avsc"))
+        for schema in [fastavro.parse_schema(json.loads(path.read_text()))]
+    ]
+    published = re.findall(r"^\| \[.*", README, re.MULTILINE)
+    assert published == rows, "\n".join(["the table in schemas/README.md must be:", *rows])
+
+
+def test_the_published_reader_decodes_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(schemas_root().parent)
+    example: dict[str, Any] = {}
+    exec(README.partition("```python")[2].partition("```")[0], example)
+    change = codec("StateChange")
+    value = change.encode(fastavro.utils.generate_one(change.schema))
+    assert example["decode"](value) == change.decode(value)
