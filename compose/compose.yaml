@@ -1,8 +1,9 @@
 # A whole fleet: three brokers that lose nothing when one of them is lost, two of everything that takes work over from
-# each other, three nodes, and a demo that gives them work and judges the result.
+# each other, three nodes, the console, and a demo that gives them work and judges the result.
 #
 #   docker compose -f compose/compose.yaml up --build        # or podman-compose
 #   docker compose -f compose/compose.yaml logs -f demo
+#   docker compose -f compose/compose.yaml logs console      # the token for http://localhost:8470
 #
 # See docs/deployment.md.
 name: headwater
@@ -11,13 +12,21 @@ x-headwater: &headwater
   image: ${HEADWATER_IMAGE:-localhost/headwater:latest}
   pull_policy: never
   environment:
-    HEADWATER_BOOTSTRAP_SERVERS: kafka-1:9092,kafka-2:9092,kafka-3:9092
+    HEADWATER_BOOTSTRAP_SERVERS: ${EXTERNAL_KAFKA:-kafka-1:9092,kafka-2:9092,kafka-3:9092}
     HEADWATER_PROFILE: ${HEADWATER_PROFILE:-default}
     HEADWATER_REPLICATION: "3"
     HEADWATER_BACKUP: ${HEADWATER_BACKUP:-/backup}
     HEADWATER_METRICS_LISTEN: 0.0.0.0:19400
     # Those without a value are passed on if they are set (docs/configuration.md).
     HEADWATER_CONFIG:
+    HEADWATER_PREFIX:
+    HEADWATER_PARTITIONS:
+    HEADWATER_ENCRYPTION_KEY:
+    HEADWATER_REPLICA:
+    HEADWATER_ERASE_WITHIN:
+    HEADWATER_FINISHED_KEEP:
+    HEADWATER_IDLE_KEEP:
+    HEADWATER_EFFECTS_KEEP:
     HEADWATER_HEARTBEAT:
     HEADWATER_LEASE:
     HEADWATER_SNAPSHOTS_KEEP:
@@ -41,6 +50,29 @@ x-headwater: &headwater
     HEADWATER_SLACK_WEBHOOK:
     HEADWATER_MAX_COMPACTOR_LAG:
     HEADWATER_INSIGHTS_STRATEGY:
+    HEADWATER_CONSOLE_TOKEN:
+    # Compose has no wildcards. Other Kafka properties belong into the configuration file.
+    HEADWATER_KAFKA_SECURITY_PROTOCOL:
+    HEADWATER_KAFKA_SASL_MECHANISM:
+    HEADWATER_KAFKA_SASL_USERNAME:
+    HEADWATER_KAFKA_SASL_PASSWORD:
+    HEADWATER_KAFKA_OAUTH_CB:
+    HEADWATER_KAFKA_SASL_OAUTHBEARER_CONFIG:
+    HEADWATER_KAFKA_SASL_OAUTHBEARER_METHOD:
+    HEADWATER_KAFKA_SASL_OAUTHBEARER_TOKEN_ENDPOINT_URL:
+    HEADWATER_KAFKA_SASL_OAUTHBEARER_CLIENT_ID:
+    HEADWATER_KAFKA_SASL_OAUTHBEARER_CLIENT_SECRET:
+    HEADWATER_KAFKA_SASL_OAUTHBEARER_SCOPE:
+    HEADWATER_KAFKA_SSL_CA_PEM:
+    HEADWATER_KAFKA_SSL_CERTIFICATE_PEM:
+    HEADWATER_KAFKA_SSL_KEY_PEM:
+    HEADWATER_KAFKA_SSL_KEY_PASSWORD:
+    AWS_ACCESS_KEY_ID:
+    AWS_SECRET_ACCESS_KEY:
+    AWS_SESSION_TOKEN:
+    AWS_REGION:
+    AWS_DEFAULT_REGION:
+    AWS_ENDPOINT_URL:
     DEMO_AGENTS: ${DEMO_AGENTS:-6}
     DEMO_STEPS: ${DEMO_STEPS:-60}
   volumes:
@@ -51,6 +83,8 @@ x-headwater: &headwater
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
+  # A node needs up to 27 s to move its agents; the default is 10 s.
+  stop_grace_period: 30s
   depends_on:
     kafka-1: {condition: service_healthy}
     kafka-2: {condition: service_healthy}
@@ -135,6 +169,14 @@ services:
     <<: *headwater
     hostname: insights
     command: [headwater, -v, insights]
+  console:
+    <<: *headwater
+    hostname: console
+    command: [python, -m, compose.console, --listen, "0.0.0.0:8470"]
+    ports: ["127.0.0.1:${CONSOLE_PORT:-8470}:8470"]
+    healthcheck:
+      <<: *healthcheck
+      test: [CMD, healthy, console]
 
   node-1:
     <<: *node

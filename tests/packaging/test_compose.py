@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.containers import Fleet, engine, fleet, services, until
+from tests.support.containers import ROOT, Fleet, engine, fleet, services, until
+from tests.support.manifests import CONTAINERS, POD, command_of, probes_of
 
 pytestmark = [pytest.mark.fault, pytest.mark.alone, pytest.mark.timeout(2400)]
 
 BROKERS = [name for name in services() if name.startswith("kafka")]
 OTHERS = [name for name in services() if name not in (*BROKERS, "demo")]
+NEW_KEY = ("headwater", "encryption", "new-key")
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +73,94 @@ def test_the_image(containers: Fleet) -> None:
     """Nobody is root in it, and it brings no tools to install more."""
     assert containers.run("node-1", "id", "-u") == (0, "10001\n")
     assert containers.run("node-1", "python", "-m", "pip", "--version")[0] != 0
+
+
+def test_the_image_has_the_drivers_for_production(containers: Fleet) -> None:
+    code = "import aws_msk_iam_sasl_signer, cryptography.hazmat.primitives.ciphers, psycopg, s3fs"
+    assert containers.run("node-1", "python", "-c", code) == (0, "")
+
+
+def status(made: Fleet, name: str, port: int, path: str, token: str = "") -> str:
+    """Of a GET from another container; empty without an answer."""
+    code = (
+        f"from http.client import HTTPConnection; c = HTTPConnection({name!r}, {port}, timeout=30);"
+        f"c.request('GET', {path!r}, headers={{'Authorization': 'Bearer {token}'}});"
+        "print(c.getresponse().status)"
+    )
+    failed, said = made.run("kafka-1", "python", "-c", code)
+    return "" if failed else said.strip()
+
+
+def test_the_console_needs_the_token_in_its_log(containers: Fleet) -> None:
+    token = re.findall(r"next start: (\w+)", containers.said("console"))[-1]
+    assert status(containers, "console", 8470, "/") == "401"
+    until(lambda: status(containers, "console", 8470, "/", token) == "200", 180, lambda: "a page")
+
+
+@pytest.mark.long
+def test_a_node_that_is_stopped_drains(containers: Fleet) -> None:
+    name = begin(containers, "drained")
+    containers.stop("node-2", int(services()["node-2"]["stop_grace_period"].removesuffix("s")))
+    try:
+        assert containers.ended("node-2") == 0, containers.said("node-2")[-3000:]
+        assert judged(containers, name)["problems"] == []
+    finally:
+        containers.again("node-2")
+    await_well(containers, "node-2")
+
+
+def pod_variables(prefix: str) -> dict[str, str]:
+    """For an installation of its own on the fleet's brokers."""
+    brokers = services()["node-1"]["environment"]["HEADWATER_BOOTSTRAP_SERVERS"]
+    return {
+        "HEADWATER_BOOTSTRAP_SERVERS": brokers,
+        "HEADWATER_PREFIX": prefix,
+        "HEADWATER_PARTITIONS": "1",
+    }
+
+
+@pytest.mark.long
+def test_the_containers_of_the_manifests_pass_their_probes(containers: Fleet) -> None:
+    """With a read-only root, and encrypted. Each then ends cleanly within its grace period."""
+    variables = pod_variables("pods.") | {
+        "HEADWATER_BACKUP": "/data/backup",
+        "HEADWATER_CONSOLE_TOKEN": "the token of a test",
+        "HEADWATER_ENCRYPTION_KEY": containers.run("node-1", *NEW_KEY)[1].split()[0],
+    }
+    for component, container in CONTAINERS.items():
+        name = f"pod-{component}"
+        containers.start_pod(name, command_of(container, name, name), variables)
+    for component, container in CONTAINERS.items():
+        await_probes(containers, f"pod-{component}", probes_of(container))
+    for component in CONTAINERS:
+        containers.stop(name := f"pod-{component}", POD["terminationGracePeriodSeconds"])
+        assert containers.ended(name) == 0, containers.said(name)[-3000:]
+
+
+def await_probes(made: Fleet, name: str, probes: list[tuple[int, str]]) -> None:
+    until(
+        lambda: all(status(made, name, *probe) == "200" for probe in set(probes)),
+        180,
+        lambda: f"{name} is ready\n{made.said(name)[-3000:]}",
+    )
+
+
+@pytest.mark.long
+def test_agents_are_added_as_the_manual_says(containers: Fleet, tmp_path: Path) -> None:
+    page = (ROOT / "docs/deployment.md").read_text()
+    for text, name in re.findall(r"^```\w+\n(# (\S+)\n.*?)^```", page, re.MULTILINE | re.DOTALL):
+        (tmp_path / name).write_text(text)
+    image, _ = engine().images.build(
+        path=str(tmp_path), buildargs={"BASE": containers.image}, network_mode="host", rm=True
+    )
+    command = ["headwater", "node", "run", "shop"]
+    containers.start_pod("shop", command, pod_variables("shop."), image.id)
+    await_probes(containers, "shop", [(19400, "/readyz")])
+    containers.run("shop", "headwater", "start", "s-1", "--kind=Sizer", "--task=3000000", "--yes")
+    result = containers.run("shop", "headwater", "result", "s-1", "--timeout=3m")
+    assert "3.0 MB" in result[1]
+    assert containers.run("shop", "id", "-u") == (0, "10001\n")
+    containers.kill("shop")
 
 
 @pytest.mark.long

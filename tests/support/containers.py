@@ -50,9 +50,10 @@ def image(client: Any) -> str:
 
 
 def services() -> dict[str, dict[str, Any]]:
-    """The services of compose.yaml, with the defaults of its variables."""
+    """The services of compose.yaml, with the defaults of its variables, except ``DEMO_*``."""
+    sizes = {name: value for name, value in os.environ.items() if name.startswith("DEMO_")}
     text = (ROOT / "compose" / "compose.yaml").read_text()
-    read = yaml.safe_load(_VARIABLE.sub(lambda found: found[2], text))
+    read = yaml.safe_load(_VARIABLE.sub(lambda found: sizes.get(found[1]) or found[2], text))
     found: dict[str, dict[str, Any]] = read["services"]
     return found
 
@@ -62,13 +63,13 @@ class Fleet:
 
     def __init__(self, network: Network, image: str) -> None:
         self._network = network
-        self._image = image
+        self.image = image
         self._all: dict[str, DockerContainer] = {}
 
     def start(self, service: str, *, name: str = "", arguments: tuple[str, ...] = ()) -> None:
         """Start a service's container, under another name and with more arguments if need be."""
         told = services()[service]
-        container = DockerContainer(self._image).with_command([*told["command"], *arguments])
+        container = DockerContainer(self.image).with_command([*told["command"], *arguments])
         for variable, value in told["environment"].items():
             if value is not None:
                 container.with_env(variable, str(value))
@@ -79,6 +80,25 @@ class Fleet:
             security_opt=["no-new-privileges"],
         )
         self._all[name or service] = container.start()
+
+    def start_pod(
+        self, name: str, command: list[str], variables: dict[str, str], image: str = ""
+    ) -> None:
+        """Start a container as compose/kubernetes does: it can write to /data and /tmp only."""
+        container = (
+            DockerContainer(image or self.image).with_command(command).with_envs(**variables)
+        )
+        container.with_network(self._network).with_network_aliases(name)
+        for folder in ("/data", "/tmp"):
+            container.with_tmpfs_mount(folder, "mode=1777")
+        container.with_kwargs(
+            hostname=name, cap_drop=["ALL"], security_opt=["no-new-privileges"], read_only=True
+        )
+        self._all[name] = container.start()
+
+    def stop(self, service: str, grace_s: int) -> None:
+        """SIGTERM, and SIGKILL after the grace period."""
+        self._of(service).stop(timeout=grace_s)
 
     def again(self, service: str) -> None:
         """Start a container that was killed."""

@@ -14,9 +14,11 @@ import pytest
 import yaml
 
 from headwater.cli import COMMANDS
+from headwater.cli.control import node
 from headwater.cli.services import compact, heal
 from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.demo.auditor import Auditor
+from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -59,8 +61,8 @@ def test_the_brokers() -> None:
         assert SERVICES[name]["volumes"] == [f"{name}:/data"]
     settings = SERVICES["node-1"]["environment"]
     assert settings["HEADWATER_REPLICATION"] == str(len(brokers))
-    addresses = settings["HEADWATER_BOOTSTRAP_SERVERS"].split(",")
-    assert addresses == [f"{name}:9092" for name in brokers]
+    addresses = ",".join(f"{name}:9092" for name in brokers)
+    assert settings["HEADWATER_BOOTSTRAP_SERVERS"] == f"${{EXTERNAL_KAFKA:-{addresses}}}"
 
 
 def test_settings_are_passed_on() -> None:
@@ -75,11 +77,27 @@ def test_settings_are_passed_on() -> None:
         "SNAPSHOTS_KEEP",
         "SNAPSHOTS_LISTED",
         "OPERATIONS_SAMPLED",
+        "ERASE_WITHIN",
+        "FINISHED_KEEP",
+        "ENCRYPTION_KEY",
+        "KAFKA_SASL_PASSWORD",
     )
     variables |= {f"HEADWATER_{name}" for name in shared}
     environment = SERVICES["compactor-1"]["environment"]
     assert variables <= {name for name, value in environment.items() if value is None}
     assert any("HEADWATER_CONFIG" in volume for volume in SERVICES["compactor-1"]["volumes"])
+
+
+def test_a_node_has_time_to_drain() -> None:
+    grace = next(each.default for each in node.commands["run"].params if each.name == "grace")
+    for name in ("node-1", "node-2", "node-3"):
+        period = SERVICES[name]["stop_grace_period"]
+        assert int(period.removesuffix("s")) > int(grace.removesuffix("s")) + SHUTDOWN_S
+
+
+def test_the_console_is_published_on_loopback_only() -> None:
+    (port,) = SERVICES["console"]["ports"]
+    assert port.startswith("127.0.0.1:") and port.endswith(":8470")
 
 
 def test_nodes_are_reached_where_they_say() -> None:

@@ -1,0 +1,34 @@
+# Headwater's services, console and nodes, on a Kafka of your own. See docs/kubernetes.md.
+#
+#   cp compose/kubernetes/secret.env.example compose/kubernetes/secret.env    # and fill it in
+#   kubectl apply -k compose/kubernetes
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: headwater
+
+images:
+  - {name: headwater, newName: registry.example/headwater, newTag: "1"}
+
+# The generated names end in a hash of the content, so a change replaces the pods one by one.
+configMapGenerator:
+  - name: headwater
+    literals:
+      - HEADWATER_BOOTSTRAP_SERVERS=kafka.example:9093
+      - HEADWATER_KAFKA_SECURITY_PROTOCOL=SASL_SSL
+      - HEADWATER_KAFKA_SASL_MECHANISM=SCRAM-SHA-512
+      - HEADWATER_REPLICATION=3
+      - HEADWATER_BACKUP=s3://BUCKET/headwater
+secretGenerator:
+  - name: headwater
+    envs: [secret.env]
+
+resources: [namespace.yaml, services.yaml, console.yaml, nodes.yaml, budgets.yaml]
+# With the Prometheus Operator:
+# components: [monitoring]
+
+patches:
+  - path: pod.yaml
+    target: {kind: Deployment|StatefulSet}
+labels:
+  - pairs: {app.kubernetes.io/name: headwater}
+    includeSelectors: true
