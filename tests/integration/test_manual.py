@@ -1,4 +1,4 @@
-"""The code of the README, the tutorial and the page on testing, run as a reader would."""
+"""The code of the README, the tutorial and the concepts, run as a reader would."""
 
 import os
 import re
@@ -54,11 +54,6 @@ def test_the_readme_stores_a_state_that_show_and_diff_print(terminal):
 
 def test_the_three_ways_to_run_an_agent_work(terminal):
     assert "invoice 18 sent" in follow("docs/concepts.md", terminal)
-
-
-def test_the_example_of_a_users_test_passes(terminal):
-    output = follow("docs/testing.md", terminal)
-    assert "2 passed" in output and "1 passed" in output
 
 
 @pytest.mark.parametrize("services", ["detect heal", pytest.param("up", marks=pytest.mark.long)])

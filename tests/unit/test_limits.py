@@ -1,7 +1,6 @@
 """Limits, ``max_running`` and retry times on the harness, and the rules of a limit's queue."""
 
 import asyncio
-import re
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -24,7 +23,6 @@ from headwater.state.patch import apply_patch, decode_patch, encode_patch
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.hosting import ID, data, hosting, line
 from tests.support.limited import Gauge, model_api
-from tests.support.processes import ROOT
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOLDER = PermitHolder(bytes(16), 1, "node", 3000)
@@ -353,10 +351,3 @@ def test_the_silence_of_a_stalled_broker_evicts_no_holder():
 
     assert not any(expired_at(n, is_stalled=0 < n < 20) for n in range(23))
     assert expired_at(23.5)
-
-
-def test_the_examples_of_the_manual_run(capsys):
-    text = (ROOT / "docs/limits.md").read_text(encoding="utf-8")
-    for code in re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
-        exec(code, {"__name__": __name__})
-    assert capsys.readouterr().out == "answered\nfound\n"

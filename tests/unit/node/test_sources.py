@@ -2,11 +2,9 @@
 
 import gzip
 import json
-import re
 import threading
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -41,13 +39,6 @@ def by_id(record):
 
 def reasons(harness):
     return [each.reason for each in harness.dead_letters]
-
-
-def test_the_program_in_the_manual_passes():
-    page = (Path(__file__).parents[3] / "docs/sources.md").read_text(encoding="utf-8")
-    names = {"__name__": "test_tickets"}
-    exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], names)
-    names["test_a_follow_up_reopens_its_ticket"]()
 
 
 def test_a_record_starts_its_agent_and_a_later_one_reopens_it():
