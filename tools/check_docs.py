@@ -1,4 +1,5 @@
-"""Checks the documentation: links resolve, each page is listed, and the README stays short.
+"""Checks the documentation: links resolve, each page is listed, guides have enough examples, no
+page names a commit, and the README stays short.
 
 With `--ratios`, prints how many words of prose each page has for each of its examples.
 """
@@ -25,6 +26,8 @@ HEADING = re.compile(r"^#+\s+(.*?)\s*#*$", re.MULTILINE)
 ENTRY = re.compile(r"- \[([^\]]+)\]\(([^)#]+)\)")
 INDENTED = re.compile(r"(?<=\n\n) {4}.*(\n+ {4}.*)*")
 TABLE_ROW = re.compile(r"^ *\|.*", re.MULTILINE)
+COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[0-9a-f]{7}|[0-9a-f]{40})\b")
+FORMAT_ROW = re.compile(r"^\| \d+ \|.*", re.MULTILINE)
 
 
 def links(text: str) -> list[str]:
@@ -93,17 +96,38 @@ def prose_and_examples(text: str) -> tuple[int, int]:
     return sum(bool(re.search(r"\w", word)) for word in words), fenced + indented
 
 
-def ratios(root: Path) -> Iterator[str]:
-    """A table of words and examples, in which the guides that are over their limit are marked."""
-    yield f"{'page':26} words examples ratio"
+def measured(root: Path) -> Iterator[tuple[str, int, int, bool]]:
+    """Name, words and examples of each listed page, and whether a newcomer needs it."""
     for headings, _, link in contents(root):
-        if "/" in link:
-            continue
-        words, examples = prose_and_examples((root / "docs" / link).read_text())
-        ratio = words / max(examples, 1)
-        verdict = "too much prose" if ratio > WORDS_PER_EXAMPLE else "ok"
-        note = verdict if headings in FIRST_GUIDES else ""
-        yield f"{link:26} {words:5} {examples:8} {ratio:5.0f} {note}".rstrip()
+        page = root / "docs" / link
+        if "/" not in link and page.exists():
+            yield link, *prose_and_examples(page.read_text()), headings in FIRST_GUIDES
+
+
+def ratios(root: Path) -> Iterator[str]:
+    """A table of words and examples."""
+    yield f"{'page':26} words examples ratio limit"
+    for name, words, examples, is_first in measured(root):
+        limit = WORDS_PER_EXAMPLE if is_first else "none"
+        yield f"{name:26} {words:5} {examples:8} {words / max(examples, 1):5.0f} {limit:>5}"
+
+
+def wordy_guides(root: Path) -> Iterator[str]:
+    """One line for each guide that a newcomer needs, and that has too few examples."""
+    for name, words, examples, is_first in measured(root):
+        if is_first and words > WORDS_PER_EXAMPLE * examples:
+            yield (
+                f"docs/{name}: has {words} words of prose and {examples} examples, more than "
+                f"{WORDS_PER_EXAMPLE} for each: add an example, or move text to another page"
+            )
+
+
+def named_commits(page: Path) -> Iterator[str]:
+    """One sentence for each commit that a page names outside of the table of formats."""
+    text = FENCE.sub("", page.read_text())
+    text = INDENTED.sub("", FORMAT_ROW.sub("", text) if page.name == "upgrading.md" else text)
+    for commit in COMMIT.findall(text) if page.name != "CHANGELOG.md" else ():
+        yield f"names the commit {commit}: describe the present, or link to upgrading.md"
 
 
 def problems(root: Path) -> Iterator[str]:
@@ -115,10 +139,11 @@ def problems(root: Path) -> Iterator[str]:
         yield f"README.md: has {lines} lines, more than {README_LINES}: move some to docs/"
     pages = [*root.glob("*.md"), *root.glob("docs/**/*.md"), *root.glob("benchmarks/**/*.md")]
     for page in sorted(pages):
-        for problem in broken_links(page):
+        for problem in (*broken_links(page), *named_commits(page)):
             yield f"{page.relative_to(root)}: {problem}"
     yield from unlisted(root)
     yield from unnumbered(root)
+    yield from wordy_guides(root)
 
 
 if __name__ == "__main__":

@@ -79,6 +79,23 @@ def test_docs_check_finds_unlisted_pages_and_unnumbered_decisions(tmp_path: Path
     ]
 
 
+def test_docs_check_limits_the_prose_of_first_guides_only(tmp_path: Path) -> None:
+    """Headings, tables and code are no prose; fenced and indented blocks are examples."""
+    index = "## Build\n- [A](a.md)\n- [B](b.md)\n### Later\n- [C](c.md)\n## Run\n- [D](d.md)\n"
+    full = "# Title\n\n```sh\nls\n```\n\n    ls\n\n| a | b |\n\n" + "word " * 300
+    over = dict.fromkeys(("b.md", "c.md", "d.md"), full + "more")
+    (only,) = manual(tmp_path, {"README.md": index, "a.md": full, **over})
+    assert only.startswith("docs/b.md: has 301 words of prose and 2 examples")
+
+
+def test_docs_check_finds_commits_outside_of_the_table_of_formats(tmp_path: Path) -> None:
+    """Numbers, words and the output of commands are not taken for commits."""
+    row = "| 2 | commit `78f022e` |\n"
+    pages = {"upgrading.md": row, "a.md": row + "1048576 defaced\n\n    hash 19e1f4c\n"}
+    (only,) = manual(tmp_path, pages)
+    assert only.startswith("docs/a.md: names the commit 78f022e")
+
+
 @pytest.mark.parametrize(
     ("path", "source", "problem"),
     [
