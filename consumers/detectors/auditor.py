@@ -40,7 +40,7 @@ from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import owned_heads
 from headwater.recovery.replay import ReplayStep, strict_snapshots
 from headwater.recovery.verify import Verified, is_undecided, verify
-from headwater.text import Throttle
+from headwater.text import Content, Throttle
 
 from .data_inconsistency import (
     AuditScope,
@@ -135,7 +135,7 @@ class StateAuditor:
                         verifier = CopyVerifier(self._recovery, control, self._route)
                     self._follow(fresh)
                     for agent_id, snapshot, why in fresh.read(_POLL_S):
-                        log.warning("snapshot %s is damaged: %s", snapshot, why)
+                        log.warning("snapshot %s is damaged: %s", snapshot, Content(why))
                         self._suspects[agent_id] = time.monotonic() + _SUSPECT_S
                         again_s = 0.0
                     if time.monotonic() >= again_s:

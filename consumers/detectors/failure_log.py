@@ -16,6 +16,7 @@ from headwater.fleet.records import FailureEvent, FailureType, Severity
 from headwater.fleet.tables import TableUpdate, TopicTables
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.text import Content
 
 from .detector import Finding, Topic, topic_of
 
@@ -105,7 +106,9 @@ class FailureLog:
             if sent.done and sent.error is None:
                 crash_point("detector.after_emit")
             if sent.error is not None:
-                log.warning("report failed, will be retried: %s: %s", event.description, sent.error)
+                log.warning(
+                    "report failed, will be retried: %s: %s", Content(event.description), sent.error
+                )
             if sent.error is not None or (sent.done and self._has_read(event, sent.offset)):
                 del self._sent[topic]
 
@@ -157,7 +160,7 @@ class FailureLog:
         crash_point("detector.audited")
         sent = self.sender.send("recovery", event.failure_id, event, by=event.component)
         self._sent[topic_of(event)] = event, sent
-        log.warning("%s %s %s: %s", action, event.type.value, event.failure_id, message)
+        log.warning("%s %s %s: %s", action, event.type.value, event.failure_id, Content(message))
 
     def settle(self) -> None:
         """Wait until everything that was reported is acknowledged. Raises Headwater's errors."""

@@ -26,7 +26,7 @@ from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.alerts import Alert, condition_name
 from headwater.fleet.records import Escalation, EscalationStatus
-from headwater.text import clean_text, command_line, printable
+from headwater.text import Content, clean_text, command_line, printable
 
 log = logging.getLogger("headwater.strategies")
 
@@ -86,8 +86,8 @@ class LogNotifier:
         log.log(
             logging.INFO if over else logging.ERROR,
             "escalation %s: %s (%s): %s [%s]",
-            escalation.status, summary(escalation), escalation.severity, escalation.message,
-            named.command,
+            escalation.status, summary(escalation), escalation.severity,
+            Content(escalation.message), named.command,
         )  # fmt: skip
 
 

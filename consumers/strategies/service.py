@@ -38,6 +38,7 @@ from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import MetricFamily, gauge, loop_problem
+from headwater.text import Content
 
 from ..detectors.detector import Finding
 from ..detectors.failure_log import FailureLog
@@ -102,7 +103,7 @@ class DetectorWatch:
                 failures.report(finding)
                 failures.settle()
         except HeadwaterError as error:
-            log.warning("not reported yet: %s: %s", finding.description, error)
+            log.warning("not reported yet: %s: %s", Content(finding.description), error)
             self._reported = b""
 
 

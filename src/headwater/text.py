@@ -157,6 +157,14 @@ def counted(number: int, what: str) -> str:
     return f"{number} {what}" if number == 1 else f"{number} {what}s"
 
 
+class Content(str):
+    """A log record's argument that may quote an agent's content, such as the text of an error.
+    Services and nodes leave it out if encryption is on.
+    """
+
+    __slots__ = ()
+
+
 class LogFormatter(logging.Formatter):
     """Log lines whose messages cannot steer a terminal, or pass for lines of their own."""
 

@@ -46,7 +46,7 @@ from headwater.log.lives import LIFE_HEADER, LIFE_KEY, RUNTIME_MARK
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, decode_entry
-from headwater.text import Throttle, suggested
+from headwater.text import Content, Throttle, suggested
 
 from .lives import LifeTable, life_in
 from .policy import OFF, Schedule, triggered
@@ -556,7 +556,7 @@ class Ledger:
         if (skipped := self._throttle.allow()) is not None:
             log.warning(
                 "dead letter: events[%d]@%d: %s (and %d more before it)",
-                self.partition, offset, letter.reason, skipped,
+                self.partition, offset, Content(letter.reason), skipped,
             )  # fmt: skip
 
 

@@ -32,7 +32,7 @@ from headwater.log.snapshots import (
 )
 from headwater.state.model import validate
 from headwater.state.patch import decode_patch
-from headwater.text import suggested
+from headwater.text import Content, suggested
 
 from .proof import StateReader
 from .strategy import FULL, INCREMENT, RECORD_BYTES, Decision, SnapshotStrategy, newest
@@ -196,7 +196,8 @@ class Planner:
         """
         log.error(
             "agent %r: no snapshot proves its state: %s; see %s",
-            dirty.head.agent_id, reason, suggested("repair", dirty.head.agent_id, dry_run=True),
+            dirty.head.agent_id, Content(reason),
+            suggested("repair", dirty.head.agent_id, dry_run=True),
         )  # fmt: skip
         chain = dirty.chain
         missing = increment(
@@ -298,7 +299,7 @@ class Planner:
         chain.skip_fulls = int(back_off(chain.full_failures, 2, _MOST_SKIPS))
         log.error(
             "no full snapshot of agent %r at version %d: %s; writing increments only",
-            dirty.head.agent_id, dirty.head.version, reason,
+            dirty.head.agent_id, dirty.head.version, Content(reason),
         )  # fmt: skip
 
     def _within_limit(self, chain: Chain, merge: int, sizes: Sequence[int]) -> int:

@@ -27,6 +27,7 @@ from headwater.state.ledger import (
     StepPosition,
 )
 from headwater.state.runtime import RUNTIME
+from headwater.text import Content
 from headwater.threads import Caller, current_caller
 
 log = logging.getLogger("headwater.effects")
@@ -212,7 +213,7 @@ class StepAttempt:
             unused = self.unused(entries)
             if keys := [each.key for each in unused if each.finished and each.step is not None]:
                 text = "agent %s: a repeated step did not use %s, made by its interrupted attempt"
-                log.warning(text, self._agent_id, ", ".join(map(repr, keys)))
+                log.warning(text, self._agent_id, Content(", ".join(map(repr, keys))))
 
     # Failures.
 

@@ -33,6 +33,7 @@ from headwater.state.ledger import (
     age_of,
     expiry_limits,
 )
+from headwater.text import Content
 from headwater.threads import current_caller
 
 log = logging.getLogger("headwater.effects")
@@ -347,7 +348,7 @@ class LedgerWriter:
             return effect
         lost = f"the state had no room for its {size_bytes:,} bytes"
         text = "agent %s: effect %r is recorded without its result: %s; %s"
-        log.warning(text, self.session.agent_id, effect.key, lost, _MAKE_ROOM)
+        log.warning(text, self.session.agent_id, Content(effect.key), lost, _MAKE_ROOM)
         return replace(effect, result=None, lost=lost)
 
     def check_room(self, name: str) -> None:

@@ -40,6 +40,7 @@ def console(address: str | None, socket_fd: int | None) -> None:
     Prints the console's address, and runs until Ctrl-C or SIGTERM. The console changes nothing. On
     an address other than loopback it requires a token in HEADWATER_CONSOLE_TOKEN.
     """
+    from headwater.process.logs import withholding_content
     from headwater.process.program import stop_on_signal
 
     config = load_config()
@@ -47,7 +48,7 @@ def console(address: str | None, socket_fd: int | None) -> None:
         from headwater.console.server import serve
 
         silence_client_logs()
-        with stop_on_signal() as stop:
+        with stop_on_signal() as stop, withholding_content(config):
             if socket_fd is None:
                 echo(url_of(listening))
             serve(config, listening, stop, token=_token(), program=_program(config))

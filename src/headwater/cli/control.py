@@ -568,6 +568,7 @@ def run(
         from headwater.node.node import NodeSettings, connect_node
         from headwater.node.node import run as run_node
         from headwater.process.endpoint import Monitor
+        from headwater.process.logs import withholding_content
         from headwater.process.program import settled
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] == "headwater":
@@ -586,6 +587,7 @@ def run(
         **options,
     )
     monitor = Monitor(config, "node")
+    click.get_current_context().with_resource(withholding_content(config))
     with settled(), monitor.serving(), _stop_event(settings.grace_s + SHUTDOWN_S) as stopping:
         with checking_once():
             made = connect_node(config, kinds, settings, alive, stopping)

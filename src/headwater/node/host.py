@@ -49,7 +49,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
 from headwater.state.life import BLOCKS, outcome_of, parent_of
 from headwater.state.runtime import runtime_of, set_runtime
-from headwater.text import clean_text, error_text
+from headwater.text import Content, clean_text, error_text
 
 log = logging.getLogger("headwater.node")
 
@@ -597,12 +597,13 @@ class AgentHost:
         text = error_text(cause)
         retry_s = deferral_s(problem, wall_ms())
         if not (slot.abandon(run, text) if retry_s is None else slot.defer(run, text, retry_s)):
-            log.debug("agent %s: a step that had been abandoned raised %s", slot.agent_id, text)
+            log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))
             return
         self.changed.add(slot)
         run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
         if retry_s is not None:
-            log.info("agent %s: its step is repeated in %.1f s: %s", slot.agent_id, retry_s, text)
+            again = "agent %s: its step is repeated in %.1f s: %s"
+            log.info(again, slot.agent_id, retry_s, Content(text))
             self.outbox.step_failed(run, text, None)
             return
         slot.kind.statistics.failed()
@@ -616,16 +617,15 @@ class AgentHost:
             return
         if isinstance(cause, StateTooNew) and _is_too_new(run.session):
             return  # it was paused when it was claimed; the next claim leaves it to newer nodes
-        log.warning("agent %s: its step failed: %s", slot.agent_id, text, exc_info=problem)
+        log.warning("agent %s: its step failed: %s", slot.agent_id, Content(text), exc_info=problem)
         self._restart_or_pause(slot, text, terminal=isinstance(cause, TerminalError))
 
     def _stop_undecided(self, slot: AgentSlot, problem: EffectUnknown) -> None:
         """Stop an agent whose effects a person has to decide, and report it. It is released, so
         that `headwater effects` can change it.
         """
-        reason = str(problem)
-        log.warning("agent %s is stopped: %s", slot.agent_id, reason)
-        slot.set_mode(paused=True, reason=reason)
+        log.warning("agent %s is stopped: %s", slot.agent_id, problem)
+        slot.set_mode(paused=True, reason=str(problem))
         self.outbox.effects_unknown(slot, problem.effects)
         self._release_soon(slot, RouteStatus.STOPPED)
 
@@ -680,13 +680,13 @@ class AgentHost:
         reason = f"{steps} failed: {clean_text(error, _LONGEST_REASON)}"
         if is_child and not needs_other_code(reason):
             slot.failure = slot.failure or reason  # its parent waits, and decides what follows
-            log.warning("agent %s has failed: %s", slot.agent_id, reason)
+            log.warning("agent %s has failed: %s", slot.agent_id, Content(reason))
             return
         slot.set_mode(paused=True, reason=reason)
         self.changed.add(slot)
         self.outbox.route(slot, RouteStatus.PAUSED, reason)
         self.outbox.agent_paused(slot, reason)
-        log.warning("agent %s is paused: %s", slot.agent_id, reason)
+        log.warning("agent %s is paused: %s", slot.agent_id, Content(reason))
 
 
 def _is_too_new(session: Session) -> bool:

@@ -39,7 +39,7 @@ from headwater.node.sources import (
     refused,
     since_ms,
 )
-from headwater.text import error_text
+from headwater.text import Content, error_text
 from headwater.threads import ElasticThreads
 
 log = logging.getLogger("headwater.node")
@@ -69,14 +69,19 @@ class _Stall:
     retry_s: float = 0.0
     logged_s: float = -math.inf
 
-    def fail(self, problem: str, longest_s: float, detail: str = "") -> None:
+    def fail(
+        self, problem: str, longest_s: float, detail: str = "", error: Exception | None = None
+    ) -> None:
         now_s = suspended_clock()
         self.problem, self.failures = problem, self.failures + 1
         self.since_s = min(self.since_s, now_s)
         self.retry_s = now_s + back_off(self.failures, 2 * _FIRST_WAIT_S, longest_s)
         if detail and now_s - self.logged_s >= _LOG_S:
             self.logged_s = now_s
-            log.warning("%s", detail)
+            if error is None:
+                log.warning("%s", detail)
+            else:
+                log.warning("%s: %s", detail, Content(error_text(error)))
 
 
 @dataclass(slots=True)
@@ -199,8 +204,8 @@ class SourceIntake:
                     found = map_record(self.source, record, self._config, types, wall_ms())
                 except Exception as error:  # noqa: BLE001 - of the application's functions
                     problem = f"{record.place} cannot be decoded now"
-                    detail = f"{self._about}: {problem}: {error_text(error)}"
-                    held.stall.fail(f"{problem}: {type(error).__name__}", _REJOIN_S, detail)
+                    detail = f"{self._about}: {problem}"
+                    held.stall.fail(f"{problem}: {type(error).__name__}", _REJOIN_S, detail, error)
                     self._unmapped[partition] = self._unmapped.pop(partition)  # others first
                     break
                 held.records.popleft()
@@ -283,8 +288,10 @@ class SourceIntake:
             detail = f"{self._about}: {problem}: the inbox of agent {agent_id} is full"
             held.stall.fail(f"{problem} for room in its agent's inbox", _RETRY_S, detail * is_long)
         else:
-            detail = f"{self._about}: {problem} for agent {agent_id}: {error_text(outcome)}"
-            held.stall.fail(f"{problem} for its agent: {type(outcome).__name__}", _RETRY_S, detail)
+            detail = f"{self._about}: {problem} for agent {agent_id}"
+            held.stall.fail(
+                f"{problem} for its agent: {type(outcome).__name__}", _RETRY_S, detail, outcome
+            )
 
     # Dead letters.
 
@@ -300,7 +307,11 @@ class SourceIntake:
             self._writer.put(config.topic("dead-letters"), 0, None, encode_letter(letter))
         self._writer.settle()
         log.warning(
-            "%s: %d dead letters; %s: %s", self._about, len(letters), last.place, last.reason
+            "%s: %d dead letters; %s: %s",
+            self._about,
+            len(letters),
+            last.place,
+            Content(last.reason),
         )
         self.dead_letters += len(letters)
         self._dead, self._last_dead = [], (suspended_clock(), last.place)

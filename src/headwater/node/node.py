@@ -47,7 +47,7 @@ from headwater.node.watchdog import NodeWatchdog
 from headwater.process.endpoint import Monitor
 from headwater.process.program import exit_after, outlast
 from headwater.process.supervise import predecessor_killed_by
-from headwater.text import error_text
+from headwater.text import Content, error_text
 from headwater.tiers.files import open_files
 
 log = logging.getLogger("headwater.node")
@@ -256,7 +256,7 @@ class Node:
             )
             left = [each for each in results if not each.ok]
             for error, count in Counter(each.error for each in left).most_common(5):
-                log.warning("%d agents: %s", count, error)
+                log.warning("%d agents: %s", count, Content(error))
             moved = len(results) - len(left)
             self.outbox.audit(
                 "node.drained",
@@ -365,7 +365,7 @@ def run(node: Node, stop: threading.Event) -> int:
     if reason:
         node.let_steps_end(stop)
     if fault is not None:
-        log.critical("the node shuts down because a thread failed: %s", error_text(fault))
+        log.critical("the node shuts down because a thread failed: %s", Content(error_text(fault)))
     exit_after(node.settings.grace_s + SHUTDOWN_S)
     try:
         node.drain("a thread failed" if fault is not None else reason or "shutdown requested")

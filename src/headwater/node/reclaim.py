@@ -23,6 +23,7 @@ from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost, ClaimResult
+from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
 
@@ -65,7 +66,7 @@ class Reclaimer:
             fenced_ms, self._fenced_ms = self._fenced_ms, None
             results = list(self._host.reclaim(due)) if due else []
             for each in results:
-                log.debug("agent %s: %s", each.agent_id, each.error or "claimed again")
+                log.debug("agent %s: %s", each.agent_id, Content(each.error or "claimed again"))
             if results:
                 claimed = sum(each.slot is not None for each in results)
                 log.info("claimed %d of %d agents again", claimed, len(results))
@@ -204,6 +205,6 @@ class OrphanClaimer:
             )  # fmt: skip
         for each in self._host.claim(wanted, timeout_s, paused=not_running, reason=reason):
             if each.error:
-                log.info("agent %s was not claimed: %s", each.agent_id, each.error)
+                log.info("agent %s was not claimed: %s", each.agent_id, Content(each.error))
             if each.owned:
                 self._host.on_stolen(each.agent_id, 0)

@@ -15,6 +15,7 @@ from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.recovery import Recovered
+from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
 
@@ -96,7 +97,9 @@ class PendingStarts:
             kinds, _CLAIM_S, paused=paused, reason=why, routed_first=True, young=young
         ):
             if result.error:
-                log.info("agent %s was not started here: %s", result.agent_id, result.error)
+                log.info(
+                    "agent %s was not started here: %s", result.agent_id, Content(result.error)
+                )
         for each in chosen:
             each.attempts += 1
             each.retry_s = suspended_clock() + back_off(each.attempts, 1.0, _LONGEST_BACK_OFF_S)

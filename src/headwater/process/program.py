@@ -17,6 +17,7 @@ from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
 from headwater.kafka.topics import connect_topics
 from headwater.process.endpoint import Monitor
+from headwater.process.logs import withholding_content
 from headwater.process.signals import STOPS, handling
 from headwater.text import error_text, log_to_stderr
 
@@ -144,7 +145,7 @@ def serve(
         with heartbeats_of(config, role, monitor):
             outlast(work, stop)
 
-    with stop_on_signal(stop) as stopping, monitor.serving():
+    with stop_on_signal(stop) as stopping, monitor.serving(), withholding_content(config):
         outlast(beating, stopping)
 
 

@@ -58,6 +58,7 @@ from headwater.recovery.tails import TailCache, after
 from headwater.state.life import Failed as Failed
 from headwater.state.model import AgentState, Document, new_document, state_hash, validate
 from headwater.state.types import NO_TYPES, Types
+from headwater.text import Content
 from headwater.threads import ElasticThreads
 from headwater.tracing import span
 
@@ -473,7 +474,7 @@ class Recovery(LogReader):
 
     def _done(self, reads: RecoveryReads, agent: Agent, partition: int, end: int) -> Recovered:
         for warning in reads.warnings:
-            log.warning("agent %s: %s", agent.head.agent_id, warning)
+            log.warning("agent %s: %s", agent.head.agent_id, Content(warning))
         return Recovered(
             types=self.types,
             agent=agent,

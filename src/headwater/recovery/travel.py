@@ -25,6 +25,7 @@ from headwater.recovery.past import Missing, Past, Point
 from headwater.recovery.recover import Recovered, Recovery
 from headwater.recovery.replaced import find_replaced
 from headwater.state.model import check_structure, invalid_state, state_hash
+from headwater.text import Content
 
 log = logging.getLogger("headwater.recovery")
 
@@ -91,7 +92,7 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
     if isinstance(moment, datetime) and not (point.agent.head.sequence or point.version):
         raise journey.not_found(moment, "it did not exist yet")
     for warning in past.warnings:
-        log.warning("agent %s: %s", agent_id, warning)
+        log.warning("agent %s: %s", agent_id, Content(warning))
     return PastState(
         recovered=Recovered(
             types=recovery.types,

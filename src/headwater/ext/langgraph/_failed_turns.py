@@ -26,7 +26,7 @@ from headwater.agent.call_errors import causes_of
 from headwater.ext.langgraph._checkpoints import place_of
 from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._saver import HeadwaterSaver
-from headwater.text import error_text
+from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.langgraph")
 
@@ -77,7 +77,11 @@ async def close_turn(
         except Exception as error:
             if not is_turn_error(error):
                 raise
-            log.info("thread %r: a state is unusable: %s", place_of(config)[0], error_text(error))
+            log.info(
+                "thread %r: a state is unusable: %s",
+                place_of(config)[0],
+                Content(error_text(error)),
+            )
         else:
             return
     if first is not None:

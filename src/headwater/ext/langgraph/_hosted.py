@@ -46,7 +46,7 @@ from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
-from headwater.text import error_text
+from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.langgraph")
 
@@ -271,7 +271,9 @@ class HostedGraph(HostedAgent):
             reason = error_text(error, _LONGEST_ERROR)
             state.data.update(failed=reason, failed_run=state.data["run_id"])
             state.step += 1
-            log.error("agent %s: its turn has failed: %s", _agent_id(), reason, exc_info=error)
+            log.error(
+                "agent %s: its turn has failed: %s", _agent_id(), Content(reason), exc_info=error
+            )
         state.status = "idle"
         state.then(_wait(state))
 
@@ -377,7 +379,7 @@ def _take_late_answers(state: Any) -> bool:
 def _report_unused(state: Any, id_: str, answer: Any, reason: str) -> None:
     unused = [*plain(state.data.get("unused", [])), {"id": id_, "answer": answer, "reason": reason}]
     state.data["unused"] = unused[-_REMEMBERED:]
-    log.warning("agent %s: the answer to %s was not used: %s", _agent_id(), id_, reason)
+    log.warning("agent %s: the answer to %s was not used: %s", _agent_id(), id_, Content(reason))
 
 
 def _agent_id() -> str:
