@@ -11,6 +11,7 @@ crash at any point neither skips nor repeats records.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -52,6 +53,7 @@ from headwater.tiers import Tier
 from headwater.wire import codec
 
 from .erasing import BackupEraser
+from .reencrypting import of_backup, of_replicas
 from .source import Pins, Source
 
 log = logging.getLogger("headwater.backup")
@@ -124,6 +126,9 @@ class Copier:
         self._position = 0
         self._eraser = BackupEraser(archive, partition, replica.tier if replica else None)
         self._erase_at_ms = 0
+        self._reencryptions = [of_backup(archive.tier, partition)]
+        if replica is not None:
+            self._reencryptions.append(of_replicas(replica.tier, partition, source.partitions))
         self._settled = False
         self._busy_until_s = float("-inf")
 
@@ -144,6 +149,8 @@ class Copier:
         After a long stop, copy everything again, because Kafka may have forgotten deletions.
         """
         self._settled = False
+        for each in self._reencryptions:
+            each.prepare()
         self._resume()
         assert self._reach is not None
         asked_ms = self._clock() - round(1000 * (time.monotonic() - asked_s))
@@ -263,6 +270,11 @@ class Copier:
             self._erase_at_ms = now_ms + step_ms // 10  # after an error
             self._erase_at_ms = now_ms + step_ms if self._eraser.run() else 0
         self._eraser.advance(self._seen.checkpoints)
+
+    def reencrypt(self, until_s: float = math.inf) -> None:
+        """Save again what is plain or has a former master key, until that ``time.monotonic()``."""
+        for each in self._reencryptions:
+            each.run(until_s)
 
     def _resume(self) -> None:
         """Continue from the end of the segments on the tier, and tell retention about it.

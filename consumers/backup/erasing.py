@@ -39,6 +39,11 @@ class _Erasure(NamedTuple):
 Erasures = Mapping[bytes, _Erasure]
 
 
+def progress_key(partition: int) -> str:
+    """The key of the offset below which a partition's erasures are done."""
+    return f"{ROOT}/erased/p{partition:04}"
+
+
 class BackupEraser:
     """The erasures of one partition."""
 
@@ -46,7 +51,7 @@ class BackupEraser:
         self._archive = archive
         self._partition = partition
         self._replica = replica
-        self._key = f"{ROOT}/erased/p{partition:04}"
+        self._key = progress_key(partition)
         self._done_below: int | None = None
         self._done: dict[bytes, _Erasure] = {}
         self._pending: dict[bytes, _Erasure] = {}

@@ -293,6 +293,8 @@ class Backup:
                 if copier in grown:
                     copier.tidy()
                 copier.erase()
+            with trying_again(f"partition {copier.partition}", self._errors):
+                copier.reencrypt(asked_s + self._interval_s)
 
     def _look_at_lag(self, copier: Copier, known: Offsets | None) -> None:
         ends, seen = known or self._source.ends(copier.partition), copier.seen
@@ -402,6 +404,8 @@ def run_once(
             with _noting(f"partition {partition}", failed):
                 copier.tidy()
                 copier.erase()
+            with _noting(f"partition {partition}", failed):
+                copier.reencrypt()
         if failed:
             raise failed[0]
         return {partition: copier.copies for partition, copier in copied.items()}

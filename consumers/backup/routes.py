@@ -17,6 +17,7 @@ from headwater.backup.format import INDEX, Kept
 from headwater.backup.hosted import save_hosted
 from headwater.backup.names import ROOT
 from headwater.backup.newest import NewestRecords, newest_records
+from headwater.encryption.local import temporary_cipher
 from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord, UnsupportedFormat
 from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
 from headwater.fleet.feed import partitions_of
@@ -57,6 +58,7 @@ class RouteCopier:
     def __init__(self, source: Source, archive: Archive) -> None:
         self._source = source
         self._archive = archive
+        self._cipher = temporary_cipher(source.config)
         self._read: _RoutesProgress | None = None
         self._stored = _RoutesProgress()
         self._index_ends: list[int] = []
@@ -78,7 +80,7 @@ class RouteCopier:
         if begun.topic_id != topic_id:
             begun, earlier = _RoutesProgress(), []
         ends, index_ends = self._ends()
-        with newest_records(kept for kept, _ in earlier) as records:
+        with newest_records((kept for kept, _ in earlier), self._cipher) as records:
             for partition, span in enumerate(zip(begun.offsets, ends, strict=True)):
                 records.take(map(_kept, source.routes(partition, *span)))
             self._unseen = list(self._compare(records, index_ends))
@@ -90,7 +92,7 @@ class RouteCopier:
             return
         acts = [act for _, act in self._unseen]
         if compare or acts != self._saved:
-            save_hosted(self._archive, acts)
+            save_hosted(self._archive, acts, self._cipher)
             self._saved = acts
         offsets = list(self._read.offsets)
         for kept, _ in self._unseen:
@@ -123,7 +125,7 @@ class RouteCopier:
         """The records with acts that the index lacks. Reads all of it if that is faster."""
         candidates = filter(_may_be_act, records)
         is_most = sum(map(_may_be_act, records)) * _LOOKUP_COST > sum(index_ends)
-        with newest_records(self._all_lives(index_ends) if is_most else ()) as whole:
+        with newest_records(self._all_lives(index_ends) if is_most else (), self._cipher) as whole:
             while batch := list(islice(candidates, _AT_ONCE)):
                 names = {agent_of(_key(kept)) for kept in batch}
                 lives = _lives_in(whole, names) if is_most else self._source.lives(names)

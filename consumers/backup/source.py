@@ -17,6 +17,7 @@ from headwater.backup.names import MANIFEST_KEY, Manifest, Offsets, encode_manif
 from headwater.backup.newest import NewestRecords, newest_records
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin, read_pin
 from headwater.config import Config
+from headwater.encryption.local import temporary_cipher
 from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
@@ -135,7 +136,9 @@ class Source:
         self, topic: int, partition: int, start: int, until: int
     ) -> AbstractContextManager[NewestRecords]:
         """The newest record of each key in a range, for the length of a block."""
-        return newest_records(self.read(topic, partition, start, until))
+        return newest_records(
+            self.read(topic, partition, start, until), temporary_cipher(self.config)
+        )
 
     def lives(self, agent_ids: Iterable[str]) -> dict[str, LifeEntry]:
         """The life entries of some agents, through the pages of the index."""
@@ -193,6 +196,9 @@ def begin(archive: Archive, source: Source) -> Manifest:
     _compare(theirs, ours)
     if theirs.format != ours.format:
         archive.tier.save(MANIFEST_KEY, encode_manifest(ours))
+    elif archive.tier.master_key is not None:
+        # Each pass reads the manifest first, so a process without this key changes nothing here.
+        archive.tier.reencrypt(MANIFEST_KEY)
     return ours
 
 

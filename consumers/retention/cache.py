@@ -5,7 +5,8 @@ It is derived from the topics, and may be lost at any time. A pass first appends
 and reviews the agents that are due. So each step can be interrupted, and none holds more than a
 batch of agents in memory.
 
-All records of an agent are one value with a checksum, so no plan is made from a part of them.
+All records of an agent are one value with a checksum, so no plan is made from a part of them. With
+encryption, values have a key of the file's own, which is in the file under the master key.
 """
 
 from __future__ import annotations
@@ -25,6 +26,9 @@ import msgspec
 
 from headwater.backup.pin import BackupPin
 from headwater.config import Config
+from headwater.encryption import DataKey, Keyring, master_of, open_object
+from headwater.encryption.local import PLAIN, LocalCipher
+from headwater.errors import CorruptData
 from headwater.local.paths import retention_dir
 from headwater.log.inboxes import is_inbox
 from headwater.state.belongings import PAGE_PREFIX, THREAD_PREFIX
@@ -40,6 +44,7 @@ T = TypeVar("T")
 _LAYOUT = 1
 """Raise it with each change of the tables, of their values, or of the rules of a plan."""
 _TEMPORARY, _MEMORY = "", ":memory:"
+_KEY_PLACE = b"retention cache"
 _BATCH, _UPDATES_A_COMMIT = 200, 2_000
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
@@ -102,7 +107,13 @@ def cache_path(config: Config) -> Path | None:
 class RetentionCache:
     """The file at ``path``, which it locks, or else a temporary one. Not thread-safe."""
 
-    def __init__(self, path: Path | None = None) -> None:
+    def __init__(self, path: Path | None = None, keyring: Keyring | None = None) -> None:
+        self._keyring = keyring if keyring is not None and keyring.encrypts else None
+        self._cipher = PLAIN
+        if path is not None and self._keyring is not None:
+            _remove(path)
+            # Another name, or a process without keys would take the file for damaged.
+            path = path.with_suffix(".encrypted")
         self.header = CacheHeader()
         self._places: list[Path | str] = [*([path, path] if path else []), _TEMPORARY, _MEMORY]
         self._connection: sqlite3.Connection | None = None
@@ -120,7 +131,7 @@ class RetentionCache:
         while True:
             try:
                 row = self._db.execute("SELECT value FROM header").fetchone()
-                self.header = CacheHeader() if row is None else _unpack(row[0], CacheHeader)
+                self.header = CacheHeader() if row is None else self._unpack(row[0], CacheHeader)
                 return work()
             except (sqlite3.DatabaseError, UnicodeDecodeError) as error:  # a damaged schema's text
                 if (place := self._places[0]) == _MEMORY:
@@ -144,22 +155,42 @@ class RetentionCache:
                 with suppress(OSError):  # connecting fails, too
                     place.parent.mkdir(0o700, parents=True, exist_ok=True)
             self._connection = sqlite3.connect(place, timeout=0, check_same_thread=False)
-            self._connection.executescript(_SCHEMA)
+            try:
+                self._connection.executescript(_SCHEMA)
+                self._cipher = _cipher_of(self._connection, self._keyring)
+            except BaseException:
+                self.close()
+                raise
         return self._connection
 
     def _delete(self) -> None:
         if isinstance(place := self._places[0], Path):
-            for path in (place, Path(f"{place}-journal")):
-                with suppress(OSError):
-                    path.unlink()
+            _remove(place)
         self.close()
+
+    def _pack(self, value: msgspec.Struct) -> bytes:
+        return self._cipher.encrypt(zlib.compress(msgspec.msgpack.encode(value), 1))
+
+    def _unpack(self, value: Any, cls: type[T]) -> T:
+        try:
+            return _decode(zlib.decompress(self._cipher.decrypt(value)), cls)
+        except (zlib.error, TypeError, CorruptData) as error:
+            raise sqlite3.DatabaseError(f"a value is damaged: {error}") from error
+
+    def _verified(self, name: Any, part: Any, value: Any, checksum: Any) -> InventoryUpdate:
+        with suppress(TypeError, CorruptData):
+            if _checksum(name, part, value) == checksum:
+                return _decode(self._cipher.decrypt(value), InventoryUpdate)
+        raise sqlite3.DatabaseError("an update has a wrong checksum")
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
         """Also stores the header. After an error, `using` reads the stored one again."""
         with self._db as db:
             yield db
-            db.execute("REPLACE INTO header (rowid, value) VALUES (1, ?)", [_pack(self.header)])
+            db.execute(
+                "REPLACE INTO header (rowid, value) VALUES (1, ?)", [self._pack(self.header)]
+            )
 
     def _scan(self, column: str, most: int, more: str = "") -> Iterator[list[Any]]:
         """Batches of the agents with at most this value in a column, in the order of its index.
@@ -201,7 +232,8 @@ class RetentionCache:
                     if update is not None and update.key is None:
                         setattr(progress, update.field, update.value)
                     elif update is not None:
-                        name, value = update.agent, msgspec.msgpack.encode(update)
+                        name = update.agent
+                        value = self._cipher.encrypt(msgspec.msgpack.encode(update))
                         row = name, part, value, _checksum(name, part, value)
                         db.execute("INSERT INTO updates VALUES (?, ?, ?, ?)", row)
 
@@ -213,7 +245,7 @@ class RetentionCache:
             rows = db.execute("SELECT * FROM updates ORDER BY name, part, rowid")
             for (name, part), own in groupby(rows, lambda row: row[:2]):
                 check()
-                self._apply(name, part, (_verified(*row) for row in own))
+                self._apply(name, part, (self._verified(*row) for row in own))
             db.execute("DELETE FROM updates")
             self.header.read_at = read_at
 
@@ -228,13 +260,13 @@ class RetentionCache:
             "INSERT INTO agents (name, part, due_at, erased_at, value) VALUES (?1, ?2, 0, ?3, ?4) "
             "ON CONFLICT (name, part) DO UPDATE "
             "SET due_at = 0, erased_at = coalesce(?3, erased_at), value = ?4",
-            (name, part, erased_at, _pack(agent)),
+            (name, part, erased_at, self._pack(agent)),
         )
 
     def agent(self, name: bytes, part: int) -> Followed:
         """The records of an agent."""
         value = self._value(name, part)
-        return Followed() if value is None else _unpack(value, Followed)
+        return Followed() if value is None else self._unpack(value, Followed)
 
     def _value(self, name: bytes, part: int) -> bytes | None:
         query = "SELECT value FROM agents WHERE name = ? AND part = ?"
@@ -264,7 +296,7 @@ class RetentionCache:
             work = []
             with self._transaction():
                 for due_at, name, part, erased_at, reasons in rows:
-                    agent = _unpack(self._value(name, part), Followed)
+                    agent = self._unpack(self._value(name, part), Followed)
                     backup = self.header.partitions[part].backup if with_backup else None
                     outlook = outlook_of(agent, policy, now_ms, backup)
                     self._count(_decode(reasons or b"\x80", dict[str, int]), outlook.reasons)
@@ -384,22 +416,32 @@ def _checksum(name: bytes, part: int, value: bytes) -> int:
     return zlib.crc32(name + value, part)
 
 
-def _verified(name: Any, part: Any, value: Any, checksum: Any) -> InventoryUpdate:
-    with suppress(TypeError):
-        if _checksum(name, part, value) == checksum:
-            return _decode(value, InventoryUpdate)
-    raise sqlite3.DatabaseError("an update has a wrong checksum")
+def _remove(file: Path) -> None:
+    for path in (file, Path(f"{file}-journal")):
+        with suppress(OSError):
+            path.unlink()
 
 
-def _pack(value: msgspec.Struct) -> bytes:
-    return zlib.compress(msgspec.msgpack.encode(value), 1)
+def _cipher_of(db: sqlite3.Connection, keyring: Keyring | None) -> LocalCipher:
+    """The file's cipher. Its key is stored again, under the current master key."""
+    if keyring is None:
+        return PLAIN
+    with db:
+        db.execute("CREATE TABLE IF NOT EXISTS data_key (value BLOB)")
+        row = db.execute("SELECT CAST(value AS BLOB) FROM data_key").fetchone()
+        key = DataKey() if row is None else _stored_key(row[0] or b"", keyring)
+        sealed = keyring.seal_object(key.secret, _KEY_PLACE)
+        db.execute("REPLACE INTO data_key (rowid, value) VALUES (1, ?)", [sealed])
+    return LocalCipher(key)
 
 
-def _unpack(value: Any, cls: type[T]) -> T:
+def _stored_key(stored: bytes, keyring: Keyring) -> DataKey:
     try:
-        return _decode(zlib.decompress(value), cls)
-    except (zlib.error, TypeError) as error:
-        raise sqlite3.DatabaseError(f"a value is damaged: {error}") from error
+        if master_of(stored) not in keyring.master_ids():
+            raise sqlite3.DatabaseError("its master key was retired")
+        return DataKey(open_object(keyring, stored, _KEY_PLACE))
+    except CorruptData as error:
+        raise sqlite3.DatabaseError(f"its key is damaged: {error}") from error
 
 
 def _decode(value: bytes, cls: type[T]) -> T:

@@ -38,6 +38,7 @@ from headwater.backup.pin import BackupPin
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
+from headwater.encryption import keyring_of
 from headwater.errors import (
     AgentNotFound,
     HeadwaterError,
@@ -182,7 +183,7 @@ class Retention:
         self._recovery = Recovery(config, partitions)
         self._broker = Broker(config)
         self._traces = TraceRemover(config, self._broker)
-        self._cache = RetentionCache(cache)
+        self._cache = RetentionCache(cache, keyring_of(config))
         self._expiry = ExpiryPolicy(finished=config.finished_keep, idle=config.idle_keep)
 
     @property

@@ -165,4 +165,4 @@ def open_states(
     """
     if os.fspath(url) == "log:":
         return LogStates(config or Config.load(), types=types)
-    return TierStates(open_tier(url), types=types)
+    return TierStates(open_tier(url, config), types=types)

@@ -9,7 +9,7 @@ from glob import escape
 from headwater.backup.archive import Archive
 from headwater.backup.moment import tail_names
 from headwater.config import Config
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, KeyUnavailable
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.local import backup_dir
@@ -56,6 +56,8 @@ def _has_agents(place: str, config: Config) -> bool:
             ours = place == config.backup or manifest.prefix == config.prefix
             reached = (archive.reach(p).snapshots for p in range(manifest.partitions))
             return ours and (any(reached) or bool(tail_names(archive)))
+    except KeyUnavailable:
+        return True  # there is one, and the restore will name its key
     except HeadwaterError as error:
         log.debug("no backup to restore: %s", error)
         return False

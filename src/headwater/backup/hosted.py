@@ -1,7 +1,8 @@
 """The records of ``routes`` that no life entry reflects yet; in a backup of format 3, all of them.
 
 They are saved in parts, of which a change replaces one; format 3 has a single value. A key is a
-hash of the content, so a listing shows what is up to date.
+hash of the content, so a listing shows what is up to date. With encryption it is a keyed hash: a
+route's reason may be the text of an error.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import msgspec
 from headwater.backup.archive import Archive
 from headwater.backup.names import ROOT
 from headwater.clock import wall_ms
+from headwater.encryption.local import PLAIN, LocalCipher
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 
@@ -49,11 +51,12 @@ class _Hosted(msgspec.Struct, frozen=True):
     agents: Sequence[HostedRoute]
 
 
-def save_hosted(archive: Archive, routes: Iterable[Route]) -> bool:
+def save_hosted(archive: Archive, routes: Iterable[Route], cipher: LocalCipher = PLAIN) -> bool:
     """Save the routes unless the tier already has them. True if anything has changed."""
     there, keys = {entry.key for entry in archive.tier.list(FOLDER)}, set()
     for part in _parts(routes):
-        keys.add(key := f"{_PART}{sha256(msgspec.msgpack.encode(part)).hexdigest()}")
+        digest = sha256(cipher.blind(msgspec.msgpack.encode(part)))
+        keys.add(key := f"{_PART}{digest.hexdigest()}")
         if key not in there:
             archive.tier.save(key, msgspec.msgpack.encode(_Hosted(wall_ms(), part)))
     for old in sorted(there - keys):

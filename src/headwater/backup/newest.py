@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 from itertools import islice
 
 from headwater.backup.format import Kept
+from headwater.encryption.local import PLAIN, LocalCipher
 from headwater.errors import Unavailable
 
 _AT_ONCE = 2000
@@ -19,14 +20,18 @@ _NO_END = 2**63 - 1
 class NewestRecords:
     """Records with distinct offsets, by key. For one thread."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
+    def __init__(self, database: sqlite3.Connection, cipher: LocalCipher) -> None:
         self._database = database
+        self._cipher = cipher
 
     def take(self, records: Iterable[Kept]) -> None:
         """Add records, each of which replaces the one with its key."""
-        records = iter(records)
+        records, encrypt = iter(records), self._cipher.encrypt
         while newest := {each.key: each for each in islice(records, _AT_ONCE)}:
-            rows = ((r.topic, r.offset, r.timestamp, r.key, r.value) for r in newest.values())
+            rows = (
+                (r.topic, r.offset, r.timestamp, r.key, r.value and encrypt(r.value))
+                for r in newest.values()
+            )
             self._database.executemany("INSERT OR REPLACE INTO records VALUES (?,?,?,?,?)", rows)
 
     def get(self, key: bytes) -> Kept | None:
@@ -42,13 +47,17 @@ class NewestRecords:
 
     def _select(self, condition: str, *values: object) -> Iterator[Kept]:
         rows = self._database.execute(f"SELECT {_COLUMNS} FROM records WHERE {condition}", values)
-        return (Kept(*row) for row in rows)
+        decrypt = self._cipher.decrypt
+        return (Kept(t, at, ms, key, value and decrypt(value)) for t, at, ms, key, value in rows)
 
 
 @contextmanager
-def newest_records(records: Iterable[Kept] = ()) -> Iterator[NewestRecords]:
+def newest_records(
+    records: Iterable[Kept] = (), cipher: LocalCipher = PLAIN
+) -> Iterator[NewestRecords]:
     """A table that begins with these records. Beyond a few megabytes it is in a temporary file
-    without a name, which vanishes with the block or the process.
+    without a name, which vanishes with the block or the process. Values with content need a
+    ``cipher``.
     """
     try:
         with closing(sqlite3.connect("")) as database:
@@ -56,7 +65,7 @@ def newest_records(records: Iterable[Kept] = ()) -> Iterator[NewestRecords]:
                 f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{_CACHE_KB}; CREATE TABLE records"
                 " (topic, at INTEGER PRIMARY KEY, timestamp, key BLOB UNIQUE, value BLOB)"
             )
-            table = NewestRecords(database)
+            table = NewestRecords(database, cipher)
             table.take(records)
             yield table
     except sqlite3.OperationalError as error:

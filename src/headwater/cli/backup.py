@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from headwater.cli import apps
-from headwater.cli.connection import NO_SERVER, check_topics, load_config, silence_client_logs
+from headwater.cli.connection import (
+    NO_SERVER,
+    check_topics,
+    config_without_kafka,
+    load_config,
+    silence_client_logs,
+)
 from headwater.cli.errors import Exit
 from headwater.cli.options import (
     dry_run_option,
@@ -31,7 +37,7 @@ from headwater.cli.output import (
 )
 from headwater.cli.services import bind
 from headwater.config import services
-from headwater.errors import ConfigError, CorruptData, HeadwaterError
+from headwater.errors import CorruptData, HeadwaterError
 
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
@@ -184,7 +190,7 @@ def verify(url: str | None, as_json: bool) -> Exit:
     from headwater.upgrade.backups import open_backup
 
     silence_client_logs()
-    config = _config_without_kafka()
+    config = config_without_kafka()
     agents: list[Proved] = []
     with (
         progress() as advance,
@@ -301,14 +307,6 @@ def _existing(config: Config, url: str | None) -> str:
     if not (url or config.backup) and config.bootstrap_servers != NO_SERVER:
         url = next((pin.address for pin in read_pins(config, range(check_topics(config)))), None)
     return _location(config, url)
-
-
-def _config_without_kafka() -> Config:
-    """Settings; without a configured Kafka, with an address that is never used."""
-    try:
-        return load_config()
-    except ConfigError:
-        return load_config(bootstrap_servers=NO_SERVER)
 
 
 @click.command("restore-cluster")

@@ -11,6 +11,7 @@ import click
 from headwater._compat import former_json
 from headwater.cli.connection import (
     NO_SERVER,
+    config_without_kafka,
     connected,
     load_config,
     reading,
@@ -472,13 +473,15 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
 
     Verifies the file first; if it is damaged, nothing is written.
     """
+    from headwater.encryption import keyring_of
+    from headwater.encryption.exports import decrypt_export
     from headwater.state.model import state_hash
     from headwater.upgrade.exports import read_export
 
     if file.stat().st_size > _MAX_EXPORT_BYTES:
         raise CorruptData(f"{file} is larger than any exported checkpoint", "size")
     data = file.read_bytes()
-    found, document = read_export(data)
+    found, document = read_export(decrypt_export(keyring_of(config_without_kafka()), data))
     version, digest = 0, state_hash(_checked(new_id), document)
     recovered: Recovered | None = None
     if not dry_run:

@@ -20,6 +20,7 @@ from headwater.config import Config
 from headwater.config.sources import EMPTY
 from headwater.errors import (
     AuthenticationFailed,
+    ConfigError,
     HeadwaterError,
     RetryableError,
     TopicMismatch,
@@ -65,6 +66,14 @@ def child_command(*arguments: str) -> list[str]:
 
     verbose = click.get_current_context().find_root().params.get("verbose", 0)
     return headwater_command(*["-v"] * verbose, *arguments)
+
+
+def config_without_kafka() -> Config:
+    """Settings; without a configured Kafka, with an address that is never used."""
+    try:
+        return load_config()
+    except ConfigError:
+        return load_config(bootstrap_servers=NO_SERVER)
 
 
 def silence_client_logs(*others: str) -> None:

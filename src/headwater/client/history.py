@@ -9,6 +9,8 @@ from headwater.agent.context import Context
 from headwater.agent.notes import send_note
 from headwater.agent.owning import releasing
 from headwater.agent.session import Session
+from headwater.encryption import keyring_of
+from headwater.encryption.exports import decrypt_export, encrypt_export
 from headwater.errors import (
     AgentExists,
     AgentNotFound,
@@ -79,13 +81,14 @@ class AgentHistories:
         trip = travel(self._recovery, agent_id, checkpoint_id)
         if trip.checkpoint is None:
             raise PointNotFound(f"agent {agent_id!r}: {checkpoint_id!r} is no checkpoint")
-        return encode_export(trip.checkpoint, trip.recovered.agent.document, codec)
+        data = encode_export(trip.checkpoint, trip.recovered.agent.document, codec)
+        return encrypt_export(keyring_of(self._recovery.config), data)
 
     def import_checkpoint(self, data: bytes, new_id: str, session: IdLike | None) -> Recovered:
         """Begin an agent with an exported state."""
         from headwater.upgrade.exports import read_export  # only imports need former formats
 
-        checkpoint, document = read_export(data)
+        checkpoint, document = read_export(decrypt_export(keyring_of(self._recovery.config), data))
         check_structure(document, checkpoint.agent_id)
         with self._beginning(new_id, session) as opened:
             opened._put(document)

@@ -16,6 +16,8 @@ from headwater.agent.lease import Lease
 from headwater.agent.notes import new_note
 from headwater.agent.session import Session
 from headwater.clock import wall_ms
+from headwater.encryption import Keyring, keyring_of
+from headwater.encryption.exports import encrypt_export
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
 from headwater.kafka.quotas import quota_clause
 from headwater.log.checkpoints import Checkpoint
@@ -54,6 +56,7 @@ class LeaseGuard:
         self._host = host
         self._tasks = tasks
         self._store = store
+        self._keyring = keyring_of(lease.config)
         self._on_resumed = on_resumed
         self._generation: int | None = None  # no lease yet
         self._held = -1, 0.0
@@ -142,7 +145,7 @@ class LeaseGuard:
             version = session.version
             if self._saved_versions.get(session.agent_id) == version:
                 saved += 1
-            elif save_session(store, session, "the node's lease expired"):
+            elif save_session(store, session, "the node's lease expired", self._keyring):
                 self._saved_versions[session.agent_id] = version
                 saved += 1
         self._host.outbox.audit(
@@ -172,7 +175,9 @@ def remove_erased(store: ByteStore, recovery: Recovery, stop: threading.Event) -
             return
 
 
-def save_session(store: ByteStore, session: Session, label: str) -> bool:
+def save_session(
+    store: ByteStore, session: Session, label: str, keyring: Keyring | None = None
+) -> bool:
     """Save a session's state, including unacknowledged changes, as a checkpoint file; whether that
     succeeded. The file is only needed if the log is lost.
     """
@@ -180,7 +185,7 @@ def save_session(store: ByteStore, session: Session, label: str) -> bool:
     try:
         checkpoint, data = emergency_checkpoint(session, label)
         name = f"{checkpoint.created_at:015d}-{checkpoint.version}"
-        store.put(folder + name, data)
+        store.put(folder + name, encrypt_export(keyring, data))
         # The ids of other agents may begin with this one and a slash.
         own = [each.key for each in store.scan(folder) if "/" not in each.key[len(folder) :]]
         for old in own[:-_FILES]:

@@ -6,6 +6,9 @@
 
 The digest covers the key as well, so a value that turns up under another key is as corrupt as one
 whose bytes have changed.
+
+In version 2 the value is ciphertext, and the digest also covers the version. So damage is found
+without a key and never mistaken for a missing one, and format 3 refuses the value as too new.
 """
 
 from __future__ import annotations
@@ -13,23 +16,27 @@ from __future__ import annotations
 import hashlib
 import struct
 
-from headwater.errors import CorruptData, TooLarge, UnsupportedFormat
+from headwater.errors import CorruptData, UnsupportedFormat
 
 #: The largest value that a tier takes, 64 MiB.
 MAX_VALUE_BYTES = 64 << 20
 
 _MAGIC = b"HWTV"
-_VERSION = 1
+_PLAIN, _ENCRYPTED = 1, 2
 _HEADER = struct.Struct(">4sBQ32s")
 #: How much longer a sealed value is than the value.
 OVERHEAD_BYTES = _HEADER.size
 
 
-def seal(key: str, value: bytes) -> bytes:
-    """The bytes to store. Raises :class:`TooLarge` for a value over :data:`MAX_VALUE_BYTES`."""
-    if len(value) > MAX_VALUE_BYTES:
-        raise TooLarge(f"the value of {key!r}", len(value), MAX_VALUE_BYTES)
-    return _HEADER.pack(_MAGIC, _VERSION, len(value), _digest(key, value)) + value
+def seal(key: str, value: bytes, *, encrypted: bool = False) -> bytes:
+    """The bytes to store for a value, which is ciphertext if ``encrypted``."""
+    version = _ENCRYPTED if encrypted else _PLAIN
+    return _HEADER.pack(_MAGIC, version, len(value), _digest(key, value, version)) + value
+
+
+def is_encrypted(sealed: bytes) -> bool:
+    """Whether the seal says that its value is ciphertext."""
+    return sealed.startswith(_MAGIC + bytes([_ENCRYPTED]))
 
 
 def unseal(key: str, sealed: bytes) -> bytes:
@@ -41,23 +48,23 @@ def unseal(key: str, sealed: bytes) -> bytes:
     magic, version, length, digest = _HEADER.unpack_from(sealed)
     if magic != _MAGIC:
         raise _corrupt(key, "envelope", "it does not begin as a stored value does")
-    if version > _VERSION:
+    if version > _ENCRYPTED:
         raise UnsupportedFormat(
             f"the stored value of {key!r} has a seal of version {version}, and this Headwater "
-            f"knows {_VERSION}; upgrade it"
+            f"knows {_ENCRYPTED}; upgrade it"
         )
-    if version != _VERSION:
+    if version < _PLAIN:
         raise _corrupt(key, "envelope", f"no seal ever had version {version}")
     value = sealed[OVERHEAD_BYTES:]
     if len(value) != length:
         raise _corrupt(key, "length", f"{len(value):,} of {length:,} bytes are there")
-    if _digest(key, value) != digest:
+    if _digest(key, value, version) != digest:
         raise _corrupt(key, "checksum", "its bytes were changed")
     return value
 
 
-def _digest(key: str, value: bytes) -> bytes:
-    name = key.encode()
+def _digest(key: str, value: bytes, version: int) -> bytes:
+    name = key.encode() + (b"" if version == _PLAIN else bytes([0, version]))
     digest = hashlib.sha256(len(name).to_bytes(4, "big") + name)
     digest.update(value)
     return digest.digest()

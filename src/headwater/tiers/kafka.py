@@ -214,6 +214,7 @@ def _config_of(url: str, config: Config | None) -> Config:
         prefix=f"{name if servers else config.topic(name)}.",
         partitions=found["partitions"] or 6,
         topics={},
+        encryption_key=None,  # the tier has encrypted each value as a whole
     )
 
 

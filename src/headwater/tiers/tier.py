@@ -7,8 +7,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Self
 
-from headwater.errors import KeyNotFound, SessionClosed, UnsupportedValue
-from headwater.tiers.envelope import OVERHEAD_BYTES, seal, unseal
+from headwater.encryption import Keyring, master_of, open_object
+from headwater.errors import KeyNotFound, SessionClosed, TooLarge, UnsupportedValue
+from headwater.tiers.envelope import MAX_VALUE_BYTES, OVERHEAD_BYTES, is_encrypted, seal, unseal
 from headwater.tiers.keys import check_key, storable
 from headwater.tiers.store import ByteStore, TierEntry
 
@@ -23,12 +24,15 @@ class Tier:
     64 MiB. Every call raises :class:`SessionClosed` after ``close()``, :class:`Unavailable` where
     trying again can help, :class:`ConfigError` where address, credentials or rights are wrong, and
     :class:`UnsupportedValue` for a key that cannot be one.
+
+    With a ``keyring``, values are encrypted when they are saved. Plain ones stay readable.
     """
 
-    def __init__(self, store: ByteStore, address: str = "") -> None:
+    def __init__(self, store: ByteStore, address: str = "", keyring: Keyring | None = None) -> None:
         self.address = address
         """Where other processes find the tier; empty if they cannot, or if that has credentials."""
         self._store = store
+        self._keyring = keyring
         self._closed = False
 
     def save(self, key: str, value: bytes) -> None:
@@ -39,19 +43,58 @@ class Tier:
         """
         if not isinstance(value, bytes):
             raise UnsupportedValue(f"a tier stores bytes, not {type(value).__name__}")
-        self._open(key).put(key, seal(key, value))
+        store = self._open(key)
+        if len(value) > MAX_VALUE_BYTES:
+            raise TooLarge(f"the value of {key!r}", len(value), MAX_VALUE_BYTES)
+        if self._keyring is None or not self._keyring.encrypts:
+            store.put(key, seal(key, value))
+        else:
+            store.put(key, seal(key, self._keyring.seal_object(value, _place(key)), encrypted=True))
 
     def load(self, key: str) -> bytes:
         """The value that was saved last.
 
         Raises :class:`KeyNotFound`, and :class:`CorruptData` if what is stored is not what was
-        saved.
+        saved. Raises :class:`KeyUnavailable` if it is encrypted with a key that this process lacks.
         """
-        return unseal(key, self._sealed(key))
+        return self._value(key, self._sealed(key))
 
     def load_unchecked(self, key: str) -> bytes:
-        """What is stored for a value, even if it is damaged. Raises :class:`KeyNotFound`."""
-        return self._sealed(key)[OVERHEAD_BYTES:]
+        """What is stored for a value, even if it is damaged. Raises :class:`KeyNotFound`, and for
+        an encrypted value what :meth:`load` raises: no part of damaged ciphertext can be read.
+        """
+        sealed = self._sealed(key)
+        return self._value(key, sealed) if is_encrypted(sealed) else sealed[OVERHEAD_BYTES:]
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether it was opened with the setting ``encryption_key``."""
+        return self._keyring is not None
+
+    @property
+    def master_key(self) -> str | None:
+        """The id of the master key with which values are saved; None for plain text."""
+        return None if self._keyring is None else master_of(self._keyring.seal_object(b"", b""))
+
+    def master_key_of(self, key: str) -> str | None:
+        """The id of the master key that a value needs; None for plain text. Needs no key itself.
+        Raises :class:`KeyNotFound` and :class:`CorruptData`.
+        """
+        return _master_in(key, self._sealed(key))
+
+    def reencrypt(self, key: str) -> bool:
+        """Save a value again unless it has the current master key; whether it did. No other process
+        may save or delete the key meanwhile. Raises like :meth:`load` and :meth:`save`.
+        """
+        sealed = self._sealed(key)
+        if _master_in(key, sealed) == self.master_key:
+            return False
+        self.save(key, self._value(key, sealed))
+        return True
+
+    def _value(self, key: str, sealed: bytes) -> bytes:
+        value = unseal(key, sealed)
+        return open_object(self._keyring, value, _place(key)) if is_encrypted(sealed) else value
 
     def _sealed(self, key: str) -> bytes:
         sealed = self._open(key).get(key)
@@ -66,7 +109,8 @@ class Tier:
     def list(self, prefix: str = "") -> Iterator[TierEntry]:
         """The keys that begin with ``prefix``, in the order of their UTF-8 bytes.
 
-        Keys saved or deleted meanwhile may be in it or not. Values are not looked at.
+        Keys saved or deleted meanwhile may be in it or not. Values are not looked at, so the size
+        of an encrypted one is that of its ciphertext.
         """
         self._open()
         if not storable(prefix):
@@ -102,3 +146,12 @@ class Tier:
         if key is not None:
             check_key(key)
         return self._store
+
+
+def _place(key: str) -> bytes:
+    return b"tier:" + key.encode()
+
+
+def _master_in(key: str, sealed: bytes) -> str | None:
+    value = unseal(key, sealed)
+    return master_of(value) if is_encrypted(sealed) else None

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+from dataclasses import fields
 from pathlib import Path
 
 from headwater._compat import deprecated
 from headwater.config import Config
 from headwater.config.durations import parse_duration
+from headwater.config.sources import stored_settings
+from headwater.encryption import keyring_of
 from headwater.errors import ConfigError
 from headwater.text import install_hint, without_password
 from headwater.tiers.bounded import BoundedStore
@@ -39,25 +42,36 @@ def open_tier(
 
     A database takes ``?table=NAME``. A call may take 30 s, or as long as ``?call_timeout=5m`` says.
     The first save creates a missing directory, file or table. Until then the tier is empty, or with
-    ``must_exist`` raises :class:`Unavailable`. ``config`` is for the deprecated ``kafka:`` tier.
+    ``must_exist`` raises :class:`Unavailable`.
+
+    Values are encrypted if ``config`` has an ``encryption_key``; without ``config``, if the
+    environment or the configuration file has one.
 
     Raises :class:`ConfigError` for an address that cannot be used, or where a package is missing.
     """
     text = os.fspath(url)
+    keyring = keyring_of(config or _stored_key_setting())
     found = _SCHEME.match(text)
     scheme = found[1].lower() if found else "file"
     if scheme == "memory":
         name = text.partition(":")[2].strip("/")
-        return Tier(MemoryStore(name), name and f"memory:{name}")
+        return Tier(MemoryStore(name), name and f"memory:{name}", keyring)
     if scheme == "kafka":
         from headwater.tiers.kafka import KafkaStore
 
         deprecated("the Kafka tier", "use files, an object store or a database")
-        return Tier(KafkaStore(text, config, must_exist), text)
+        return Tier(KafkaStore(text, config, must_exist), text, keyring)
     address, timeout_s = _split_timeout(text)
     connect = _database if scheme in _DATABASES else _files
     store = BoundedStore(address, timeout_s, lambda: connect(address, timeout_s, must_exist))
-    return Tier(store, shareable(text))
+    return Tier(store, shareable(text), keyring)
+
+
+def _stored_key_setting() -> Config:
+    """Only ``encryption_key``: a tier needs no Kafka, and no other setting has to be valid."""
+    in_file, variables = stored_settings(os.environ, [each.name for each in fields(Config)])
+    setting = (in_file | variables).get("encryption_key")
+    return Config(bootstrap_servers="unused:9092", encryption_key=setting)
 
 
 def _split_timeout(url: str) -> tuple[str, float]:

@@ -14,6 +14,7 @@ from headwater.backup.archive import Archive, Builder
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Kept
 from headwater.backup.names import START
 from headwater.config import Config
+from headwater.encryption import keyring_of
 from headwater.errors import CorruptData
 from headwater.tiers import Tier, open_tier
 from headwater.tiers.kafka import KafkaStore
@@ -34,12 +35,14 @@ def open_backup(
     Raises :class:`CorruptData` for such damage unless ``partial``.
     """
     with ExitStack() as stack:
-        in_kafka = url.lower().startswith("kafka:")
-        tier = Tier(KafkaStore(url, config)) if in_kafka else open_tier(url)
+        if url.lower().startswith("kafka:"):
+            tier = Tier(KafkaStore(url, config), keyring=keyring_of(config))
+        else:
+            tier = open_tier(url, config)
         archive, damaged = Archive(stack.enter_context(closing(tier))), list[str]()
         if _is_outdated(archive):
-            tier = stack.enter_context(open_tier(stack.enter_context(TemporaryDirectory())))
-            damaged = _translate(archive, Archive(tier), advance)
+            tier = stack.enter_context(open_tier(stack.enter_context(TemporaryDirectory()), config))
+            damaged = _translate(archive, Archive(tier), config, advance)
         if damaged and not partial:
             raise CorruptData(f"{damaged[0]}; --partial restores the rest", "backup")
         yield tier, damaged
@@ -66,10 +69,10 @@ def _segments(archive: Archive, partition: int, damaged: list[str]) -> Iterator[
             damaged.append(f"{name.key}: {error}")
 
 
-def _translate(old: Archive, new: Archive, advance: Advance) -> list[str]:
+def _translate(old: Archive, new: Archive, config: Config, advance: Advance) -> list[str]:
     partitions = new.begin(replace(old.manifest(), format=FORMAT)).partitions
     damaged: list[str] = []
-    with open_spool() as spool:
+    with open_spool(config) as spool:
         for partition in range(partitions):
             advance(f"reading partition {partition + 1} of {partitions} in format 1")
             for kept in chain.from_iterable(_segments(old, partition, damaged)):

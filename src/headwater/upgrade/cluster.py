@@ -76,7 +76,7 @@ def rehearse_upgrade(config: Config, advance: Advance = lambda text: None) -> Tr
     journal, topics = _read_journal(config), TopicSet(config)
     if journal.committed:
         return None
-    with open_spool() as spool:
+    with open_spool(config) as spool:
         return _translate(topics, _shapes(topics), journal.partitions, spool, advance)
 
 
@@ -175,7 +175,7 @@ class _Upgrade:
         partitions = self._journal.partitions
         abort_transactions(self._topics.config, partitions)
         old = _shapes(self._topics)
-        with open_spool() as spool:
+        with open_spool(self._topics.config) as spool:
             translated = _translate(self._topics, old, partitions, spool, self._advance)
             self._check_unchanged(old)
             _check_proved(translated, partial)

@@ -7,12 +7,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
+import msgspec
+
+from headwater.config import Config
+from headwater.encryption.local import LocalCipher, temporary_cipher
 from headwater.errors import Unavailable
 
 _TABLES = """
 PRAGMA journal_mode = OFF;
 CREATE TABLE records (log, position, timestamp, key, value, PRIMARY KEY (log, position));
-CREATE TABLE links (old PRIMARY KEY, hash, record, prev) WITHOUT ROWID;
+CREATE TABLE links (old PRIMARY KEY, link) WITHOUT ROWID;
 """
 _SELECT = "SELECT position, timestamp, key, value FROM records WHERE log = ?1"
 
@@ -40,8 +44,8 @@ class ChainLink(NamedTuple):
 class SpooledLog:
     """One partition of a topic, with records from offset ``first`` to before ``end``."""
 
-    def __init__(self, database: sqlite3.Connection, number: int) -> None:
-        self._database, self._number = database, number
+    def __init__(self, database: sqlite3.Connection, number: int, cipher: LocalCipher) -> None:
+        self._database, self._number, self._cipher = database, number, cipher
         self.first = self.end = 0
 
     def __iter__(self) -> Iterator[LogRecord]:
@@ -55,7 +59,7 @@ class SpooledLog:
     def extend(self, records: Iterable[LogRecord]) -> None:
         """Add records at their own offsets."""
         for record in records:
-            row = (self._number, *record)
+            row = (self._number, *record[:3], record.value and self._cipher.encrypt(record.value))
             self._database.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", row)
             self.end = record.offset + 1
 
@@ -78,14 +82,15 @@ class SpooledLog:
 
     def _select(self, clause: str, *arguments: int) -> Iterator[LogRecord]:
         rows = self._database.execute(f"{_SELECT} {clause}", (self._number, *arguments))
-        return map(LogRecord._make, rows)
+        decrypt = self._cipher.decrypt
+        return (LogRecord(at, ms, key, value and decrypt(value)) for at, ms, key, value in rows)
 
 
 class Spool:
     """The old and the new records of all topics, and the new chain hash for each old one."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self._database = database
+    def __init__(self, database: sqlite3.Connection, cipher: LocalCipher) -> None:
+        self._database, self._cipher = database, cipher
         self._logs: dict[tuple[str, str, int], SpooledLog] = {}
 
     def old(self, topic: str, partition: int) -> SpooledLog:
@@ -97,17 +102,22 @@ class Spool:
         return self._log(("new", topic, partition))
 
     def _log(self, name: tuple[str, str, int]) -> SpooledLog:
-        return self._logs.setdefault(name, SpooledLog(self._database, len(self._logs)))
+        return self._logs.setdefault(
+            name, SpooledLog(self._database, len(self._logs), self._cipher)
+        )
 
     def link(self, old: bytes) -> ChainLink:
         """The new link for a chain hash. A hash whose event was deleted stays as it is."""
-        query = "SELECT hash, record, prev FROM links WHERE old = ?"
-        return ChainLink(*(self._database.execute(query, (old,)).fetchone() or (old, old)))
+        query = "SELECT link FROM links WHERE old = ?"
+        if (row := self._database.execute(query, (self._cipher.blind(old),)).fetchone()) is None:
+            return ChainLink(old, old)
+        return msgspec.msgpack.decode(self._cipher.decrypt(row[0]), type=ChainLink)
 
     def set_link(self, old: bytes, new: ChainLink, *, replace: bool) -> None:
         """Note the new link for a chain hash; without ``replace`` only if it has none."""
         conflict = "REPLACE" if replace else "IGNORE"
-        self._database.execute(f"INSERT OR {conflict} INTO links VALUES (?, ?, ?, ?)", (old, *new))
+        row = self._cipher.blind(old), self._cipher.encrypt(msgspec.msgpack.encode(new))
+        self._database.execute(f"INSERT OR {conflict} INTO links VALUES (?, ?)", row)
 
     def clear_links(self) -> None:
         """Remove all links."""
@@ -115,12 +125,12 @@ class Spool:
 
 
 @contextmanager
-def open_spool() -> Iterator[Spool]:
+def open_spool(config: Config) -> Iterator[Spool]:
     """An empty spool. Its file has no name, so even a killed process leaves nothing behind."""
     try:
         with closing(sqlite3.connect("")) as database:
             database.executescript(_TABLES)
-            yield Spool(database)
+            yield Spool(database, temporary_cipher(config))
     except sqlite3.OperationalError as error:
         raise Unavailable(
             f"writing a temporary file: {error}; set TMPDIR to a directory with more room"

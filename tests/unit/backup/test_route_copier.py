@@ -8,6 +8,7 @@ from consumers.backup.routes import RouteCopier
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, Kept
 from headwater.backup.hosted import load_hosted
+from headwater.config import Config
 from headwater.fleet.deriving import DERIVED_HEADERS, labels_record
 from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
 from headwater.tiers import open_tier
@@ -15,6 +16,8 @@ from headwater.tiers import open_tier
 
 class LabelSource:
     """Labels in one partition of routes, and life entries."""
+
+    config = Config(bootstrap_servers="nowhere:9092")
 
     partitions = 1
 

@@ -9,6 +9,9 @@ from typing import Any
 import pytest
 
 from headwater.agent.lease import LeaseClock
+from headwater.config import Config
+from headwater.encryption import Keyring, new_key
+from headwater.encryption.exports import decrypt_export
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.log.exports import decode_export
 from headwater.node.agent_slot import AgentRun, AgentSlot
@@ -77,11 +80,12 @@ class FakeHost:
 class Stage:
     """A lease guard, and a lease with a manual clock."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, key: str | None = None) -> None:
         self.clock = ManualClock()
         self.lease = SimpleNamespace(
             clock=LeaseClock(0.6, self.clock), lease_ms=600, node_id="n1", strained=False
         )
+        self.lease.config = Config(bootstrap_servers="nowhere:9092", encryption_key=key)
         self.host = FakeHost()
         self.resumed: list[int] = []
         self.tier = open_files(str(directory))
@@ -207,6 +211,15 @@ def test_a_lease_that_expired_during_a_suspension_stops_all_agents(stage: Stage)
     assert stage.resumed
     stage.at(0.1)
     assert stage.host.audits.count("node.fenced") == 1
+
+
+def test_emergency_files_are_encrypted(tmp_path: Path) -> None:
+    stage = Stage(tmp_path, key := new_key())
+    stage.host.fenced = True
+    stage.guard._save_all(stage.tier, [FakeSession("a")])  # type: ignore[list-item]
+    (data,) = (file.read_bytes() for file in tmp_path.rglob("*.value"))
+    assert b"working" not in data
+    assert decode_export(decrypt_export(Keyring(key), data))[1]["status"] == "working"
 
 
 def test_only_the_last_files_of_an_agent_are_kept(tmp_path: Path) -> None:

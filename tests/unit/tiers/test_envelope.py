@@ -47,5 +47,5 @@ def test_an_earlier_seal() -> None:
 def test_a_later_seal() -> None:
     """A seal of a later version asks for an upgrade instead of crying corruption."""
     sealed = seal("a", b"value")
-    with pytest.raises(UnsupportedFormat, match="version 2"):
-        unseal("a", sealed[:4] + b"\x02" + sealed[5:])
+    with pytest.raises(UnsupportedFormat, match="version 3"):
+        unseal("a", sealed[:4] + b"\x03" + sealed[5:])
