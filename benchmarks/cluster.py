@@ -129,10 +129,12 @@ def settings_of(config: Config) -> dict[str, Any]:
         "prefix": config.prefix,
         "partitions": config.partitions,
         "node_id": config.node_id,
+        "encryption_key": config.encryption_key,
     }
 
 
 def config_of(params: Mapping[str, Any]) -> Config:
     """The configuration that :func:`settings_of` told of."""
     names = ("bootstrap_servers", "prefix", "partitions", "node_id")
-    return Config(**{name: params[name] for name in names})
+    key = params.get("encryption_key")
+    return Config(**{name: params[name] for name in names}, encryption_key=key)

@@ -85,7 +85,8 @@ def run(*, quick: bool) -> Report:
         params = {**settings_of(peers), "topic": source, "passes": _PASSES[quick]}
         for number in range(1, ROUNDS + 1):
             say(f"round {number}: headwater, {len(events):,} events")
-            cpu_us = _ours(report, kafka, events, heads, number)["cpu_us"]
+            report.add_side("headwater", ours := measure(kafka, events, heads, number))
+            cpu_us = ours["cpu_us"]
             ratios = {
                 f"vs_{name}": _peer(report, name, number, sizes[name], python, params) / cpu_us
                 for name, python in pythons.items()
@@ -134,10 +135,11 @@ def warm_up(events: int) -> int:
     return 2 * AGENTS + events // 10
 
 
-def _ours(
-    report: Report, kafka: Cluster, events: list[Event], heads: dict[str, str], number: int
+def measure(
+    kafka: Cluster, events: list[Event], heads: dict[str, str], number: int, key: str | None = None
 ) -> dict[str, Any]:
-    config = fresh_config(kafka, PARTITIONS, f"compact-{number}")
+    """One round of our compactor on new topics, which are encrypted if there is a ``key``."""
+    config = fresh_config(kafka, PARTITIONS, f"compact-{number}").with_(encryption_key=key)
     connect_topics(config)
     Feeder(config, config.topic("events")).send(events)
     params = {
@@ -149,8 +151,7 @@ def _ours(
     result = run_side("benchmarks.compact_sides:compact", **params)
     proof = run_side("benchmarks.compact_sides:prove", **params)
     delete_topics(config, config.prefix)
-    report.add_side("headwater", {**result, **proof})
-    return result
+    return result | proof
 
 
 def _peer(

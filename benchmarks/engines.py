@@ -90,6 +90,10 @@ class Engine:
     def _install_server(cls) -> dict[str, str]:
         raise NotImplementedError
 
+    def export(self, variable: str, value: str) -> None:
+        """Set a variable for the processes that start from now on."""
+        self._environment[variable] = value
+
     def start_server(self) -> None:
         """Start all that the engine needs besides workers, on new data."""
         raise NotImplementedError

@@ -108,6 +108,8 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
     """The side: one round of one engine."""
     name, folder = params["name"], Path(params["scratch"])
     with running(name, _APPS[name], params["app_python"], folder) as engine:
+        if key := params.get("encryption_key"):
+            engine.export("HEADWATER_ENCRYPTION_KEY", key)
         began_s = time.monotonic()
         engine.start_server()
         engine.start_worker()
