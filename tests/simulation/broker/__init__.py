@@ -15,5 +15,6 @@ def install() -> None:
     from tests.simulation.broker.producer import Producer
 
     names: Any = confluent_kafka
-    names.Producer, names.Consumer = Producer, Consumer
+    for module in (names, names.cimpl):
+        module.Producer, module.Consumer = Producer, Consumer
     names.admin.AdminClient = AdminClient
