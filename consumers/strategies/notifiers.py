@@ -22,6 +22,8 @@ from typing import Any, Protocol
 from urllib.error import HTTPError
 from urllib.parse import SplitResult, quote, unquote, urlsplit, urlunsplit
 
+from msgspec import structs
+
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.alerts import Alert, condition_name
@@ -37,6 +39,7 @@ _ALERTS = "/api/v2/alerts"
 # Alertmanager ends an alert after this time, unless it is repeated.
 _LASTS = timedelta(hours=1)
 _SLACK_SPACING_S = 1.0
+_WITHHELD = "text left out (alert_texts); see `headwater doctor` or the console"
 _USUAL_PAUSE_S, _LONGEST_PAUSE_S = 10.0, 3600.0
 
 
@@ -81,6 +84,7 @@ class LogNotifier:
 
     def notify(self, escalation: Escalation) -> None:
         """Log an error while the escalation is open, and an info message when it is resolved."""
+        escalation = _outgoing(escalation, self._config)
         over = escalation.status is EscalationStatus.RESOLVED
         named = _named(escalation, self._config)
         log.log(
@@ -105,6 +109,7 @@ class CommandNotifier:
 
     def notify(self, escalation: Escalation) -> None:
         """Run the command for ten seconds at most. Raises :class:`Unavailable` if it fails."""
+        escalation = _outgoing(escalation, self._config)
         try:
             done = subprocess.run(
                 self._command,
@@ -161,6 +166,7 @@ class WebhookNotifier:
     def notify(self, escalation: Escalation) -> None:
         """Post one alert. Raises :class:`Unavailable` unless the answer's status is 2xx."""
         config, now = self._config, datetime.now(UTC)
+        escalation = _outgoing(escalation, config)
         body = (
             slack_message(escalation, config) if self._slack else [alert(escalation, now, config)]
         )
@@ -192,6 +198,14 @@ def _pause_s(retry_after: str) -> float:
         else:
             pause_s = (parsedate_to_datetime(retry_after) - datetime.now(UTC)).total_seconds()
     return min(max(pause_s, 0.0), _LONGEST_PAUSE_S)
+
+
+def _outgoing(escalation: Escalation, config: Config | None) -> Escalation:
+    """Without ``alert_texts``, without all free text: no part of it is known to be harmless."""
+    if config is None or config.alert_texts:
+        return escalation
+    tried = [{"attempt": each.get("attempt"), "steps": []} for each in escalation.tried]
+    return structs.replace(escalation, message=_WITHHELD, note="", tried=tried)
 
 
 def _origin(config: Config | None) -> dict[str, str]:

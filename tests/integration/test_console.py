@@ -158,6 +158,10 @@ def test_without_the_token_nothing_is_shown(hw, config, page):
             page.keyboard.press("Enter")
             sees(page, "main", text)
         assert page.evaluate("document.cookie") == ""
+        page.get_by_role("button", name="Sign out").click()
+        page.get_by_label("Token").fill(TOKEN)
+        page.keyboard.press("Enter")
+        page.locator("#live").wait_for()
     page.locator("#offline").wait_for()
 
 

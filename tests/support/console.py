@@ -19,13 +19,14 @@ FLAGS = (
 
 
 @contextmanager
-def serving(config, token=""):
+def serving(config, token="", proxy=None):
     """Yields the console's URL, without a slash at its end."""
     from headwater.console.server import serve
 
     stop = threading.Event()
     with listen("127.0.0.1:0", token) as listening:
-        thread = threading.Thread(target=lambda: serve(config, listening, stop, token=token))
+        options = {"token": token, "proxy": proxy}
+        thread = threading.Thread(target=serve, args=(config, listening, stop), kwargs=options)
         thread.start()
         try:
             yield url_of(listening).rstrip("/")

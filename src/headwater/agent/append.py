@@ -14,7 +14,7 @@ from headwater.agent.ownlog import HeadFollower
 from headwater.agent.pending import Delivery, Flight, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.clock import wall_ms
-from headwater.errors import InDoubt
+from headwater.errors import AuthenticationFailed, InDoubt
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.follower import Notify
 from headwater.log.chain import record_digest
@@ -129,6 +129,9 @@ class Appender(FollowedAgent):
         self._context.publisher.wait(lambda: last.delivery is not Delivery.SENT, self._patience_s)
         if last.report is None:
             cause = None if last.error is None else to_headwater(last.error, "sending a record")
+            self._context.publisher.check_rights()
+            if isinstance(cause, AuthenticationFailed):  # to settle a doubt needs the same right
+                raise cause
             raise InDoubt(f"agent {self._agent_id!r}: a record was not acknowledged") from cause
         self.read_through(last.offset, last.report)
         self._context.causality.saw(self.partition, last.offset + 1)

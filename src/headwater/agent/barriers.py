@@ -58,6 +58,7 @@ class Barriers:
                     barrier = self.renew(partition)
             if self._await(barrier, left_s) and barrier is not too_early:
                 if barrier.error is not None:
+                    self._context.publisher.check_rights()
                     raise barrier.error
                 return barrier
         raise Unavailable(

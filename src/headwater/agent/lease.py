@@ -111,6 +111,8 @@ class Heartbeats:
         self._topic = config.topic("heartbeats")
         self._partition = heartbeat_partition(self.node_id)
         self._sequence = 0
+        self._failure: KafkaError | None = None
+        """Why the last heartbeat was not acknowledged."""
         self._waiting: list[float] = []
         self._first = threading.Event()
         self._longest_pause_s = math.inf
@@ -245,6 +247,7 @@ class Heartbeats:
     def _send_beat(self, value: bytes, sent_s: float, *headers: tuple[str, bytes]) -> None:
         def delivered(error: KafkaError | None, _: Message) -> None:
             self._waiting.remove(sent_s)
+            self._failure = error
             if error is not None:
                 if (skipped := self._warnings.allow()) is not None:
                     more = f" ({skipped} more since the last warning)" if skipped else ""
@@ -307,6 +310,7 @@ class Lease(Heartbeats):
         deadline = self.clock.now() + self.config.send_timeout.total_seconds()
         while not self.clock.holds(self.clock.term.generation):
             check_cancelled()
+            self._check_rights()
             left = deadline - self.clock.now()
             if left <= 0:
                 raise Unavailable(
@@ -316,6 +320,13 @@ class Lease(Heartbeats):
             self._first.clear()
             self._first.wait(min(left, 0.05))
         return self.clock.term.generation
+
+    def _check_rights(self) -> None:
+        """Raise if the login has never been allowed to write a heartbeat."""
+        if self.round_trip_s is None and (failure := self._failure) is not None:
+            self._producer.check_rights()
+            if failure.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                raise to_headwater(failure, f"writing to {self._topic}")
 
     def holds(self, generation: int) -> bool:
         """Whether agents claimed in ``generation`` are still this process's alone."""

@@ -109,6 +109,7 @@ def send_notes(context: Context, notes: Iterable[Sent], timeout_s: float) -> Non
         time.sleep(_RETRY_S)
     left_s = max(0.0, deadline - time.monotonic())
     context.publisher.wait(lambda: all(sent.done for sent in flight if sent.queued), left_s)
+    context.publisher.check_rights()
     for sent in flight:
         if not sent.done:
             sent.error = Unavailable(

@@ -136,6 +136,10 @@ class Publisher:
                 raise Unavailable(f"the connection was closed{quota_clause()}; nothing was sent")
         return report
 
+    def check_rights(self) -> None:
+        """After a record has failed: raise if that is because the login may write nothing."""
+        self._producer.check_rights()
+
     def _send_when_possible(
         self,
         partition: int,

@@ -180,12 +180,18 @@ def _has_topics(config: Config, specs: Iterable[TopicSpec]) -> bool:
     return any(config.topic(spec.name) in topics for spec in specs)
 
 
-def user() -> str:
-    """The current user as the audit log names them; some containers have no user names."""
+def user(config: Config) -> str:
+    """The current user as the audit log names them, with Kafka's principal if the settings name it.
+    Some containers have no user names.
+    """
+    from headwater.kafka.properties import named_principal
+
     try:
-        return f"user:{getpass.getuser()}"
+        name = getpass.getuser()
     except (KeyError, OSError):
-        return f"user:{os.getuid()}"
+        name = str(os.getuid())
+    principal = named_principal(config.kafka)
+    return f"user:{name} as {principal}" if principal else f"user:{name}"
 
 
 def record_in_audit(
@@ -209,11 +215,11 @@ def record_in_audit(
     sender = Sender(config)
     try:
         record = audit(
-            sender, user(), action, component,
+            sender, user(config), action, component,
             message=message, reason=reason, detail=detail, failure_id=failure_id,
         )  # fmt: skip
         sender.settle(record)
-    except RetryableError as error:
+    except (RetryableError, AuthenticationFailed) as error:
         say(f"not recorded in the audit log: {error}")
     finally:
         sender.close()
@@ -225,4 +231,4 @@ def audit_request(client: Client, verb: str, agent_id: str, reason: str) -> None
     from headwater.fleet.components import agent_component
 
     action, about = f"agent.{verb}_requested", agent_component(agent_id)
-    client._publisher.audit(audit_record(user(), action, about, reason=reason))
+    client._publisher.audit(audit_record(user(client.config), action, about, reason=reason))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import selectors
 import socket
@@ -14,7 +15,7 @@ import click
 
 from headwater.cli.connection import load_config, silence_client_logs
 from headwater.cli.output import echo, say
-from headwater.console.access import DEFAULT_ADDRESS, TOKEN_VARIABLE, listen, url_of
+from headwater.console.access import DEFAULT_ADDRESS, TOKEN_VARIABLE, listen, trusted_proxy, url_of
 from headwater.errors import ConfigError
 from headwater.text import install_hint
 
@@ -38,20 +39,19 @@ def console(address: str | None, socket_fd: int | None) -> None:
     """Show the fleet, agents and incidents in a browser.
 
     Prints the console's address, and runs until Ctrl-C or SIGTERM. The console changes nothing. On
-    an address other than loopback it requires a token in HEADWATER_CONSOLE_TOKEN.
+    an address other than loopback it requires a token in HEADWATER_CONSOLE_TOKEN, or a proxy that
+    signs users in: HEADWATER_CONSOLE_USER_HEADER and HEADWATER_CONSOLE_PROXIES.
     """
     from headwater.process.logs import withholding_content
     from headwater.process.program import stop_on_signal
 
     config = load_config()
     with _listen(address) if socket_fd is None else socket.socket(fileno=socket_fd) as listening:
-        from headwater.console.server import serve
-
         silence_client_logs()
         with stop_on_signal() as stop, withholding_content(config):
             if socket_fd is None:
                 echo(url_of(listening))
-            serve(config, listening, stop, token=_token(), program=_program(config))
+            _serve(config, listening, stop, _program(config))
 
 
 def console_socket(address: str | None) -> socket.socket | None:
@@ -79,18 +79,28 @@ def hosted_console(config: Config, given: socket.socket | None) -> Callable[...,
             while not selector.select(_LOOK_S):
                 if stop.is_set():
                     return
-        from headwater.console.server import serve
-
         with listening.dup() as own:  # the server closes it
-            serve(config, own, stop, token=_token(), program=program)
+            _serve(config, own, stop, program)
 
     return run
+
+
+def _serve(
+    config: Config, listening: socket.socket, stop: threading.Event, program: list[str]
+) -> None:
+    from headwater.console.server import serve
+    from headwater.console.visitors import access_log
+
+    token, proxy = _token(), trusted_proxy(os.environ)
+    if token or proxy:  # without -v
+        access_log.setLevel(logging.INFO)
+    serve(config, listening, stop, token=token, program=program, proxy=proxy)
 
 
 def _listen(address: str | None) -> socket.socket:
     if not (find_spec("aiohttp") and find_spec("jinja2")):
         raise ConfigError(f"the console needs an extra: {install_hint('console')}")
-    return listen(address, _token())
+    return listen(address, _token(), trusted_proxy(os.environ))
 
 
 def _token() -> str:

@@ -328,7 +328,7 @@ def _start_anywhere(
         return Exit.OK
     results: dict[str, CommandResult] = {}
     deadline_s = time.monotonic() + options["timeout"].total_seconds()
-    with contextlib.closing(CommandClient(config, user())) as control:
+    with contextlib.closing(CommandClient(config, user(config))) as control:
         for plan in chain([first], plans):
             if (left_s := deadline_s - time.monotonic()) <= 0 and results:
                 break
@@ -368,7 +368,7 @@ def _send(
     if not confirm(what or _describe(kind, placement, target), yes=yes, dry_run=dry_run):
         return Exit.OK
     seconds, routes = timeout.total_seconds(), routes or {}
-    with contextlib.closing(CommandClient(config, user())) as control:
+    with contextlib.closing(CommandClient(config, user(config))) as control:
         commands = _commands(control, kind, placement, arguments, routes, reason, seconds)
         control.send(*commands)
         if follows:

@@ -14,6 +14,7 @@ import click
 from headwater.cli import apps
 from headwater.cli.connection import explained, load_config, reading, silence_client_logs
 from headwater.cli.errors import Exit
+from headwater.cli.exposure import exposures
 from headwater.cli.kafka_tools import KafkaTools
 from headwater.cli.options import json_option
 from headwater.cli.output import age, counted, echo, emit_json, record_json, say, size
@@ -144,7 +145,7 @@ def fix_settings(config: Config, problems: list[TopicProblem]) -> None:
 
 def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
     """Run all checks; stops at the first problem that makes further ones impossible. For another
-    role than the operator's, only those whose answer it may read.
+    role than operator and reader, only those whose answer it may read.
     """
     from headwater.kafka.capabilities import Support, api_versions, classify
     from headwater.kafka.clients import admin, metadata
@@ -173,12 +174,13 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
             yield from _restorable(config, cluster)
             return
         yield from _topics(config, cluster)
-        if role.name != "operator":
+        if role.name not in ("operator", "reader"):
             return
         yield from _transactions(config)
         yield _replication(config, client, cluster)
         yield from _compactor(config, cluster)
         yield from _fleet(config, cluster)
+        yield from (_warning(*each) for each in exposures(config, cluster))
     except HeadwaterError as error:
         yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
 

@@ -183,7 +183,7 @@ def _record(report: DrillReport, client: Client, reason: str, as_json: bool) -> 
     """Write a report to the audit log, and print it; whether all targets were met."""
     from headwater.drill.records import save_report
 
-    save_report(client.config, report, user(), reason)
+    save_report(client.config, report, user(client.config), reason)
     if as_json:
         emit_json(report.to_json())
     else:

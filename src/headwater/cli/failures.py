@@ -329,7 +329,7 @@ def _write(
     updated = msgspec.structs.replace(
         escalation,
         status=status,
-        by=user(),
+        by=user(config),
         note=reason or escalation.note,
         updated_at=wall_ms(),
     )

@@ -648,7 +648,7 @@ def skip_record(
 def _skip(
     config: Config, app: Any, partition: int, records: list[Any], what: str, reason: str
 ) -> None:
-    app.skip_records(config, partition, records, reason=reason, decided_by=user())
+    app.skip_records(config, partition, records, reason=reason, decided_by=user(config))
     detail = {"partition": partition, "offsets": [record.offset for record in records[:1000]]}
     record_in_audit(config, "records.skipped", f"events:{partition}", what, reason, detail)
 

@@ -113,7 +113,7 @@ def prune(
                 say("nothing to delete")
             return Exit.OK
         done = retention.run(now_ms, measure=True)
-        apps.retention_app.record_pass(config, done, user(), reason)
+        apps.retention_app.record_pass(config, done, user(config), reason)
     finally:
         retention.close()
     result = {

@@ -27,7 +27,13 @@ from headwater.client.lives import AgentLives, done_reason, patience_s
 from headwater.clock import wall_ms
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, TerminalError
+from headwater.errors import (
+    AgentNotFound,
+    AgentOwned,
+    AuthenticationFailed,
+    HeadwaterError,
+    TerminalError,
+)
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.log.lives import CancelNote, LifeNote
@@ -85,6 +91,13 @@ class Cancellation:
                 f"{error}. The cancellation of agent {self._agent_id!r} has begun, and the "
                 "compactor completes it once that agent is free",
                 error.epoch,
+            ) from error
+        except AuthenticationFailed as error:
+            if not self._is_noted:
+                raise
+            raise AuthenticationFailed(
+                f"{error}. The cancellation of agent {self._agent_id!r} is in its log "
+                "nevertheless, and the compactor completes it"
             ) from error
 
     def resume(self, found: Recovered) -> None:

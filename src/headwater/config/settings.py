@@ -127,6 +127,7 @@ class Settings(TypedDict, total=False):
     operations_sampled: float | str | None
     metrics_listen: str | None
     max_compactor_lag: DurationLike | None
+    alert_texts: bool | str | None
     checkpoints: CheckpointPolicies | Mapping[str, Any] | None
     kafka: Mapping[str, Any] | None
     topics: Mapping[str, Any] | None
@@ -166,7 +167,8 @@ class Config:
     detectors to check that they are consistent; the same agents in all processes.
 
     Services and nodes serve metrics at ``metrics_listen`` or the next free port, unless it is
-    "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert.
+    "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert. Without
+    ``alert_texts``, notifications leave out messages and errors, which may quote an agent's data.
 
     ``encryption_key`` turns encryption on: master keys, ``file:PATH`` or ``module:function``.
     """
@@ -204,6 +206,7 @@ class Config:
     operations_sampled: float = 0.0
     metrics_listen: str = "127.0.0.1:19400"
     max_compactor_lag: timedelta = timedelta(minutes=1)
+    alert_texts: bool = True
     checkpoints: CheckpointPolicies = field(default_factory=CheckpointPolicies)
     kafka: Mapping[str, Any] = field(default_factory=dict)
     topics: Mapping[str, str] = field(default_factory=dict)

@@ -110,7 +110,8 @@ def _warn_if_misspelled(name: str, settings: tuple[str, ...]) -> None:
     from headwater.config.services import VARIABLES
 
     known = {each.removeprefix("HEADWATER_").lower() for each in VARIABLES}
-    known |= {*settings, "config", "console_listen", "console_token"} - {*TABLES}
+    known |= {*settings, "config"} - {*TABLES}
+    known |= {f"console_{each}" for each in ("listen", "token", "user_header", "proxies")}
     if name not in known and (close := get_close_matches(name, known, 1, 0.75)):
         log.warning(
             "HEADWATER_%s is ignored; did you mean HEADWATER_%s?", name.upper(), close[0].upper()

@@ -16,13 +16,17 @@ from aiohttp import web
 
 from headwater import errors
 from headwater.config import Config
-from headwater.console import agent_page, fleet_pages
-from headwater.console.access import TOKEN_VARIABLE, cookie_of, names_loopback, same_secret
+from headwater.console import agent_page, fleet_pages, visitors
+from headwater.console.access import TOKEN_VARIABLE, TrustedProxy, names_loopback, same_secret
 from headwater.console.cluster import ClusterWatch, EmptyCluster, StillConnecting
 from headwater.console.markup import PageAddress, PageData, templates
+from headwater.console.visitors import ANONYMOUS, WRONG_TOKEN, Visitor
 from headwater.process.endpoint import PATHS, Monitor
+from headwater.text import printable
 
 log = logging.getLogger("headwater.console")
+_http_log = logging.getLogger("headwater.console.http")
+_http_log.addFilter(visitors.without_request_text)
 
 _HEADERS = {
     "Content-Security-Policy": (
@@ -39,6 +43,8 @@ _STATIC = {
     "/static/console.js": "text/javascript",
     "/static/icon.svg": "image/svg+xml",
 }
+_PUBLIC = ("/healthz", "/readyz", *_STATIC)
+_SIGN_OUT = "/sign-out"
 _PAGES: dict[tuple[str, bool], Callable[..., PageData]] = {
     ("", False): fleet_pages.overview,
     ("agents", False): fleet_pages.agents,
@@ -61,11 +67,20 @@ _PROBLEMS = (
 
 
 class ConsoleSite:
-    """Answers requests. Without a ``token``, only those that are addressed to loopback."""
+    """Answers requests. Without ``token`` and ``proxy``, only those addressed to loopback."""
 
-    def __init__(self, config: Config, token: str, program: Sequence[str], port: int) -> None:
+    def __init__(
+        self,
+        config: Config,
+        token: str,
+        program: Sequence[str],
+        port: int,
+        proxy: TrustedProxy | None = None,
+    ) -> None:
         self._token = token
         self._cookie = f"headwater-{port}"  # browsers share cookies among the ports of a host
+        self._logins = visitors.Logins(token, proxy, self._cookie)
+        self._access = visitors.AccessLog(token)
         self._templates = templates(config, program)
         self._watch = ClusterWatch(config)
         self._monitor = Monitor(config, "console")
@@ -80,27 +95,44 @@ class ConsoleSite:
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         """Answer any request."""
-        response = await self._answer(request)
-        response.headers.update(_HEADERS)
-        return response
-
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
         # With two slashes, a link to this page would lead to another host.
         path = "/" + request.rel_url.raw_path.replace("\\", "%5C").strip("/")
         here = PageAddress(path, dict(request.query))
-        if not self._token and not names_loopback(request.headers.get("Host", "")):
+        visitor, status = self._logins.visitor(request), 500
+        try:
+            if request.method == "POST" and self._token and path != _SIGN_OUT:
+                visitor = WRONG_TOKEN  # also if the form is too large
+                visitor = await self._check_form(request)
+                response = await self._sign_in(request, here, visitor)
+            else:
+                response = await self._answer(request, here, visitor)
+            status = response.status
+        except web.HTTPException as error:
+            status = error.status
+            raise
+        finally:
+            if path not in _PUBLIC or request.method not in ("GET", "HEAD"):
+                self._access.write(request, visitor, status)
+        response.headers.update(_HEADERS)
+        return response
+
+    async def _answer(
+        self, request: web.BaseRequest, here: PageAddress, visitor: Visitor
+    ) -> web.Response:
+        path = here.path
+        if visitor is visitors.ON_LOOPBACK and not names_loopback(request.headers.get("Host", "")):
             text = f"Open the console as localhost, or set {TOKEN_VARIABLE} to use other names.\n"
             return web.Response(status=403, text=text)
         if request.method == "POST" and self._token:
-            return await self._sign_in(request, here)
+            return await self._sign_out(request, visitor)
         if request.method not in ("GET", "HEAD"):
             text = "The console is read-only.\n"
             return web.Response(status=405, text=text, headers={"Allow": "GET, HEAD"})
         if path in _STATIC:
             text = files("headwater.console").joinpath(path[1:]).read_text("utf-8")
             return web.Response(text=text, content_type=_STATIC[path])
-        if path not in ("/healthz", "/readyz") and not self._is_signed_in(request):
-            return self._ask_for_token(refused=False)
+        if path not in _PUBLIC and visitor in (ANONYMOUS, WRONG_TOKEN):
+            return await self._refuse(request, visitor)
         if path in PATHS:
             return await asyncio.to_thread(self._probe, path)
         section, _, name = path[1:].partition("/")
@@ -110,25 +142,41 @@ class ConsoleSite:
             here,
             section,
             unquote(name),
+            visitor,
         )
 
-    def _is_signed_in(self, request: web.BaseRequest) -> bool:
-        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
-        if not self._token or (scheme.lower() == "bearer" and same_secret(given, self._token)):
-            return True
-        return same_secret(request.cookies.get(self._cookie, ""), cookie_of(self._token))
-
-    async def _sign_in(self, request: web.BaseRequest, here: PageAddress) -> web.Response:
+    async def _check_form(self, request: web.BaseRequest) -> Visitor:
         form = parse_qs((await request.read()).decode(errors="replace"))
-        if not same_secret(form.get("token", [""])[0], self._token):
-            return self._ask_for_token(refused=True)
+        is_right = same_secret(form.get("token", [""])[0], self._token)
+        return visitors.BY_TOKEN if is_right else WRONG_TOKEN
+
+    async def _sign_in(
+        self, request: web.BaseRequest, here: PageAddress, visitor: Visitor
+    ) -> web.Response:
+        if visitor is WRONG_TOKEN:
+            return await self._refuse(request, visitor)
         response = web.Response(status=303, headers={"Location": here.changed()})
         secure = request.headers.get("X-Forwarded-Proto") == "https"
-        cookie = cookie_of(self._token)
+        cookie = self._logins.new_cookie()
         response.set_cookie(self._cookie, cookie, httponly=True, samesite="Lax", secure=secure)
         return response
 
-    def _ask_for_token(self, *, refused: bool) -> web.Response:
+    async def _sign_out(self, request: web.BaseRequest, visitor: Visitor) -> web.Response:
+        if visitor is WRONG_TOKEN:
+            return await self._refuse(request, visitor)
+        response = web.Response(status=303, headers={"Location": "/"})
+        if cookie := request.cookies.get(self._cookie):  # another site's form sends none
+            self._logins.sign_out(cookie)
+            response.del_cookie(self._cookie)
+        return response
+
+    async def _refuse(self, request: web.BaseRequest, visitor: Visitor) -> web.Response:
+        if not self._token:
+            return web.Response(status=403, text="Open the console through its proxy.\n")
+        if visitor is WRONG_TOKEN and not await self._logins.delay():
+            text = "Too many wrong tokens.\n"
+            return web.Response(status=429, text=text, headers={"Retry-After": "1"})
+        refused = visitor is WRONG_TOKEN and request.method == "POST"
         response = self._render("sign_in", 401, {"refused": refused, "variable": TOKEN_VARIABLE})
         response.headers["WWW-Authenticate"] = "Bearer"
         return response
@@ -142,8 +190,8 @@ class ConsoleSite:
         status, content_type, body = self._monitor.answer(path)
         return web.Response(status=status, body=body, headers={"Content-Type": content_type})
 
-    def _page(self, here: PageAddress, section: str, name: str) -> web.Response:
-        common = {"here": here, "section": section, "outage": None}
+    def _page(self, here: PageAddress, section: str, name: str, visitor: Visitor) -> web.Response:
+        common = {"here": here, "section": section, "outage": None, "visitor": visitor}
         try:
             if (view := _PAGES.get((section, bool(name)))) is None:
                 raise errors.PointNotFound("the console has no such page")
@@ -155,7 +203,7 @@ class ConsoleSite:
         except errors.HeadwaterError as error:
             data = _problem(error)
         except Exception:
-            log.exception("page %s failed", here.path)
+            log.exception("page %s failed", printable(here.path))
             data = _problem(RuntimeError("an unexpected error; the console's log has the details"))
         return self._render("problem", data["status"], {**common, **data})
 
@@ -177,11 +225,13 @@ def serve(
     *,
     token: str = "",
     program: Sequence[str] = ("headwater",),
+    proxy: TrustedProxy | None = None,
 ) -> None:
     """Serve on a socket from :func:`~.access.listen` until ``stop`` is set."""
 
     async def run(site: ConsoleSite) -> None:
-        runner = web.ServerRunner(web.Server(site.handle, access_log=None), shutdown_timeout=1)
+        server = web.Server(site.handle, access_log=None, logger=_http_log)
+        runner = web.ServerRunner(server, shutdown_timeout=1)
         await runner.setup()
         try:
             await web.SockSite(runner, listening).start()
@@ -190,5 +240,5 @@ def serve(
             stop.set()
             await runner.cleanup()
 
-    with closing(ConsoleSite(config, token, program, listening.getsockname()[1])) as site:
+    with closing(ConsoleSite(config, token, program, listening.getsockname()[1], proxy)) as site:
         asyncio.run(run(site))

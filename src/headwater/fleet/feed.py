@@ -235,6 +235,7 @@ class Sender:
                 raise Unavailable(f"no acknowledgement in {self._timeout_s:g} s; try again")
         for sent in sents:
             if sent.error is not None:
+                self._producer.check_rights()
                 raise sent.error
 
     def put(self, topic: str, key: str, record: Encodable | None, *, by: str = "") -> int:

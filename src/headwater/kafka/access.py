@@ -72,6 +72,7 @@ class Role:
     ``group``, and write in transactions whose ids begin with ``transactions``. With ``derives``
     they also read the topics from which states derive. With ``fences`` they claim agents, for which
     they may have to abort a client's transaction. With ``hosts`` they read the sources of kinds.
+    With ``read_only`` they write nothing, not even the layout or heartbeats.
     """
 
     name: str
@@ -84,6 +85,7 @@ class Role:
     derives: bool = False
     fences: bool = False
     hosts: bool = False
+    read_only: bool = False
 
     def group_id(self, config: Config) -> str:
         """The consumer group that shares the work among the processes of this role."""
@@ -105,10 +107,11 @@ class Role:
         rights = [
             _right(TOPIC, [config.prefix], "Describe", "DescribeConfigs", prefixed=True),
             _right(GROUP, [config.prefix], "Describe", prefixed=True),
-            # The first process of all writes the layout.
             _right(TOPIC, [config.topic(LAYOUT.name), *read], "Read"),
-            _right(TOPIC, _names(config, (LAYOUT, HEARTBEATS, *self.writes)), "Write"),
         ]
+        if not self.read_only:  # the first process of all writes the layout
+            written = _names(config, (LAYOUT, HEARTBEATS, *self.writes))
+            rights.append(_right(TOPIC, written, "Write"))
         if self.prunes:
             rights.append(_right(TOPIC, _names(config, self.prunes), "Delete"))
         if self.group:
@@ -223,11 +226,25 @@ OPERATOR = Role(
     transactions=CLIENT.transactions,
     derives=True,
 )
+READER = Role(
+    name="reader",
+    about="headwater console, and commands and programs that only read",
+    reads=OPERATOR.reads,
+    writes=(),
+    read_only=True,
+)
+CALLER = Role(
+    name="caller",
+    about="programs that start agents, send to them and read them, and command no node",
+    reads=(*_STATES, HEARTBEATS, ROUTES, DEAD_LETTERS),
+    writes=(EVENTS, OPERATIONS, ROUTES),
+    transactions=CLIENT.transactions,
+)
 ROLES = {
     role.name: role
     for role in (
         *(CLIENT, NODE, COMPACTOR, DETECTOR, STRATEGIES),
-        *(RETENTION, BACKUP, INSIGHTS, OPERATOR),
+        *(RETENTION, BACKUP, INSIGHTS, OPERATOR, READER, CALLER),
     )
 }
 """All roles, by name."""

@@ -23,7 +23,7 @@ from confluent_kafka.cimpl import Consumer, Producer
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.client_log import ClientLog
-from headwater.kafka.errors import is_refused_login, mapped
+from headwater.kafka.errors import is_refused_login, mapped, to_headwater
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
@@ -190,7 +190,17 @@ class LastingProducer:
         self._make = partial(producer, config, **properties)
         self._lock = threading.Lock()
         self._stranded = stranded_check(config)
+        self._refused: Producer | None = None
+        """A client that brokers gave no producer id. It stays until the next record."""
         self.client = self._make()
+
+    def check_rights(self) -> None:
+        """Raise :class:`AuthenticationFailed` if the records so far failed because the login may
+        write no topic at all. Their own reports only say that they were purged.
+        """
+        if self._refused is self.client:
+            refusal = KafkaError(KafkaError.CLUSTER_AUTHORIZATION_FAILED, "this login is read-only")
+            raise to_headwater(refusal, "writing to Kafka") from KafkaException(refusal)
 
     def produce(self, *args: Any, **options: Any) -> None:
         """As that of librdkafka's producer."""
@@ -209,7 +219,12 @@ class LastingProducer:
         cause = error.args[0]
         if cause.code() != KafkaError._FATAL and not cause.fatal():
             return False
-        if self.client is client:
+        if cause.code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED:
+            self._refused = client
+            with suppress(Exception):  # as in _renew
+                client.flush(_LAST_REPORTS_S)
+            return True
+        if self.client is client and self._refused is not client:
             log.error("a producer failed, and is replaced: %s", cause.str())
         self._renew(client)
         return True
@@ -218,7 +233,7 @@ class LastingProducer:
         with self._lock:
             if self.client is not client:
                 return
-            self.client = self._make()
+            self.client, self._refused = self._make(), None
         client.purge()
         with suppress(Exception):  # it may raise its fatal error again, from within a callback
             client.flush(_LAST_REPORTS_S)
@@ -256,6 +271,7 @@ class LastingProducer:
         """
         with self._lock:
             client, self.client = self.client, cast("Producer", _ClosedProducer())
+            self._refused = None
         self._stranded.reset()
         with suppress(KafkaException, SystemError):  # after a fatal error
             if len(client):

@@ -130,7 +130,7 @@ _ADVICE: tuple[tuple[frozenset[int], type[HeadwaterError], str], ...] = (
     (_TOPIC, TopicMismatch, "run `headwater doctor`"),
     (
         _RIGHTS,
-        ConfigError,
+        AuthenticationFailed,
         "`headwater topics plan` prints what an administrator has to create and allow",
     ),
     (_LOGIN, AuthenticationFailed, "check the credentials"),

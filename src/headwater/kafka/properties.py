@@ -72,6 +72,15 @@ def security_protocol(properties: Mapping[str, Any]) -> str:
     return str(properties.get("security.protocol") or "PLAINTEXT").upper()
 
 
+def named_principal(properties: Mapping[str, Any]) -> str:
+    """Kafka's principal for a login with a password. Empty for other logins: brokers derive theirs
+    from a token or certificate, by rules of their own.
+    """
+    mechanism = str(properties.get("sasl.mechanism") or properties.get("sasl.mechanisms")).upper()
+    name, is_sasl = properties.get("sasl.username"), "SASL" in security_protocol(properties)
+    return f"User:{name}" if name and is_sasl and mechanism.startswith(("PLAIN", "SCRAM")) else ""
+
+
 def client_properties(config: Config, kind: ClientKind, own: dict[str, Any]) -> dict[str, Any]:
     """Headwater's ``own`` properties for a client, overridden by the user's that apply to it, in a
     combination that librdkafka accepts.

@@ -288,7 +288,7 @@ class MemoryProcess:
     def _ignore(self, *_: object, **__: object) -> None:
         pass
 
-    add = discard = give_up = audit = record_operation = doubt_leaders = _ignore
+    add = discard = give_up = audit = record_operation = doubt_leaders = check_rights = _ignore
 
 
 @dataclass(frozen=True, slots=True)

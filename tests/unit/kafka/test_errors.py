@@ -8,6 +8,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater.errors import (
+    AuthenticationFailed,
     ConfigError,
     Fenced,
     HeadwaterError,
@@ -38,7 +39,7 @@ def test_every_code_is_either_terminal_or_retryable(code: int) -> None:
         (KafkaError._FENCED, Fenced),
         (KafkaError._ALL_BROKERS_DOWN, Unavailable),
         (KafkaError._MSG_TIMED_OUT, Unavailable),
-        (KafkaError.TOPIC_AUTHORIZATION_FAILED, ConfigError),
+        (KafkaError.TOPIC_AUTHORIZATION_FAILED, AuthenticationFailed),
         (KafkaError._AUTHENTICATION, ConfigError),
     ],
 )

@@ -6,6 +6,7 @@ import traceback
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from consumers.strategies import delivery, notifiers
 from consumers.strategies.delivery import DeliveryQueue
@@ -121,6 +122,20 @@ def test_slack_gets_one_message_a_second(receiver):
         queue.put(escalation_of(PAUSED, mark, 1))
     eventually(lambda: not queue, 60, "both are delivered")
     assert len(receiver.accepted) == 2 and time.monotonic() - began_s >= 1
+
+
+@pytest.mark.parametrize("setting", ["true", "false"])
+def test_every_notifier_can_leave_out_the_texts(receiver, tmp_path, caplog, setting):
+    config = Config.load({"HEADWATER_ALERT_TEXTS": setting}, bootstrap_servers="a:1")
+    failed = replace(OPEN, message="SECRET", tried=[{"attempt": 1, "error": "SECRET"}])
+    over = replace(resolved(failed, 2, "user:ada"), note="SECRET")
+    command = ["sh", "-c", 'cat >> "$0"', str(tmp_path / "sent")]
+    for each in make_notifiers([receiver.url], [command], [receiver.url], config):
+        each.notify(failed)
+        each.notify(over)
+    sent = [*map(str, receiver.accepted), caplog.text, (tmp_path / "sent").read_text()]
+    assert len(sent) == 6 and all("agent:-a; b" in each for each in sent)
+    assert {"SECRET" in each for each in sent} == {setting == "true"}
 
 
 def test_alerts_name_their_installation(receiver):
