@@ -22,6 +22,7 @@ from headwater.errors import (
     AuthenticationFailed,
     ConfigError,
     HeadwaterError,
+    KeyUnavailable,
     RetryableError,
     TopicMismatch,
     Unavailable,
@@ -96,6 +97,8 @@ def check_topics(config: Config) -> int:
     silence_client_logs()
     try:
         return connect_topics(config.with_(create_topics=False))
+    except KeyUnavailable:
+        raise
     except Unavailable as error:
         raise explained(config, error) from error
     except TopicMismatch as error:

@@ -78,11 +78,12 @@ def plan(
     The number of partitions and replicas are those of the settings, else 12 and 3.
     """
     from headwater.kafka.access import ROLES
-    from headwater.kafka.topics import ALL, FLEET, new_topics
+    from headwater.kafka.topics import ALL, FLEET, key_topics, new_topics
     from headwater.recovery.derive import source_topics
 
     config = load_config()
-    wanted = new_topics(config, (*ALL, *FLEET), config.replication or _REPLICATION)
+    specs = ALL + FLEET + key_topics(config)
+    wanted = new_topics(config, specs, config.replication or _REPLICATION)
     sources = source_topics()
     rights = [
         (role, principal.replace("{role}", role.name), role.rights(config, sources, intake))

@@ -40,6 +40,7 @@ def upgrade(partial: bool, dry_run: bool, yes: bool) -> Exit:
         state = "do not exist" if found is None else f"are in format {found}"
         say(f"topics {where} {state}: nothing to migrate")
         return Exit.OK
+    config = config.with_(encryption_key=None)  # format 1 is plain; the next connect turns it on
     what = f"migrate {where} from format {found} to format {FORMAT}"
     if not confirm(what, yes=yes, dry_run=dry_run, final=True):
         return _report(cluster.rehearse_upgrade(config, say))

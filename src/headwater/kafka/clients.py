@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
+from types import ModuleType
 from typing import Any, TypeVar, cast
 
 from confluent_kafka import KafkaError, KafkaException
@@ -164,7 +166,15 @@ def producer(config: Config, **properties: Any) -> Producer:
     if config.retries is not None and "message.send.max.retries" not in config.kafka:
         base["retries"] = max(1, config.retries)  # idempotence requires one
     with mapped("making a producer"):
-        return _create(Producer, _properties(config, "producer", base, _dotted(properties)))
+        merged = _properties(config, "producer", base, _dotted(properties))
+        if config.encryption_key is None:
+            return _create(Producer, merged)
+        return cast("Producer", _encrypted().producer(config, partial(_create, properties=merged)))
+
+
+def _encrypted() -> ModuleType:
+    """By name, because it reads its keys through the clients of this module."""
+    return import_module("headwater.kafka.encrypted")
 
 
 class _ClosedProducer:
@@ -331,7 +341,10 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
     if "message.max.bytes" not in config.kafka:  # librdkafka refuses a smaller limit for fetches
         base["fetch.max.bytes"] = _FETCH_BYTES
     with mapped("making a consumer"):
-        return _create(Consumer, _properties(config, "consumer", base, tuning, _dotted(properties)))
+        merged = _properties(config, "consumer", base, tuning, _dotted(properties))
+        if config.encryption_key is None:
+            return _create(Consumer, merged)
+        return cast("Consumer", _encrypted().consumer(config, partial(_create, properties=merged)))
 
 
 def stranded_check(config: Config) -> StrandedCheck:

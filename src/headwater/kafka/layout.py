@@ -6,6 +6,8 @@ to write it follows it.
 
 The format is in a header, which earlier releases ignore. Their own record has none: the data then
 shows its format, and a second record notes that it is format 2.
+
+A later record marks the installation as encrypted, and names its first data key.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from confluent_kafka import Message
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import HeadwaterError, TopicMismatch, Unavailable, UnsupportedFormat
+from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, Unavailable, UnsupportedFormat
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Headers, Writer
@@ -28,6 +30,9 @@ from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT, check_not_newer, codec
 log = logging.getLogger("headwater.kafka")
 
 _FORMAT_HEADER = "headwater.format"
+_KEY_HEADER = "headwater.encryption"
+# Format 3 parses the format of every record as a number, and so refuses to connect with this text.
+_ENCRYPTED_FORMAT = b"4: these topics are encrypted; upgrade headwater"
 _INSPECTION_TIMEOUT = timedelta(seconds=3)
 
 
@@ -40,7 +45,7 @@ def agent_partitions(config: Config, existing: dict[str, int]) -> int:
     records = read_layout(config)
     if not records:
         partitions = config.partitions or existing[config.topic("events")]
-        _append(config, encode_layout(partitions, wall_ms()), FORMAT)
+        _append(config, encode_layout(partitions, wall_ms()), format_headers(FORMAT))
         records = read_layout(config)
     if not records:
         raise Unavailable("the layout that was just written cannot be read yet; try again")
@@ -61,6 +66,10 @@ def check_format(config: Config, existing: dict[str, int]) -> None:
 
 
 def _check_format(config: Config, existing: dict[str, int], records: list[Message]) -> None:
+    if config.encryption_key is None and first_data_key(records) is not None:
+        raise KeyUnavailable(
+            f"topics {config.prefix}* are encrypted: set HEADWATER_ENCRYPTION_KEY to their key"
+        )
     found = recorded_format(records) or _learn_format(config, existing, records[0])
     if found is None:
         return
@@ -77,7 +86,7 @@ def _learn_format(config: Config, existing: dict[str, int], layout: Message) -> 
     try:
         found = format_of_data(config.with_(read_timeout=timeout), existing)
         if found == OLDEST_FORMAT:
-            _append(config, layout.value() or b"", found)
+            _append(config, layout.value() or b"", format_headers(found))
     except HeadwaterError as error:
         # A partition may be offline, or closed to this role. Readers check each record anyway.
         log.debug("the format of topics %s* is not known: %s", config.prefix, error)
@@ -87,8 +96,21 @@ def _learn_format(config: Config, existing: dict[str, int], layout: Message) -> 
 
 def recorded_format(records: list[Message]) -> int | None:
     """The format that the records of the layout topic name, if they do."""
-    first, *later = (int(dict(each.headers() or ()).get(_FORMAT_HEADER) or 0) for each in records)
+    named = (dict(each.headers() or ()).get(_FORMAT_HEADER) for each in records)
+    first, *later = (int(each or 0) for each in named if each != _ENCRYPTED_FORMAT)
     return first or (OLDEST_FORMAT if OLDEST_FORMAT in later else None)
+
+
+def first_data_key(records: list[Message]) -> bytes | None:
+    """The id of the first data key, by the records of the layout topic; None without encryption."""
+    named = (dict(each.headers() or ()).get(_KEY_HEADER) for each in records)
+    return next((each for each in named if isinstance(each, bytes)), None)
+
+
+def mark_encrypted(config: Config, key_id: bytes) -> None:
+    """Name the first data key. If another process has done so before, its record counts."""
+    headers = [(_FORMAT_HEADER, _ENCRYPTED_FORMAT), (_KEY_HEADER, key_id)]
+    _append(config, read_layout(config)[0].value() or b"", headers)
 
 
 def format_of_data(config: Config, existing: dict[str, int]) -> int | None:
@@ -136,8 +158,8 @@ def _records(reader: Reader, topic: str, partition: int) -> Iterator[Message]:
         yield from batch
 
 
-def _append(config: Config, value: bytes, number: int) -> None:
+def _append(config: Config, value: bytes, headers: Headers) -> None:
     name, timeout_s = config.topic("layout"), config.send_timeout.total_seconds()
     writer = Writer(clients.producer(config), timeout_s, f"writing to {name}")
-    writer.put(name, 0, None, value, headers=format_headers(number))
+    writer.put(name, 0, None, value, headers=headers)
     writer.settle()

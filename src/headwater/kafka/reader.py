@@ -99,7 +99,7 @@ class Reader:
         as the leader tells it; with ``until`` it waits for the log to grow that far.
         Raises :class:`Unprovable` where records at ``start`` were deleted,
         :class:`LogEndsEarlier` where the leader does not have them yet, and :class:`Unavailable`
-        when the broker does not answer in ``Config.read_timeout``.
+        when the broker does not answer in ``Config.read_timeout``, or a record's key is missing.
         """
         if until is not None and start is not None and start >= until:
             return
@@ -167,7 +167,10 @@ class Reader:
         left = dict(stops)
         began = heard = time.monotonic()
         search = LeaderSearch(self._consumer)
+        check_keys = getattr(self._consumer, "check_keys", None)  # with encryption
         while left:
+            if check_keys is not None:
+                check_keys(topic, left)
             batches, ends = self._next(where, most)
             now = time.monotonic()
             if not batches and not ends:

@@ -176,6 +176,19 @@ FLEET = (
 )
 """What nodes, detectors and strategies need beside :data:`ALL`."""
 
+KEYS = TopicSpec(
+    name="keys",
+    partitions=1,
+    # After a rotation, brokers remove what the former master key can unwrap.
+    settings={"cleanup.policy": "compact", "max.compaction.lag.ms": str(_DAY_MS)},
+    checked=("cleanup.policy",),
+)
+
+
+def key_topics(config: Config) -> tuple[TopicSpec, ...]:
+    """The topics that only encrypted installations have."""
+    return () if config.encryption_key is None else (KEYS,)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicProblem:
@@ -220,12 +233,16 @@ def connect_fleet(config: Config) -> int:
 
 
 def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
-    admin = clients.admin(config)
+    admin, specs = clients.admin(config), specs + key_topics(config)
     cluster = create_missing(admin, config, specs)
     partitions = agent_partitions(config, _count(cluster, config))
     with unchecked(config, specs) as due:
         if due:
             check_topics(admin, config, cluster, partitions, due)
+    if config.encryption_key is not None:
+        from headwater.kafka.data_keys import data_keys
+
+        data_keys(config).connect(config)
     return partitions
 
 
@@ -274,7 +291,8 @@ def find_problems(config: Config) -> list[TopicProblem]:
     """What is wrong with the topics that exist; all of :data:`ALL` must. Makes none."""
     admin = clients.admin(config)
     cluster = clients.metadata(admin, config)
-    specs = tuple(spec for spec in ALL + FLEET if config.topic(spec.name) in cluster.topics)
+    known = ALL + FLEET + key_topics(config)
+    specs = tuple(spec for spec in known if config.topic(spec.name) in cluster.topics)
     partitions = agent_partitions(config, _count(cluster, config))
     return _problems(admin, config, cluster, partitions, specs)
 
@@ -332,7 +350,8 @@ def settings_of(config: Config, spec: TopicSpec, replication: int) -> list[Topic
     ]
     if config.erase_within is not None:  # asked for, so brokers must not refuse them
         usual = override(usual, erasing)
-    return override(usual, overrides_for(spec.name, config.topics, (s.name for s in ALL + FLEET)))
+    names = (each.name for each in (*ALL, *FLEET, KEYS))
+    return override(usual, overrides_for(spec.name, config.topics, names))
 
 
 def _for_erasure(spec: TopicSpec, step_ms: int) -> dict[str, str]:

@@ -29,6 +29,8 @@ OLDEST_FORMAT = 2
 
 MARKER = b"\xc3\x01"
 HEADER_BYTES = 10
+ENCRYPTED = MARKER + bytes.fromhex("b41ad677b74c69c2")
+"""How the envelope of an encrypted value begins."""
 
 # The events, snapshots, index entries and positions of formats before the oldest.
 _OUTDATED = tuple(
@@ -123,6 +125,11 @@ class RecordCodec:
             raise UnsupportedFormat(
                 f"{self.name} record in format 1: `headwater upgrade` migrates a cluster in that "
                 "format, and `headwater restore-cluster` reads a backup"
+            )
+        if writer is None and value.startswith(ENCRYPTED):
+            raise UnsupportedFormat(
+                f"an encrypted {self.name} record: restart this process with "
+                "HEADWATER_ENCRYPTION_KEY"
             )
         if writer is None:
             raise UnsupportedFormat(
