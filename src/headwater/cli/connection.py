@@ -97,8 +97,6 @@ def check_topics(config: Config) -> int:
     silence_client_logs()
     try:
         return connect_topics(config.with_(create_topics=False))
-    except KeyUnavailable:
-        raise
     except Unavailable as error:
         raise explained(config, error) from error
     except TopicMismatch as error:
@@ -160,6 +158,8 @@ def explained(config: Config, error: Unavailable) -> HeadwaterError:
     from headwater.kafka.clients import admin
     from headwater.kafka.errors import is_refused_login
 
+    if isinstance(error, KeyUnavailable):
+        return error
     errors: list[Any] = []
     client = admin(config.with_(kafka={**config.kafka, "error_cb": errors.append}))
     deadline = time.monotonic() + _DIAGNOSIS_S

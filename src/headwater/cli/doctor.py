@@ -13,6 +13,7 @@ import click
 
 from headwater.cli import apps
 from headwater.cli.connection import explained, load_config, reading, silence_client_logs
+from headwater.cli.encryption import describe_keys
 from headwater.cli.errors import Exit
 from headwater.cli.exposure import exposures
 from headwater.cli.kafka_tools import KafkaTools
@@ -23,6 +24,7 @@ from headwater.clock import wall_ms
 from headwater.errors import (
     AuthenticationFailed,
     HeadwaterError,
+    KeyUnavailable,
     Unavailable,
     UndecodableRecord,
 )
@@ -173,6 +175,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
             yield _missing_topics(config, cluster, missing)
             yield from _restorable(config, cluster)
             return
+        yield _ok("encryption", describe_keys(config))
         yield from _topics(config, cluster)
         if role.name not in ("operator", "reader"):
             return
@@ -181,6 +184,8 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield from _compactor(config, cluster)
         yield from _fleet(config, cluster)
         yield from (_warning(*each) for each in exposures(config, cluster))
+    except KeyUnavailable as error:
+        yield _problem("encryption", str(error), "nothing is damaged; see docs/encryption.md")
     except HeadwaterError as error:
         yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
 
@@ -227,12 +232,13 @@ def _alerts(alerts: list[Alert]) -> Iterator[CheckResult]:
 def missing_topics(config: Config) -> list[str]:
     """The names of Headwater topics that do not exist yet."""
     from headwater.kafka.clients import admin, metadata
-    from headwater.kafka.topics import ALL, FLEET
+    from headwater.kafka.topics import ALL, FLEET, key_topics
 
     cluster = metadata(admin(config), config)
     _check_format(config, cluster)
     existing = cluster.topics
-    return [name for spec in ALL + FLEET if (name := config.topic(spec.name)) not in existing]
+    specs = ALL + FLEET + key_topics(config)
+    return [name for spec in specs if (name := config.topic(spec.name)) not in existing]
 
 
 def _check_format(config: Config, cluster: ClusterMetadata) -> None:
@@ -250,10 +256,14 @@ def _topic_names(config: Config, cluster: ClusterMetadata) -> list[str]:
 
 def _missing(config: Config, cluster: ClusterMetadata) -> list[TopicSpec]:
     """The missing topics. Those of nodes and services must exist once one of them does."""
-    from headwater.kafka.topics import ALL, FLEET
+    from headwater.kafka.topics import ALL, FLEET, key_topics
 
     needed = ALL + FLEET if any(config.topic(s.name) in cluster.topics for s in FLEET) else ALL
-    return [spec for spec in needed if config.topic(spec.name) not in cluster.topics]
+    return [
+        spec
+        for spec in needed + key_topics(config)
+        if config.topic(spec.name) not in cluster.topics
+    ]
 
 
 def _missing_topics(

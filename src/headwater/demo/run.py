@@ -30,7 +30,7 @@ from headwater.demo.verdict import Kill, Verdict, judge
 from headwater.errors import AgentNotFound
 from headwater.fleet.records import FailureType
 from headwater.kafka import clients
-from headwater.kafka.topics import ALL, FLEET
+from headwater.kafka.topics import ALL, FLEET, key_topics
 from headwater.local import VERSION, ExistingKafka, LocalKafka, kafka_or_existing
 from headwater.recovery import Failed, Recovered
 from headwater.recovery.verify import Verified, verify
@@ -181,7 +181,7 @@ def _topics(kafka: LocalKafka | ExistingKafka, stretch: int) -> Iterator[Config]
     finally:
         if isinstance(kafka, ExistingKafka):
             admin = clients.admin(config)
-            names = [config.topic(spec.name) for spec in ALL + FLEET]
+            names = [config.topic(spec.name) for spec in ALL + FLEET + key_topics(config)]
             for future in admin.delete_topics(names).values():
                 future.exception()
 

@@ -28,7 +28,7 @@ _FLAGS_AT = _NONCE_AT + NONCE_BYTES
 _LENGTH_AT = _FLAGS_AT + 2
 _SHORTEST_BYTES = _LENGTH_AT + 1 + TAG_BYTES
 _FLAGS = ((b"\0\0", b"\0\1"), (b"\1\0", b"\1\1"))
-_COMPRESS_FROM_BYTES = 512
+_COMPRESS_FROM_BYTES = 2048  # less gains little, and costs more than encrypting it
 _SIZE_BYTES = 4
 _KEPT_CIPHERS = 4096
 

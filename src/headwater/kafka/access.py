@@ -40,6 +40,7 @@ from headwater.kafka.topics import (
     SNAPSHOTS,
     SOURCES,
     TopicSpec,
+    key_topics,
 )
 
 TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional-id"
@@ -102,7 +103,8 @@ class Role:
         """All rights that the role needs. ``sources`` are topics from which states derive, and
         ``intake`` the topics of kinds' sources.
         """
-        read = [*_names(config, self.reads), *(sources if self.derives else ())]
+        keys = key_topics(config)
+        read = [*_names(config, self.reads + keys), *(sources if self.derives else ())]
         read += intake if self.hosts else ()
         rights = [
             _right(TOPIC, [config.prefix], "Describe", "DescribeConfigs", prefixed=True),
@@ -112,6 +114,8 @@ class Role:
         if not self.read_only:  # the first process of all writes the layout
             written = _names(config, (LAYOUT, HEARTBEATS, *self.writes))
             rights.append(_right(TOPIC, written, "Write"))
+        if keys and self is OPERATOR:  # who can overwrite a data key can destroy everything
+            rights.append(_right(TOPIC, _names(config, keys), "Write"))
         if self.prunes:
             rights.append(_right(TOPIC, _names(config, self.prunes), "Delete"))
         if self.group:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from datetime import timedelta
 
 from confluent_kafka import Message
 
@@ -40,6 +41,7 @@ from headwater.wire import codec
 log = logging.getLogger("headwater.encryption")
 
 _REFRESH_S = 60.0
+_LOOK_UP_TIMEOUT = timedelta(seconds=5)  # consumers and the end of the program wait for a look-up
 _DISCARDED, _FIRST = 0, 1
 _HEARTBEAT_PARTITIONS = 4
 
@@ -121,10 +123,11 @@ class DataKeys:
 
     def connect(self, config: Config) -> None:
         """Load the current data key; make the first one if the installation has none."""
-        self._config = config
-        if not self._load():
+        self._config = config.with_(read_timeout=min(config.read_timeout, _LOOK_UP_TIMEOUT))
+        if not self._load(config):
             _turn_on(config, self.keyring)
-            self._load_existing()
+            if not self._load(config):
+                raise KeyUnavailable("the data key that was just written cannot be read yet")
 
     def sealer(self) -> RecordSealer:
         """What encrypts under the current data key. Once there is one, this never waits or raises:
@@ -148,16 +151,16 @@ class DataKeys:
 
     def _load_existing(self) -> None:
         try:
-            if not self._load():
+            if not self._load(self._config):
                 raise KeyUnavailable(f"topics {self._config.prefix}* have no data key")
         except KeyUnavailable:
             raise
         except HeadwaterError as error:
             raise KeyUnavailable(f"the data keys cannot be read: {error}") from error
 
-    def _load(self) -> bool:
+    def _load(self, config: Config) -> bool:
         with self._lock:
-            keys = read_keys(self._config)
+            keys = read_keys(config)
             if keys is None:
                 return False
             self._stored = {each.key.id: each for each in keys}
@@ -254,6 +257,20 @@ def _existing_keys(config: Config) -> list[StoredKey]:
     keys = read_keys(config)
     if keys is None:
         raise ConfigError(f"topics {config.prefix}* are not encrypted")
+    return keys
+
+
+def check_keys(config: Config) -> list[StoredKey] | None:
+    """The data keys, after unwrapping each; None if the installation is not encrypted. Raises
+    :class:`KeyUnavailable`.
+    """
+    keyring = data_keys(config).keyring
+    keyring.master_ids()  # read anew
+    if (found := read_keys(config)) is None:
+        return None
+    keys = [each for each in found if not each.is_discarded]
+    for each in keys:
+        keyring.unwrap_anew(each.key)
     return keys
 
 

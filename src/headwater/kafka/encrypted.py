@@ -10,9 +10,11 @@ import logging
 import math
 import time
 from collections.abc import Callable, Container, Iterable, Mapping
+from functools import partial
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka.cimpl import Consumer, Producer
 
 from headwater.config import Config
 from headwater.encryption.records import HiddenHeaders, record_place
@@ -61,7 +63,7 @@ def consumer(config: Config, create: Callable[[type[Consumer]], Any]) -> Consume
 
 
 class EncryptingProducer(Producer):
-    """Delivery reports have the envelope as their value."""
+    """Delivery reports have the value as it was given."""
 
     # No constructor: that of a client with a token runs on another thread.
     keys: DataKeys
@@ -79,17 +81,25 @@ class EncryptingProducer(Producer):
         headers: Any = None,
     ) -> None:
         """As that of librdkafka's producer."""
-        name = self.topics.get(topic)
+        name, report = self.topics.get(topic), on_delivery if callback is None else callback
         if name is not None and value is not None:
             if partition < 0:
                 raise ConfigError(f"an encrypted record of {topic} needs a partition")
             hidden: HiddenHeaders = ()
             if headers:
                 headers, hidden = _split(headers)
-            place = record_place(name, partition, _as_bytes(key))
-            value = self.keys.sealer().seal(_as_bytes(value), place, hidden)
-        report = on_delivery if callback is None else callback
+            plain, place = _as_bytes(value), record_place(name, partition, _as_bytes(key))
+            value = self.keys.sealer().seal(plain, place, hidden)
+            if report is not None:
+                report = partial(_report, report, plain)
         super().produce(topic, value, key, partition, report, None, timestamp, headers)
+
+
+def _report(
+    callback: Callable[..., object], plain: bytes, error: KafkaError | None, message: Message
+) -> None:
+    message.set_value(plain)
+    callback(error, message)
 
 
 def _as_bytes(value: Any) -> Any:

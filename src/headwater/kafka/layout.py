@@ -21,7 +21,13 @@ from confluent_kafka import Message
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, Unavailable, UnsupportedFormat
+from headwater.errors import (
+    HeadwaterError,
+    KeyUnavailable,
+    TopicMismatch,
+    Unavailable,
+    UnsupportedFormat,
+)
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Headers, Writer
