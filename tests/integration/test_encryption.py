@@ -256,7 +256,13 @@ def test_a_missing_key_repairs_rewinds_and_deletes_nothing(config, plain, tmp_pa
         say(ahead, "two")
         eventually(lambda: "events[0] offset" in caplog.text, 60, "the compactor waits")
         before = [each.offset() for each in records(plain, "events")]
-        for call in (hw.get, hw.recover, hw.repair, hw.delete, lambda id_: hw.agent(id_).__enter__()):
+        for call in (
+            hw.get,
+            hw.recover,
+            hw.repair,
+            hw.delete,
+            lambda id_: hw.agent(id_).__enter__(),
+        ):
             with pytest.raises(KeyUnavailable):
                 call("ada")
         with pytest.raises(KeyUnavailable):

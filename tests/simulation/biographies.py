@@ -21,6 +21,7 @@ from headwater.log.records import parse
 from headwater.state.belongings import attached_to
 from headwater.state.life import children_of, parent_of, start_of
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.keys import decrypted
 from tests.simulation.ledger import BrokenPromise
 
 EVENTS = "headwater.events"
@@ -133,7 +134,7 @@ class Biographies:
             messages, self._positions[number] = log.read(
                 self._positions[number], log.last_stable_offset, committed=True, max_bytes=1 << 40
             )
-            for message in messages:
+            for message in decrypted(messages):
                 self._take(message.offset(), parse(message.key(), message.value()))
 
     def _take(self, offset, change):

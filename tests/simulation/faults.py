@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import log
 from typing import TYPE_CHECKING
 
-from tests.simulation import fleet, kernel, tiers
+from tests.simulation import fleet, kernel, keys, tiers
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.scenario import Scenario
 
@@ -48,6 +48,7 @@ class Faults:
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,
             "outages": self._take_down, "isolations": self._isolate, "splits": self._split,
             "tiers": self._lose_tiers, "rules": self._deploy, "routes": self._delete_routes,
+            "keys": self._withhold_keys,
         }  # fmt: skip
         self._acts = [act for name, act in acts.items() if scenario.has(name)]
 
@@ -62,6 +63,9 @@ class Faults:
         self._stopped = True
         self._doomed.clear()
         self.tiers.end()
+        if self.world.keys:
+            self.world.keys.end()
+            keys.check_ciphertext()
         sim.stall_p, sim.quantum = 0.0, 0
         for proc in sim.processes:
             proc.cut_until = 0.0
@@ -159,6 +163,12 @@ class Faults:
         self.world.say(proc.name, f"FAULT: reaches no broker for {seconds:.3f} s")
         self.world.disturb(proc, seconds)
         proc.cut_until = self.sim.now + seconds
+
+    def _withhold_keys(self, proc: kernel.Process) -> None:
+        seconds = 0.3 + self._length()
+        self.world.say(proc.name, f"FAULT: gets no keys for {seconds:.3f} s, during a rotation")
+        self.world.disturb(proc, seconds)
+        self.world.keys.withhold(proc.name, seconds)
 
     def _jump(self, proc: kernel.Process) -> None:
         """Its wall clock is set, by milliseconds or by hours. Retention goes by wall clocks."""

@@ -28,6 +28,7 @@ from headwater.tiers import open_tier
 from tests.simulation import callers, family, services
 from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.keys import decrypted
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.listed import mislisted
 from tests.simulation.world import RESTORED, World
@@ -229,7 +230,8 @@ class LivesWorld(World):
         """Routes and labels by agent: as readers resolve them, and as compaction leaves them."""
         table, last = RouteTable(), {}
         for log in brokers.cluster.topics.get(f"{self._prefix}routes", ()):
-            for message in log.read(log.start, log.high, committed=True, max_bytes=1 << 40)[0]:
+            messages, _ = log.read(log.start, log.high, committed=True, max_bytes=1 << 40)
+            for message in decrypted(messages):
                 last[key := message.key().decode()] = decoded(Route, message)
                 if not key.startswith(LABELS):
                     table.take(key, last[key])

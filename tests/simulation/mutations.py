@@ -34,6 +34,17 @@ class Mutation:
 
 _ALL = (
     Mutation(
+        name="missing-key-is-damage",
+        # A record whose key is missing counts as undecodable, and readers pass over it.
+        module="headwater.kafka.encrypted",
+        replace={
+            "except KeyUnavailable as error:": "except ZeroDivisionError as error:",
+            "except CorruptData as error:": "except (CorruptData, KeyUnavailable) as error:",
+        },
+        seeds=10,
+        only=("keys", "readers"),
+    ),
+    Mutation(
         name="silence-before-position",
         # A claimer counts silence before its reader is positioned: heartbeats in between are lost.
         module="headwater.agent.heartbeats",

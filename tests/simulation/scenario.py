@@ -28,6 +28,7 @@ FAULTS: Mapping[str, float] = {
     "splits": 0.7,  # some nodes do not reach the others, though all reach the brokers
     "tiers": 0.6,  # the backup's tier is unreachable, or refuses the credentials
     "rules": 0.5,  # nodes are replaced by a release with other transitions
+    "keys": 0.12,  # all is encrypted, and a process gets no keys while they are rotated
 }
 """Each fault, and the share of seeds that have it."""
 
@@ -101,7 +102,7 @@ _LATER = (
 """Drawn apart, so that older seeds have the same other faults and activities as before."""
 _LATER += ("tiers", "rules", "messages", "children", "sleep")
 _LATER += ("schedules",)
-_LATER += ("limits",)
+_LATER += ("limits", "keys")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

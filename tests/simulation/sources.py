@@ -19,6 +19,7 @@ from headwater.log.deadletters import decode_letter
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.keys import decrypted
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.world import TICKETS, World
 
@@ -108,7 +109,7 @@ class SourcesWorld(World):
         logs = [_read(each) for each in brokers.cluster.topics[TICKETS]]
         records = [each for log in logs for each in log]
         (dead,) = brokers.cluster.topics[self.topic("dead-letters")]
-        letters = {decode_letter(each.value()).place for each in _read(dead)}
+        letters = {decode_letter(each.value()).place for each in decrypted(_read(dead))}
         garbage = {_place(each) for each in records if each.value() == GARBAGE}
         if letters - garbage:
             raise BrokenPromise(f"sound records are dead letters: {sorted(letters - garbage)}")

@@ -34,7 +34,7 @@ from headwater.kafka.access import CLIENT, OPERATOR, ROLES
 from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.tiers import open_tier
-from tests.simulation import family, fleet, kernel, services
+from tests.simulation import family, fleet, kernel, keys, services
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.clients import AsyncClient, Client, tokens
 from tests.simulation.decisions import Decisions
@@ -130,6 +130,7 @@ class World:
         self._disturbed_until: dict[str, float] = {}
         self._count = 0
         self._calm_since = kernel.FOREVER_S
+        self.keys = keys.KeyService(self) if scenario.has("keys") else None
 
     # What processes ask of it.
 
@@ -157,6 +158,7 @@ class World:
             checkpoints=self.checkpoints,
             max_inbox_messages=CAPACITY,
             operations_sampled=float(self.scenario.has("sampling")),
+            encryption_key=self.keys and self.keys.setting(name),
         )
 
     def count(self) -> int:
@@ -211,6 +213,8 @@ class World:
 
     def _launch(self, name: str, job: Job) -> None:
         self.jobs[name] = job
+        if self.keys:
+            self.keys.forget(name)
         proc = self.sim.process(name, lambda: job(self, name))
         if self.scenario.has("clocks"):
             proc.clock_rate = 1 + self.sim.rng.uniform(-MOST_DRIFT, MOST_DRIFT)
@@ -481,7 +485,7 @@ class World:
         """What clients recorded of their operations is consistent."""
         (log,) = brokers.cluster.topics[self.topic("operations")]
         messages, _ = log.read(log.start, log.end, committed=True, max_bytes=1 << 40)
-        count, found = contradictions(messages)
+        count, found = contradictions(keys.decrypted(messages))
         if found:
             raise BrokenPromise("\n".join(found))
         if self.scenario.has("sampling"):
@@ -500,7 +504,11 @@ class World:
 
     def _check_rights(self) -> None:
         """No process did what the plan for administrators does not allow its role."""
+        # Any process may make the first data key here; with rights, an operator does.
+        first_key = [("Write", self.topic("keys")), ("Read", self.topic("heartbeats"))]
         for name, operation, resource, used in sorted(brokers.cluster.used):
+            if self.keys and (operation, used) in first_key:
+                continue
             if used.startswith((RESTORED, DEPOSITS)) or (name, used) == ("customer", TICKETS):
                 continue
             # The judge looks at failures as an operator does.

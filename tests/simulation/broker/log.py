@@ -29,6 +29,8 @@ _BATCH_BYTES = 61
 _RECORD_BYTES = 10
 _REMEMBERED = 5
 """So many batches of a producer can be recognised when they are sent again."""
+shares_messages = True
+"""Whether all readers of a record get the same object, which is faster."""
 
 
 class NewRecord(Protocol):
@@ -216,10 +218,11 @@ class Log:
                 continue
             message = record.message
             if message is None:
-                message = record.message = Message(
+                message = Message(
                     topic=self.topic, partition=self.number, offset=record.offset, key=record.key,
                     value=record.value, timestamp=(1, record.ts_ms), headers=record.headers,
                 )  # fmt: skip
+                record.message = message if shares_messages else None
             size += len(record.value or b"")
             found.append(message)
         return found, max(limit, at)
