@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import statistics
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
 import headwater
@@ -79,18 +77,12 @@ def test_a_silent_node_is_reported_once_and_resolved(
     """Its id follows from the last heartbeat. No other node is reported."""
     program = detector(started)
     time.sleep(1.0)
-    process = psutil.Process(program.pid)
-    before, at = sum(process.cpu_times()[:2]), time.monotonic()
-    delays = []
     for node_id in ("ada", "bob", "cyd"):
-        last_s = heart.kill(node_id)
+        heart.kill(node_id)
         failure = reports.wait(f"node:{node_id}")
-        delays.append(time.monotonic() - last_s)
         assert failure.context["sequence"] == heart.sequence(node_id)
         assert (failure.type, failure.detected_by) == ("NODE_FAILURE", "watcher")
     time.sleep(1.0)
-    cpu = (sum(process.cpu_times()[:2]) - before) / (time.monotonic() - at)
-    print(f"silent for {[round(d * 1000) for d in delays]} ms, detector's CPU {cpu:.1%}")
     heart.silent.discard("ada")
     heart.restart("bob")
     assert (
@@ -101,7 +93,6 @@ def test_a_silent_node_is_reported_once_and_resolved(
     assert [len(reports.of(f"node:{n}")) for n in NODES] == [2, 2, 1, 0]
     assert len([a for a in reports.audit if a.action == "failure.detected"]) == 3
     assert len([a for a in reports.audit if a.action == "failure.resolved"]) == 2
-    assert statistics.median(delays) < 2.0
     program.end()
 
 

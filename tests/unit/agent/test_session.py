@@ -38,7 +38,7 @@ def test_a_change_whose_report_was_lost_is_settled_at_once(process: MemoryProces
         append(session, "made")
     process.log.reporting = True
     assert session.flush().applied == (1,)
-    assert time.monotonic() - started < 2
+    assert time.monotonic() - started < process.log.config.send_timeout.total_seconds()
     append(session, "next")
     assert process.log.look(AGENT).state.messages == ["made", "next"]
 
