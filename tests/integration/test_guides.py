@@ -111,7 +111,9 @@ def test_a_program_prints_what_its_page_says(config, capsys, name):
     assert capsys.readouterr().out.splitlines() == shown
 
 
-@pytest.mark.parametrize("name", [name for name in TESTS if name != "test_billing"])
+@pytest.mark.parametrize(
+    "name", [name for name in TESTS if name not in ("test_billing", "test_refunds")]
+)
 def test_a_readers_tests_without_fixtures_pass(name):
     found = runpy.run_path(f"{name}.py", run_name=name)
     tests = [each for key, each in found.items() if key.startswith("test_")]

@@ -334,6 +334,13 @@ def test_a_hosted_agent_decides_its_effects_before_its_first_step(process: Memor
     asyncio.run(AgentRun(session, DecidesAsync, AsyncSession(session)).step())
     begin(session, "c")
 
+    class NeverAwaits(DecidesAsync):
+        def decide_effects(self, agent, effects):
+            agent.effect.withdraw(effects[0].key).close()
+
+    with pytest.raises(EffectUnknown, match="decide_effects must be too, and await"):
+        asyncio.run(AgentRun(session, NeverAwaits, AsyncSession(session)).step())
+
     class Silent(HostedAgent):
         async def step(self, agent: Any) -> None:
             raise AssertionError

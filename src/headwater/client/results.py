@@ -242,4 +242,4 @@ def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:
         if wait is not None:
             return describe_wait(wait)
         return "it is running; `headwater nodes --agents` shows whether its steps fail"
-    return f"it is {route.status.lower()}"
+    return f"it is {route.status.lower()}" + (f": {route.reason}" if route.reason else "")

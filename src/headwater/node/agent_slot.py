@@ -19,7 +19,14 @@ from headwater.agent.steps import StepCycle
 from headwater.agent.tickets import Ticket
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
 from headwater.config.levels import EVENTUAL
-from headwater.errors import CodeMismatch, HeadwaterError, SessionClosed, StateTooNew, UpgradeFailed
+from headwater.errors import (
+    CodeMismatch,
+    EffectUnknown,
+    HeadwaterError,
+    SessionClosed,
+    StateTooNew,
+    UpgradeFailed,
+)
 from headwater.fleet.records import AgentMode, RouteStatus
 from headwater.node.hosted import AgentKind, HostedAgent
 from headwater.node.limited import PermitWaits, RunningPlace, needs_place
@@ -37,6 +44,7 @@ _FENCING_S = 0.05
 _LONGEST_TIMER_S = 600.0
 """Due times are of the wall clock, which may be set; timers are not."""
 _MOST_TERMINAL_STEPS = 3
+_NOT_AWAITED = "; this agent's step is async, so decide_effects must be too, and await its calls"
 
 
 def back_off_s(restarts: int) -> float:
@@ -145,13 +153,15 @@ class AgentRun:
     async def _step_after(self, decision: Any, agent: HostedAgent) -> Any:
         if inspect.isawaitable(decision):
             await decision
-        self._check_decided()
+        is_plain = type(agent).decide_effects is not HostedAgent.decide_effects
+        self._check_decided(_NOT_AWAITED if is_plain and not inspect.isawaitable(decision) else "")
         return await self._call(agent)
 
-    def _check_decided(self) -> None:
+    def _check_decided(self, hint: str = "") -> None:
         # A cancellation leaves the effects unknown that it has interrupted.
         if not self.cycle.is_cancelled and (effects := self.session.effect.pending()):
-            raise unknown_effects(self.session.agent_id, effects)
+            error = unknown_effects(self.session.agent_id, effects)
+            raise EffectUnknown(f"{error}{hint}", effects)
 
 
 async def _awaited(result: Any) -> Any:

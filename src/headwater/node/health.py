@@ -175,7 +175,7 @@ class HealthEndpoint:
             if report.failures == _MAX_FAILURES and not report.answered_at:
                 log.warning(
                     "node %s never answered at %s, so a partition between it and this node will "
-                    "not be detected; check its --advertise, and firewalls",
+                    "not be detected; if it is running, check its --advertise, and firewalls",
                     process.node_id, process.address,
                 )  # fmt: skip
 
