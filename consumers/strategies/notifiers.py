@@ -204,7 +204,9 @@ def _outgoing(escalation: Escalation, config: Config | None) -> Escalation:
     """Without ``alert_texts``, without all free text: no part of it is known to be harmless."""
     if config is None or config.alert_texts:
         return escalation
-    tried = [{"attempt": each.get("attempt"), "steps": []} for each in escalation.tried]
+    tried: list[dict[str, Any]] = [
+        {"attempt": each.get("attempt"), "steps": []} for each in escalation.tried
+    ]
     return structs.replace(escalation, message=_WITHHELD, note="", tried=tried)
 
 

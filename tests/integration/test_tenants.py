@@ -1,4 +1,4 @@
-"""The roles reader and caller, and tenants, on a broker that checks rights."""
+"""The roles reader and caller, and tenants with a key each, on a broker that checks rights."""
 
 import json
 import re
@@ -17,8 +17,10 @@ from confluent_kafka.admin import (
 )
 
 import headwater
-from headwater import AgentCancelled, AuthenticationFailed, Done, HostedAgent, Wait
+from headwater import AgentCancelled, AuthenticationFailed, Config, Done, HostedAgent, Wait
 from headwater.clock import wall_ms
+from headwater.encryption import new_key
+from headwater.errors import KeyUnavailable
 from headwater.fleet.alerts import escalation_of
 from headwater.fleet.audit import read_audit
 from headwater.fleet.conditions import Condition
@@ -51,9 +53,13 @@ class Echo(HostedAgent):
 @pytest.fixture(scope="module")
 def tenants():
     with company_with(team + role for team in TEAMS for role in ROLES) as company:
-        made = [replace(company, team=team, prefix=prefix) for team, prefix in TEAMS.items()]
+        made = [
+            replace(company, team=team, prefix=prefix, key=new_key())
+            for team, prefix in TEAMS.items()
+        ]
         for each in made:
             each.carry_out_plan()
+            assert each.run("encryption", "rotate", "--yes").exit_code == 0
             with connect(each, "client") as hw, hw.agent("own") as agent:
                 append(agent, f"secret of {each.team}")
                 agent.checkpoint(label="first")
@@ -195,7 +201,7 @@ def test_a_command_that_writes_exits_with_4_for_a_reader(tenants, command):
 
 def operations(config, other):
     """What a login may do with any topic of another tenant."""
-    names = [other.prefix + spec.name for spec in ALL + FLEET]
+    names = [other.prefix + spec.name for spec in ALL + FLEET] + [other.prefix + "keys"]
     admin, found = clients.admin(config), set()
     asked = admin.describe_topics(TopicCollection(names), include_authorized_operations=True)
     for each in asked.values():
@@ -206,10 +212,10 @@ def operations(config, other):
 
 def attempts(config, other):
     """Which uses of another tenant's resources the brokers allow a login."""
-    theirs = config.with_(prefix=other.prefix)
+    theirs = config.with_(prefix=other.prefix, encryption_key=None)
 
     def read():
-        with closing(clients.consumer(config, clients.SCANS)) as consumer:
+        with closing(clients.consumer(theirs, clients.SCANS)) as consumer:
             topic = theirs.topic("events")
             consumer.assign([TopicPartition(topic, 0, 0)])
             error = consumer.list_topics(topic, PATIENCE_S).topics[topic].error
@@ -255,6 +261,16 @@ def test_no_role_of_a_tenant_reaches_another(tenants):
     assert attempts(acme.config("compactor"), acme) == {"read", "write", "fence", "group"}
     with pytest.raises(AuthenticationFailed, match="topics plan"):
         headwater.connect(acme.config("operator").with_(prefix=bolt.prefix)).open()
+
+
+def test_rights_on_a_tenants_topics_are_useless_without_its_key(tenants):
+    acme, bolt, _ = tenants
+    administrator = Config(bootstrap_servers=bolt.kafka.bootstrap_servers, prefix=bolt.prefix)
+    for key in None, acme.key:
+        with pytest.raises(KeyUnavailable):
+            headwater.connect(administrator.with_(encryption_key=key)).open()
+    with headwater.connect(administrator.with_(encryption_key=bolt.key)) as hw:
+        assert "secret of bolt" in str(hw.get("own").copy().messages)
 
 
 def test_a_prefix_that_begins_with_another_needs_a_denial(tenants):

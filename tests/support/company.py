@@ -50,6 +50,7 @@ class Company:
     prefix: str = PREFIX
     team: str = ""
     """What the names of its users begin with."""
+    key: str | None = None
 
     def config(self, user: str, **settings: Any) -> Config:
         """The settings of a process with a user's credentials."""
@@ -58,6 +59,7 @@ class Company:
             prefix=self.prefix,
             profile="fast",
             node_id=user,
+            encryption_key=self.key,
             kafka={
                 "security.protocol": "sasl_plaintext",
                 "sasl.mechanism": "PLAIN",
