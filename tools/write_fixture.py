@@ -61,6 +61,8 @@ VALUES = {
     "others": [date(2024, 2, 29), UUID(int=7), Decimal("1.10"), 2**80, -0.0, b"\0", "größe"],
 }
 _TIMEOUT_S = 60
+_BINDING_HEADERS = ("headwater.topics", "headwater.anchor")
+"""With these, a loaded fixture would be refused as a copy."""
 
 Topics = dict[str, Any]
 
@@ -231,7 +233,7 @@ def _load_partition(producer: Any, topic: str, number: int, partition: dict[str,
     records = {offset: rest for offset, *rest in partition["records"]}
     for offset in range(max(records, default=partition["first"] - 1) + 1):
         timestamp, key, value, headers = records.get(offset, (1, b"!gap", None, None))
-        pairs = [tuple(header) for header in headers or ()]
+        pairs = [tuple(header) for header in headers or () if header[0] not in _BINDING_HEADERS]
         producer.produce(topic, value, key, number, timestamp=timestamp, headers=pairs)
 
 

@@ -149,6 +149,7 @@ class Copier:
         After a long stop, copy everything again, because Kafka may have forgotten deletions.
         """
         self._settled = False
+        self._source.check_position(self.partition)
         for each in self._reencryptions:
             each.prepare()
         self._resume()

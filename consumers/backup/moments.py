@@ -66,6 +66,7 @@ class MomentTaker:
         if not compare and self._is_current():
             self.complete_at = asked_s
             return True
+        source.check_position.afresh(range(source.partitions))  # the last moment is worth more
         places = [place for p in range(source.partitions) if (place := self._place(p, copied))]
         if len(places) < source.partitions:
             return False

@@ -24,6 +24,7 @@ from headwater.kafka.errors import mapped
 from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import LATEST, list_offsets, told_offsets
+from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.writer import Writer
 from headwater.local import backup_dir
@@ -51,6 +52,7 @@ class Source:
         self._readers = ReaderPool(config, _TUNING)
         self._readers.kept = 1  # or each pass would connect anew
         self._log = LogReader(config, partitions)
+        self.check_position = PositionCheck(self._readers, self._log.undecided)
 
     def end(self, topic: int, partition: int) -> int:
         """The last stable offset, below which no transaction is open."""

@@ -355,6 +355,7 @@ class Retention:
         writer: TransactionalWriter,
         stop: threading.Event,
     ) -> None:
+        self._recovery.guard.check(now=True)
         holder = Holder(self._recovery, writer, self.config.node_id)
         cannot = set()
         for hold in [hold for part in done.plan.partitions for hold in part.holds]:
@@ -395,6 +396,7 @@ class Retention:
     def _delete_events(self, done: PassResult) -> None:
         # Last, because the snapshots that replace these events must be committed before.
         crash_point("retention.before_delete_records")
+        self._recovery.guard.check(now=True)
         self._broker.delete_events(
             {
                 part.partition: part.low_water
@@ -441,6 +443,7 @@ class Retention:
 
     def _validate(self) -> None:
         """Empty the cache if it is of other topics, or may have missed a tombstone."""
+        self._recovery.check_position.afresh(self._numbers)
         source = self._broker.identity(_UPDATES, self._numbers)
         stale_ms = _tombstones_ms(self.config) // 2
         for topic in _UPDATES:

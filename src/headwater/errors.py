@@ -8,6 +8,7 @@
     │   │   ├── AuthenticationFailed    the brokers reject credentials, protocol or access rights
     │   │   ├── CodeMismatch            an agent's stored progress does not fit its code
     │   │   └── TopicMismatch           a topic is missing or not as it must be
+    │   │       └── TopicsReplaced          a copy, or topics that were recreated or truncated
     │   ├── UnsupportedValue        a value that a state cannot contain (also a TypeError)
     │   ├── TooLarge                a state or a change over the size limit
     │   ├── ChangeRejected          a change that cannot be applied to the state it was made for
@@ -111,6 +112,12 @@ class CodeMismatch(ConfigError):
 
 class TopicMismatch(ConfigError):
     """A topic is missing, or its partitions, replication or settings are not as they must be."""
+
+
+class TopicsReplaced(TopicMismatch):
+    """The topics are not those that the data was written in: they are a copy, were deleted and
+    created again, or were truncated. Nothing is read from them, and nothing is repaired.
+    """
 
 
 class UnsupportedValue(TerminalError, TypeError):

@@ -31,7 +31,7 @@ from headwater.kafka.access import COMPACTOR
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import EARLIEST, LATEST, told_offsets
-from headwater.kafka.reader import MISSING
+from headwater.kafka.reader import MISSING, OUT_OF_RANGE
 from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
 from headwater.recovery.chains import SnapshotCache
@@ -225,7 +225,8 @@ class Compactor:
         return self._member.consumer
 
     def _open_store(self, partition: int) -> SnapshotStore:
-        return KafkaStore(self._config, partition, self._readers)
+        self._readers.points.guard.doubt_position(partition)
+        return KafkaStore(self._config, partition, self._readers, self._readers.check_position)
 
     def _told_ends(self, topic: str, numbers: Iterable[int]) -> dict[int, int]:
         # Not by the group's consumer, for which this request was seen to take two minutes, whatever
@@ -264,8 +265,10 @@ class Compactor:
 
     def _take(self, by_partition: Mapping[int | None, list[Message]]) -> None:
         for number, records in by_partition.items():
-            if number in self._reading and not self._live[number].take(records):
-                self._read_again(number)
+            if number in self._reading:
+                self._readers.note_read(records[-1])
+                if not self._live[number].take(records):
+                    self._read_again(number)
 
     def _read_again(self, number: int) -> None:
         log.warning("events[%d]: gap in the offsets, reading again", number)
@@ -283,6 +286,9 @@ class Compactor:
             return
         if partition is not None:
             partition.check_next()  # a batch that the client cannot read is left out
+            if error.code() in OUT_OF_RANGE:
+                self._readers.points.guard.doubt_position(partition.number)
+                self._pool.submit(self._readers.check_position, partition.number)
         if error.code() in MISSING:
             if partition is not None:
                 self._handle_missing(partition, error)

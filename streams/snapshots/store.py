@@ -21,7 +21,8 @@ from headwater.config import Config
 from headwater.errors import Fenced, Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
-from headwater.kafka.reader import ReaderPool, runs
+from headwater.kafka.positions import ANCHOR_HEADER, Anchor, PositionCheck, anchor_in
+from headwater.kafka.reader import ReaderPool, offset_of, runs
 from headwater.kafka.topics import connect_topics
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.deadletters import MESSAGE_BYTES
@@ -180,12 +181,21 @@ class Readers:
         self.points = ReaderPool(config, clients.POINT_READS)
         self.runs = ReaderPool(config, _RUNS)
         self.scans = ReaderPool(config, clients.SCANS)
+        self._undecided = ReaderPool(config, clients.UNDECIDED)
+        self.check_position = PositionCheck(self.points, self._undecided)
+        self.last_events: dict[int, tuple[int, int]] = {}
+        """Offset and timestamp of the last event that was read, by partition."""
+
+    def note_read(self, event: Message) -> None:
+        """The next position of the event's partition is anchored at it."""
+        self.last_events[event.partition() or 0] = offset_of(event), event.timestamp()[1]
 
     def close(self) -> None:
         """Close them."""
         self.points.close()
         self.runs.close()
         self.scans.close()
+        self._undecided.close()
 
 
 class _PagedIndex:
@@ -225,11 +235,12 @@ class _Newest:
     values: dict[bytes, bytes] = field(default_factory=dict)
     offsets: dict[bytes, int] = field(default_factory=dict)
     pointer: RootPointer | None = None
+    anchor: Anchor = field(default_factory=Anchor)
 
     def take(self, messages: list[Message]) -> None:
         for message in messages:
             if (key := message.key() or b"") == POSITION_KEY:
-                self.pointer = pointer_in(message)
+                self.pointer, self.anchor = pointer_in(message), anchor_in(message)
             value = self.values[key] = message.value() or b""
             self.offsets[key] = (message.offset() or 0) if value else REMOVED
 
@@ -238,10 +249,19 @@ class KafkaStore:
     """A :class:`SnapshotStore` in Kafka, with a transactional producer.
 
     The transactional id depends only on the partition. So a takeover aborts the transaction that a
-    dead predecessor left open, which would hide all later records from readers.
+    dead predecessor left open, which would hide all later records from readers. ``check`` is
+    called with the partition before each transaction.
     """
 
-    def __init__(self, config: Config, partition: int, readers: Readers) -> None:
+    def __init__(
+        self,
+        config: Config,
+        partition: int,
+        readers: Readers,
+        check: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self._check = check
+        self._anchor, self._snapshots_end = Anchor(), 0
         self._config = config
         self._partition = partition
         self._readers = readers
@@ -303,6 +323,7 @@ class KafkaStore:
         newest = _Newest()
         for batch in self._readers.scans.topic("index").batches(self._partition, start, until):
             newest.take(batch)
+        self._anchor, self._snapshots_end = newest.anchor, newest.anchor.snapshots_end
         return newest
 
     def _continue(self, tail: _Newest) -> Committed:
@@ -361,13 +382,18 @@ class KafkaStore:
 
     def begin(self) -> None:
         """Begin a transaction."""
+        self._check(self._partition)
         self._writer.begin()
 
     def put_snapshot(self, key: str, value: bytes, written: Callable[[int], None]) -> None:
         """Write to snapshots. ``written`` is called with the offset, at the latest by
         :meth:`settle`.
         """
-        self._put(self._snapshots, key.encode(), value, written)
+        self._put(self._snapshots, key.encode(), value, partial(self._snapshot_written, written))
+
+    def _snapshot_written(self, written: Callable[[int], None], offset: int) -> None:
+        self._snapshots_end = offset + 1
+        written(offset)
 
     def settle(self) -> None:
         """Wait until everything so far is written."""
@@ -384,7 +410,10 @@ class KafkaStore:
         with self._older.checked():
             self._has_root = self._pages.update(self, is_due=with_root)
         pointer = RootPointer(self._pages.at, self._pages.commits, self._is_complete)
-        self._put_noted(POSITION_KEY, value, [(ROOT_HEADER, encode_pointer(pointer))])
+        event = self._readers.last_events.get(self._partition, self._anchor[:2])
+        anchor = Anchor(*event, self._snapshots_end)
+        headers = [(ROOT_HEADER, encode_pointer(pointer)), (ANCHOR_HEADER, anchor.encode())]
+        self._put_noted(POSITION_KEY, value, headers)
 
     def _put_noted(self, key: bytes, value: bytes | None, headers: Headers = None) -> None:
         self._pages.unsettled += 1
@@ -421,6 +450,7 @@ class KafkaStore:
 
     def commit(self) -> None:
         """Commit the transaction."""
+        self._readers.points.guard.check(now=True)
         self._writer.commit()
         self._older.lists, self._older.is_current = self._pages.lists, self._has_root
         self._has_root = False
@@ -472,7 +502,7 @@ def take_over_and_write(
     readers = Readers(config, connect_topics(config))
     try:
         for left in reversed(range(_ATTEMPTS)):
-            store = KafkaStore(config, partition, readers)
+            store = KafkaStore(config, partition, readers, readers.check_position)
             try:
                 committed = store.take_over()
                 store.begin()

@@ -42,7 +42,7 @@ def test_an_installation_opens_with_the_same_hashes(headwater_kafka, number, nam
         assert hashes(hw) == stored["hashes"]
     records = read_layout(config)
     assert (records[0].value(), recorded_format(records)) == (layout, number)
-    assert len(records) == (2 if number == 2 else 1)
+    assert len(records) == (3 if number == 2 else 2)  # the last one binds it to its topics
 
 
 def test_the_values_that_format_3_added_come_back(headwater_kafka):

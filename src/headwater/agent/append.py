@@ -133,6 +133,10 @@ class Appender(FollowedAgent):
             if isinstance(cause, AuthenticationFailed):  # to settle a doubt needs the same right
                 raise cause
             raise InDoubt(f"agent {self._agent_id!r}: a record was not acknowledged") from cause
+        if 0 <= last.offset < self._base[1]:
+            guard = self._context.recovery.guard
+            guard.note_rewound(self.partition, last.offset, self._base[1])
+            guard.check()
         self.read_through(last.offset, last.report)
         self._context.causality.saw(self.partition, last.offset + 1)
         if not self._has_gap:

@@ -14,6 +14,7 @@ from headwater.agent.notes import outside_record
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.guard import SeenEnds
 from headwater.kafka.quotas import quota_clause
 from headwater.log.records import READERS, Kind
 from headwater.threads import check_cancelled
@@ -42,6 +43,7 @@ class Barriers:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._lock = threading.RLock()
+        self._ends: SeenEnds = {}
         self._sent: dict[int, tuple[Barrier, ...]] = {}
         """For each partition the newest barrier, then the last acknowledged ones before it."""
 
@@ -60,6 +62,8 @@ class Barriers:
                 if barrier.error is not None:
                     self._context.publisher.check_rights()
                     raise barrier.error
+                guard, topic = self._context.recovery.guard, self._context.config.topic("events")
+                guard.saw_end(self._ends, topic, partition, barrier.offset)
                 return barrier
         raise Unavailable(
             f"events[{partition}]: the brokers did not acknowledge a barrier in time, perhaps "

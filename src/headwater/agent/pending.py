@@ -118,12 +118,16 @@ class Flight:
     stays set where an exception, which can come from a signal at any instruction, ends that early:
     then it is not known whether the record was sent. ``sending`` is that record, also once it is
     settled, since the session's state does not have it yet.
+
+    The log has reached ``start``. ``on_rewound`` is called with the offset of a record that is
+    acknowledged below what the log had reached, and with that.
     """
 
     __slots__ = (
         "_generation",
         "_lease",
         "_lock",
+        "_on_rewound",
         "doubt",
         "frozen",
         "interrupted",
@@ -132,7 +136,16 @@ class Flight:
         "sending",
     )  # fmt: skip
 
-    def __init__(self, lease: Lease, generation: int, *, interrupted: bool = False) -> None:
+    def __init__(
+        self,
+        lease: Lease,
+        generation: int,
+        *,
+        interrupted: bool = False,
+        start: int = 0,
+        on_rewound: Callable[[int, int], None] | None = None,
+    ) -> None:
+        self._on_rewound = on_rewound
         self._lease = lease
         self._generation = generation
         self._lock = threading.Lock()
@@ -141,7 +154,7 @@ class Flight:
         self.interrupted = interrupted
         self.sending: Pending | None = None
         self.frozen = False
-        self.next_offset = 0
+        self.next_offset = start
         """After the last record that was settled."""
 
     def add(
@@ -231,6 +244,9 @@ class Flight:
                 pending.report = message
                 pending.offset = message.offset() or 0
                 held = self._lease.holds(self._generation)
+                if 0 <= pending.offset < self.next_offset and self._on_rewound is not None:
+                    self._on_rewound(pending.offset, self.next_offset)
+                    held = False
                 pending.delivery = _ACKNOWLEDGED if held else Delivery.UNPROVEN
             self._settle()
             if self.doubt is None and pending.delivery is not _ACKNOWLEDGED:

@@ -19,6 +19,7 @@ from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.records import AuditRecord
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.guard import guard_of
 from headwater.kafka.headers import with_headers
 from headwater.kafka.quotas import Throttling, quota_clause
 from headwater.threads import CallCancelled, check_cancelled, is_cancelled, waker
@@ -41,6 +42,7 @@ class Publisher:
 
     def __init__(self, config: Config, heartbeats: Throttling | None = None) -> None:
         self._topic = config.topic("events")
+        self._guard = guard_of(config)
         self._audit_topic = config.topic("audit")
         self._operations_topic = config.topic("operations")
         self._timeout_s = config.send_timeout.total_seconds()
@@ -83,6 +85,8 @@ class Publisher:
         """
         if len(value) >= PACED_BYTES:
             delivered = self._take_turn(len(value), delivered, block=block)
+        if self._guard.failure is not None:
+            self._guard.check()
         client = self._producer.client
         try:
             if headers:

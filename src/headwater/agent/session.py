@@ -6,6 +6,7 @@ import contextlib
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -86,7 +87,7 @@ class Session(WritingSession):
         """The transaction that joined last."""
         self._effects: SessionEffects = SessionEffects(who.agent_id)
         self._adopt(claim)
-        self._flight = Flight(context.lease, claim.generation)
+        self._flight = self._new_flight(claim)
         self._ended = False
 
     def __del__(self) -> None:
@@ -472,13 +473,18 @@ class Session(WritingSession):
             self._install(claim.recovered.agent.document)
             self._unreported.add(*self._flight.unknown_to_callers())
             settled(left, applied)
-            self._tried, self._flight = [], Flight(self._context.lease, claim.generation)
+            self._tried, self._flight = [], self._new_flight(claim)
         finally:
             if self._invalidated is not None:  # by another thread, which did not know these claims
                 claims.discard(*self._nonces())
             elif self._ended:
                 self._give_up()
         self._check_blocked()
+
+    def _new_flight(self, claim: Claim) -> Flight:
+        context, start = self._context, claim.recovered.next_offset
+        on_rewound = partial(context.recovery.guard.note_rewound, self._partition)
+        return Flight(context.lease, claim.generation, start=start, on_rewound=on_rewound)
 
     def _fence(self, head: Head) -> Fenced:
         what = "is owned" if head.owned else "was claimed and released"

@@ -25,6 +25,7 @@ from headwater.errors import (
     AuthenticationFailed,
     HeadwaterError,
     KeyUnavailable,
+    TopicsReplaced,
     Unavailable,
     UndecodableRecord,
 )
@@ -97,6 +98,7 @@ def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
     """Check the installation and say how to fix problems.
 
     Checks versions, Kafka and whether it is supported, access rights, topics and their settings,
+    whether they are a copy or were recreated or truncated,
     hanging transactions, replication, the compactor and its lag, which services run, blocked
     partitions, refused records, dead letters, the backup, failures that were not repaired, and
     alerts. Exits with 1 if there is a problem; warnings do not count.
@@ -151,6 +153,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
     """
     from headwater.kafka.capabilities import Support, api_versions, classify
     from headwater.kafka.clients import admin, metadata
+    from headwater.kafka.topics import check_not_deleted
 
     yield _versions()
     try:
@@ -172,6 +175,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield _ok("rights", f"the role {role.name} has all the rights that it needs")
         if missing := _missing(config, cluster):
             _check_format(config, cluster)
+            check_not_deleted(client, config, cluster)
             yield _missing_topics(config, cluster, missing)
             yield from _restorable(config, cluster)
             return
@@ -186,6 +190,9 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield from (_warning(*each) for each in exposures(config, cluster))
     except KeyUnavailable as error:
         yield _problem("encryption", str(error), "nothing is damaged; see docs/encryption.md")
+    except TopicsReplaced as error:
+        cause, _, advice = str(error).partition(". To recover, ")
+        yield _problem("data", cause, advice)
     except HeadwaterError as error:
         yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
 
@@ -478,10 +485,12 @@ def _min_insync_replicas(config: Config, client: AdminClient, names: list[str]) 
 
 
 def _compactor(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
+    from headwater.kafka.binding import check_positions
     from headwater.recovery.partition_states import partition_states
 
     instances = _compactor_instances(config)
     count = min(len(cluster.topics[config.topic(each)].partitions) for each in ("events", "index"))
+    check_positions(config, count)
     states = partition_states(config, count)
     behind = [each for each in states if each.lag and each.blocked_by is None]
     for pause_s in _PROGRESS_S if instances else ():

@@ -1,4 +1,4 @@
-"""The command ``topics plan``: what an administrator has to create and allow in Kafka."""
+"""The commands ``topics plan``, for Kafka's administrators, and ``topics accept``."""
 
 from __future__ import annotations
 
@@ -6,10 +6,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli.connection import load_config
+from headwater.cli.connection import load_config, record_in_audit, silence_client_logs
 from headwater.cli.kafka_tools import KafkaTools
-from headwater.cli.options import json_option
-from headwater.cli.output import echo, emit_exactly, emit_json, emit_table, record_json
+from headwater.cli.options import json_option, reason_option, yes_option
+from headwater.cli.output import (
+    confirm,
+    echo,
+    emit_exactly,
+    emit_json,
+    emit_table,
+    record_json,
+    say,
+)
 
 if TYPE_CHECKING:
     from confluent_kafka.admin import NewTopic
@@ -40,7 +48,30 @@ ROLE = RoleType()
 
 @click.group()
 def topics() -> None:
-    """Show what Kafka's administrators have to set up."""
+    """Plan topics and rights, and accept replicated topics."""
+
+
+@topics.command()
+@reason_option
+@yes_option
+def accept(reason: str, yes: bool) -> None:
+    """Accept topics that the data was not written in, if its offsets fit them.
+
+    For replication that preserves offsets, and for a topic that was created again. Stop the
+    replication and all processes first. Creates missing topics, reads all events and the index, and
+    refuses a copy with other offsets. Changes that the topics lack stay lost.
+    """
+    from headwater.kafka.topics import accept_topics
+
+    silence_client_logs()
+    config = load_config()
+    where = f"topics {config.prefix}* at {config.bootstrap_servers}"
+    confirm(f"check and accept {where}", yes=yes, final=True)
+    if not accept_topics(config):
+        say("the data is bound to these topics already")
+        return
+    record_in_audit(config, "topics.accepted", "fleet", f"accepted {where}", reason)
+    say("accepted; next: `headwater verify`, and a backup to a new location")
 
 
 @topics.command()

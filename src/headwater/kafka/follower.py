@@ -26,6 +26,7 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.guard import guard_of
 from headwater.kafka.outcomes import HEADER as TRANSACTION_HEADER
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.reader import OUT_OF_RANGE, offset_of, read_batch
@@ -214,6 +215,7 @@ class Follower:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._topic = config.topic("events")
+        self._guard = guard_of(config)
         self.lock = threading.Lock()
         self.numbers = itertools.count()
         self.ended: deque[tuple[_FollowedPartition, bytes, int]] = deque()
@@ -391,6 +393,8 @@ class Follower:
 
     def _step(self, consumer: Consumer) -> bool:
         """Read once; whether anything came."""
+        if self._guard.failure is not None:
+            self._guard.check()
         if self._doubts_leaders:
             self._doubts_leaders = False
             clients.LeaderSearch(consumer).ask(self._topic)
@@ -492,6 +496,8 @@ class Follower:
         partition = self._partitions.get(number)
         if partition is None or not partition.is_assigned:
             return
+        self._guard.doubt()
+        self._guard.check()
         clients.LeaderSearch(consumer).ask(self._topic)
         before, ends = partition.position, None
         with suppress(KafkaException):

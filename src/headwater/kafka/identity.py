@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterable
 from concurrent.futures import Future
 from typing import Any
 
@@ -11,13 +12,18 @@ from confluent_kafka import KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, TerminalError
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 
 log = logging.getLogger("headwater.kafka")
 
 _WATCH_S = 2.0
+_ASK_S = 3.0
+_NO_ID = "AAAAAAAAAAAAAAAAAAAAAA"
+"""What the client reports for brokers without topic ids, such as Kafka before 2.8."""
+
+AskedIds = dict[str, Future[Any]]
 
 
 def topic_id(config: Config, name: str) -> str | None:
@@ -32,6 +38,25 @@ def topic_id(config: Config, name: str) -> str | None:
 def id_by_full_name(admin: AdminClient, config: Config, topic: str) -> str | None:
     """The id of any topic; None if it does not exist."""
     return _answer(_ask(admin, config, topic), topic)
+
+
+def ask_ids(admin: AdminClient, config: Config, topics: Iterable[str]) -> AskedIds:
+    """Send one request for the ids of some topics, by their full names."""
+    with mapped(f"asking for the ids of topics {config.prefix}*"):
+        return admin.describe_topics(TopicCollection(list(topics)), request_timeout=_ASK_S)
+
+
+def told_ids(asked: AskedIds) -> dict[str, str | None]:
+    """Wait for the ids: None for a topic that does not exist, empty if the brokers give none."""
+    ids: dict[str, str | None] = {}
+    for topic, answer in asked.items():
+        try:
+            found = _answer(answer, topic)
+        except TerminalError as error:  # they do not support the request, or do not allow it
+            log.debug("%s", error)
+            found = _NO_ID
+        ids[topic] = "" if found == _NO_ID else found
+    return ids
 
 
 def _ask(admin: AdminClient, config: Config, topic: str) -> Future[Any]:

@@ -7,7 +7,8 @@ to write it follows it.
 The format is in a header, which earlier releases ignore. Their own record has none: the data then
 shows its format, and a second record notes that it is format 2.
 
-A later record marks the installation as encrypted, and names its first data key.
+A later record marks the installation as encrypted, and names its first data key. Others are those
+of :mod:`headwater.kafka.binding`.
 """
 
 from __future__ import annotations
@@ -19,19 +20,12 @@ from datetime import timedelta
 
 from confluent_kafka import Message
 
-from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import (
-    HeadwaterError,
-    KeyUnavailable,
-    TopicMismatch,
-    Unavailable,
-    UnsupportedFormat,
-)
+from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, UnsupportedFormat
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Headers, Writer
-from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
+from headwater.wire import MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
 
 log = logging.getLogger("headwater.kafka")
 
@@ -39,22 +33,15 @@ _FORMAT_HEADER = "headwater.format"
 _KEY_HEADER = "headwater.encryption"
 # Format 3 parses the format of every record as a number, and so refuses to connect with this text.
 _ENCRYPTED_FORMAT = b"4: these topics are encrypted; upgrade headwater"
-_INSPECTION_TIMEOUT = timedelta(seconds=3)
+INSPECTION_TIMEOUT = timedelta(seconds=3)
 
 
-def agent_partitions(config: Config, existing: dict[str, int]) -> int:
-    """The number of partitions over which agents are spread; recorded now if it is not yet.
+def recorded_partitions(config: Config, existing: dict[str, int], records: list[Message]) -> int:
+    """The number of partitions over which agents are spread, by the records of the layout.
     ``existing`` has the number of partitions of each topic, by its full name.
 
     Raises :class:`UnsupportedFormat` for data that this release cannot open as it is.
     """
-    records = read_layout(config)
-    if not records:
-        partitions = config.partitions or existing[config.topic("events")]
-        _append(config, encode_layout(partitions, wall_ms()), format_headers(FORMAT))
-        records = read_layout(config)
-    if not records:
-        raise Unavailable("the layout that was just written cannot be read yet; try again")
     _check_format(config, existing, records)
     recorded = int(codec("Layout").decode(records[0].value() or b"")["partitions"])
     if config.partitions not in (None, recorded):
@@ -66,7 +53,7 @@ def agent_partitions(config: Config, existing: dict[str, int]) -> int:
 
 
 def check_format(config: Config, existing: dict[str, int]) -> None:
-    """Raise :class:`UnsupportedFormat` as :func:`agent_partitions` does; topics may be missing."""
+    """Raise :class:`UnsupportedFormat` as :func:`recorded_partitions`; topics may be missing."""
     if config.topic("layout") in existing and (records := read_layout(config)):
         _check_format(config, existing, records)
 
@@ -88,11 +75,11 @@ def _check_format(config: Config, existing: dict[str, int], records: list[Messag
 
 
 def _learn_format(config: Config, existing: dict[str, int], layout: Message) -> int | None:
-    timeout = min(config.read_timeout, _INSPECTION_TIMEOUT)
+    timeout = min(config.read_timeout, INSPECTION_TIMEOUT)
     try:
         found = format_of_data(config.with_(read_timeout=timeout), existing)
         if found == OLDEST_FORMAT:
-            _append(config, layout.value() or b"", format_headers(found))
+            append_layout(config, layout.value() or b"", format_headers(found))
     except HeadwaterError as error:
         # A partition may be offline, or closed to this role. Readers check each record anyway.
         log.debug("the format of topics %s* is not known: %s", config.prefix, error)
@@ -116,7 +103,7 @@ def first_data_key(records: list[Message]) -> bytes | None:
 def mark_encrypted(config: Config, key_id: bytes) -> None:
     """Name the first data key. If another process has done so before, its record counts."""
     headers = [(_FORMAT_HEADER, _ENCRYPTED_FORMAT), (_KEY_HEADER, key_id)]
-    _append(config, read_layout(config)[0].value() or b"", headers)
+    append_layout(config, read_layout(config)[0].value() or b"", headers)
 
 
 def format_of_data(config: Config, existing: dict[str, int]) -> int | None:
@@ -164,8 +151,11 @@ def _records(reader: Reader, topic: str, partition: int) -> Iterator[Message]:
         yield from batch
 
 
-def _append(config: Config, value: bytes, headers: Headers) -> None:
-    name, timeout_s = config.topic("layout"), config.send_timeout.total_seconds()
-    writer = Writer(clients.producer(config), timeout_s, f"writing to {name}")
-    writer.put(name, 0, None, value, headers=headers)
-    writer.settle()
+def append_layout(
+    config: Config, value: bytes, headers: Headers, timeout: timedelta | None = None
+) -> None:
+    """Add a record to the layout topic."""
+    name, timeout_s = config.topic("layout"), (timeout or config.send_timeout).total_seconds()
+    with closing(Writer(clients.producer(config), timeout_s, f"writing to {name}")) as writer:
+        writer.put(name, 0, None, value, headers=headers)
+        writer.settle()

@@ -30,6 +30,7 @@ from headwater.config import Config
 from headwater.errors import RetryableError, TopicMismatch, Unavailable, Unprovable
 from headwater.kafka.clients import LeaderSearch, consumer, stranded_check
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.quotas import quota_clause
 from headwater.threads import check_cancelled
 
@@ -74,7 +75,11 @@ class LogEndsEarlier(Unavailable):
 class Reader:
     """One consumer, assigned by hand to what is read. Not for use by two threads."""
 
-    def __init__(self, config: Config, tuning: dict[str, Any]) -> None:
+    def __init__(
+        self, config: Config, tuning: dict[str, Any], guard: TopicGuard | None = None
+    ) -> None:
+        self._guard = guard or TopicGuard(config, {})
+        self._ends: SeenEnds = {}
         self._connect = partial(consumer, config, tuning)
         self._consumer: Consumer = self._connect()
         self._stranded = stranded_check(config)
@@ -111,6 +116,8 @@ class Reader:
             first, end = self.range(topic, partition)
             start = first if start is None else start
             stop = end if until is None else until
+            if start > end and until is None and topic in self._guard.ids:
+                self._guard.doubt()
             if start >= stop:
                 return
         assert stop is not None
@@ -145,6 +152,8 @@ class Reader:
 
     @contextmanager
     def _assigned(self, topic: str, starts: Mapping[int, int], where: str) -> Iterator[None]:
+        if topic in self._guard.ids:
+            self._guard.check()
         self._starts = starts
         with mapped(where):
             self._consumer.assign([TopicPartition(topic, p, at) for p, at in starts.items()])
@@ -288,7 +297,7 @@ class Reader:
         if topic in self._moved:
             self._moved.remove(topic)
             self._look_for_leaders(topic)
-        return self._ask_leader(
+        first, end = self._ask_leader(
             f"asking for the ends of {topic}[{partition}]",
             asked,
             lambda timeout_s: cast(
@@ -296,6 +305,8 @@ class Reader:
                 self._consumer.get_watermark_offsets(asked, timeout=timeout_s),
             ),
         )
+        self._guard.saw_end(self._ends, topic, partition, end)
+        return first, end
 
     def end(self, topic: str, partition: int) -> int:
         """The second offset of :meth:`range`, usually by one request instead of two."""
@@ -304,6 +315,7 @@ class Reader:
             with suppress(KafkaException):
                 (found,) = self._consumer.offsets_for_times([asked], timeout=_FIRST_ASK_S)
                 if found.error is None and found.offset >= 0:
+                    self._guard.saw_end(self._ends, topic, partition, found.offset)
                     return found.offset
         return self.range(topic, partition)[1]
 
@@ -442,7 +454,11 @@ class ReaderPool:
     closed, all but ``kept``.
     """
 
-    def __init__(self, config: Config, tuning: dict[str, Any]) -> None:
+    def __init__(
+        self, config: Config, tuning: dict[str, Any], guard: TopicGuard | None = None
+    ) -> None:
+        self.guard = guard or guard_of(config)
+        self.guard.attach(self)
         self.kept = 0
         self._config = config
         self._tuning = tuning
@@ -468,7 +484,7 @@ class ReaderPool:
         try:
             known, slot.doubts, slot.borrower = slot.doubts, self._doubts, threading.get_ident()
             if slot.reader is None:
-                slot.reader = Reader(self._config, self._tuning)
+                slot.reader = Reader(self._config, self._tuning, self.guard)
             elif known < slot.doubts:
                 slot.reader.doubt_leaders()
             yield slot.reader
@@ -486,6 +502,7 @@ class ReaderPool:
             idle, self._idle, sweeper = self._idle, deque(), self._sweeper
         for slot in idle:
             slot.close()
+        self.guard.detach(self)
         if sweeper is not None and sweeper.is_alive():
             sweeper.join()
 

@@ -23,11 +23,13 @@ from confluent_kafka.admin import (
 )
 
 from headwater.config import Config
-from headwater.errors import ConfigError, RetryableError, TopicMismatch, Unavailable
-from headwater.kafka import clients
+from headwater.errors import ConfigError, RetryableError, TopicMismatch, TopicsReplaced, Unavailable
+from headwater.kafka import binding, clients
 from headwater.kafka.checked import unchecked
 from headwater.kafka.errors import mapped, to_headwater
-from headwater.kafka.layout import agent_partitions, check_format
+from headwater.kafka.guard import RECOVER
+from headwater.kafka.identity import ask_ids, told_ids
+from headwater.kafka.layout import check_format
 from headwater.kafka.topic_settings import (
     Need,
     Negotiation,
@@ -46,6 +48,7 @@ T = TypeVar("T")
 DEFAULT_PARTITIONS = 12
 _ASK_S = 3.0
 _THROTTLED_S = 0.5
+_LAGGING_S = 1.0
 # The client declares the member, and returns its number.
 _OWN = (ConfigSource.DYNAMIC_TOPIC_CONFIG, ConfigSource.DYNAMIC_TOPIC_CONFIG.value)
 _REFUSALS = (KafkaError.POLICY_VIOLATION, KafkaError.INVALID_CONFIG, KafkaError.INVALID_REQUEST)
@@ -222,7 +225,8 @@ def connect_topics(config: Config) -> int:
     """Make the topics that are missing (if ``config.create_topics``) and check them all.
 
     Returns the number of partitions over which agents are spread. Raises
-    :class:`TopicMismatch` for a topic that is missing or not as it must be.
+    :class:`TopicMismatch` for a topic that is missing or not as it must be, and
+    :class:`TopicsReplaced` for one that the data was not written in.
     """
     return _connect(config, ALL)
 
@@ -235,7 +239,7 @@ def connect_fleet(config: Config) -> int:
 def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
     admin, specs = clients.admin(config), specs + key_topics(config)
     cluster = create_missing(admin, config, specs)
-    partitions = agent_partitions(config, _count(cluster, config))
+    partitions = _open_layout(admin, config, cluster)
     with unchecked(config, specs) as due:
         if due:
             check_topics(admin, config, cluster, partitions, due)
@@ -246,6 +250,57 @@ def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
     return partitions
 
 
+def _open_layout(admin: AdminClient, config: Config, cluster: ClusterMetadata) -> int:
+    here = _binding_here(admin, config, cluster, must_exist=True)
+    return binding.open_layout(admin, config, _count(cluster, config), here)
+
+
+def _binding_here(
+    admin: AdminClient, config: Config, cluster: ClusterMetadata, *, must_exist: bool
+) -> binding.TopicBinding:
+    def ask() -> dict[str, str | None]:
+        ids = told_ids(ask_ids(admin, config, map(config.topic, binding.BOUND)))
+        if must_exist and None in ids.values():
+            time.sleep(0.02)
+            raise Unavailable(f"a broker does not know all topics {config.prefix}*; try again")
+        return {name: ids[config.topic(name)] for name in binding.BOUND}
+
+    ids = _insist(admin, config, ask)
+    return binding.TopicBinding(prefix=config.prefix, cluster=cluster.cluster_id or "", ids=ids)
+
+
+def check_not_deleted(admin: AdminClient, config: Config, cluster: ClusterMetadata) -> None:
+    """Raise :class:`TopicsReplaced` if a topic is missing that others still refer to."""
+    if not any(config.topic(name) in cluster.topics for name in binding.BOUND):
+        return
+
+    def check() -> None:
+        here = _binding_here(admin, config, cluster, must_exist=False)
+        binding.check_not_deleted(admin, config, _count(cluster, config), here)
+
+    try:
+        check()
+    except TopicsReplaced:
+        time.sleep(_LAGGING_S)  # a broker may not have heard of new topics yet
+        check()
+
+
+def accept_topics(config: Config) -> bool:
+    """Bind the data to the topics as they are now, see :func:`binding.accept`. Creates missing
+    ones first.
+    """
+    admin = clients.admin(config)
+    cluster = clients.metadata(admin, config)
+    existing = _count(cluster, config)
+    if (count := existing.get(config.topic(EVENTS.name))) is None:
+        raise TopicsReplaced(f"{config.topic(EVENTS.name)} does not exist. {RECOVER}")
+    check_format(config, existing)
+    if missing := [spec for spec in ALL if config.topic(spec.name) not in existing]:
+        cluster.topics |= _create(admin, config.with_(partitions=count), missing).topics
+    here = _binding_here(admin, config, cluster, must_exist=True)
+    return binding.accept(config, _count(cluster, config), here)
+
+
 def create_missing(
     admin: AdminClient, config: Config, specs: tuple[TopicSpec, ...]
 ) -> ClusterMetadata:
@@ -254,6 +309,8 @@ def create_missing(
     missing = [spec for spec in specs if config.topic(spec.name) not in cluster.topics]
     if missing:
         check_format(config, _count(cluster, config))
+    if any(spec.name in binding.BOUND for spec in missing):
+        check_not_deleted(admin, config, cluster)
     if missing and not config.create_topics:
         names = ", ".join(config.topic(spec.name) for spec in missing)
         raise TopicMismatch(
@@ -293,7 +350,7 @@ def find_problems(config: Config) -> list[TopicProblem]:
     cluster = clients.metadata(admin, config)
     known = ALL + FLEET + key_topics(config)
     specs = tuple(spec for spec in known if config.topic(spec.name) in cluster.topics)
-    partitions = agent_partitions(config, _count(cluster, config))
+    partitions = _open_layout(admin, config, cluster)
     return _problems(admin, config, cluster, partitions, specs)
 
 

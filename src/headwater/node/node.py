@@ -199,6 +199,7 @@ class Node:
             [condition for intake in intakes for condition in intake.conditions()]
         )
         loops.start("resources", self._measure)
+        loops.start("topics", self.client._recovery.guard.watch)
         self.watchdog.watch_waits(self.client._permits)
         self.client._permits.heartbeats = self.fleet.heartbeats
         loops.start("watchdog", self.watchdog.run)

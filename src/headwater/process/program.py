@@ -15,7 +15,9 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
+from headwater.kafka.guard import guard_of
 from headwater.kafka.topics import connect_topics
+from headwater.loops import LoopThreads
 from headwater.process.endpoint import Monitor
 from headwater.process.logs import withholding_content
 from headwater.process.signals import STOPS, handling
@@ -142,11 +144,24 @@ def serve(
     monitor = monitor or Monitor(config, role)
 
     def beating(stop: threading.Event) -> None:
-        with heartbeats_of(config, role, monitor):
+        with heartbeats_of(config, role, monitor), _guarded(config, stop):
             outlast(work, stop)
 
     with stop_on_signal(stop) as stopping, monitor.serving(), withholding_content(config):
         outlast(beating, stopping)
+
+
+@contextmanager
+def _guarded(config: Config, stop: threading.Event) -> Iterator[None]:
+    """Set ``stop`` if the topics are replaced during the block, and raise that at its end."""
+    guard, loops = guard_of(config), LoopThreads(lambda *_: stop.set())
+    loops.start("topics", guard.watch)
+    try:
+        yield
+    finally:
+        loops.stop()
+    if guard.failure is not None:
+        guard.check()
 
 
 def outlast(work: Callable[[threading.Event], object], stop: threading.Event) -> None:

@@ -18,6 +18,7 @@ from headwater.errors import (
 from headwater.kafka import clients
 from headwater.kafka.follower import Follower
 from headwater.kafka.outcomes import TransactionOutcomes
+from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool, offset_of
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import POSITION_KEY, IndexEntry
@@ -60,6 +61,8 @@ class LogReader:
         self.scans = ReaderPool(config, clients.SCANS_TO_THE_END)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
         self._pools = self.points, self.near, self.scans, self.undecided
+        self.guard = self.points.guard
+        self.check_position = PositionCheck(self.points, self.undecided)
         self.follower = Follower(config)
         self.transactions = TransactionOutcomes(
             config.topic("events"),
@@ -134,6 +137,7 @@ class LogReader:
         open one is waited for only if it has an event of these agents.
         """
         records = 0
+        self.check_position(partition)
         for batch in self.undecided.topic("events").batches(partition, start, until):
             wanted = []
             for message in batch:
@@ -201,6 +205,7 @@ class LogReader:
         key, partition = agent_id.encode(), self.partition_of(agent_id)
         if (since := self.follower.recent_since(partition)) is None:
             return None
+        self.guard.check()
         with suppress(TerminalError):  # a full recovery reports it, if it is not past
             if self._index is None:
                 index = self._polled[partition].known(key, since)

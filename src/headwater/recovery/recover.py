@@ -517,6 +517,7 @@ class Recovery(LogReader):
         events were read that were not ``known`` before.
         """
         tails = self._tails if known is None else known
+        self.check_position(partition)
         found, end = tails.find(partition, keys, start, until)
         records = oldest_ms = 0
         for batch in self.undecided.topic("events").batches(partition, end, until):
@@ -526,6 +527,7 @@ class Recovery(LogReader):
                 end = after(batch[-1])
                 records += len(batch)
                 oldest_ms = oldest_ms or batch[0].timestamp()[1]
+        self.check_position(partition)  # asks again only if the log ended before `start`
         is_long = known is None and records >= _LONG_TAIL
         if is_long and (start == 0 or wall_ms() - oldest_ms > _OLD_TAIL_MS):
             self._warn_of_tail(partition, records)

@@ -21,6 +21,7 @@ from headwater.client.delivering import Deliveries, FirstStart
 from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError
+from headwater.kafka.guard import TopicGuard
 from headwater.log.fold import Admission, Agent, Head, apply_all, fold, new_agent
 from headwater.log.inboxes import (
     InboxChange,
@@ -62,6 +63,7 @@ class MemoryCluster:
         self.types = types
         self.now_ms = now_ms
         self.formats = self.follower = self.transactions = self.undecided = self
+        self.guard = TopicGuard(config, {})
         self.skips = ()
         self.labels: dict[str, dict[str, str]] = {}
         """Those of ``set_labels``, which replace the labels of the start."""

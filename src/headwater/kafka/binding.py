@@ -1,0 +1,262 @@
+"""Binds stored data to the topics that it was written in, and refuses others at connect.
+
+A header in the ``layout`` topic names prefix, cluster and topic ids; the last one counts. A mirror
+copies the header, but not the ids. Earlier releases ignore it, and their installations get one once
+their data has shown no sign of a copy.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+
+import msgspec
+from confluent_kafka import Message
+from confluent_kafka.admin import AdminClient
+
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.errors import HeadwaterError, TopicsReplaced, Unavailable, UndecodableRecord
+from headwater.kafka import clients
+from headwater.kafka.guard import RECOVER, TopicGuard, differing, guard_of, guard_topics
+from headwater.kafka.layout import (
+    INSPECTION_TIMEOUT,
+    append_layout,
+    encode_layout,
+    first_data_key,
+    format_headers,
+    read_layout,
+    recorded_partitions,
+)
+from headwater.kafka.offsets import LATEST, told_offsets
+from headwater.kafka.outcomes import headers_of
+from headwater.kafka.positions import PositionCheck, lacks_markers, last_position
+from headwater.kafka.reader import ReaderPool
+from headwater.kafka.writer import Headers
+from headwater.log.fold import Admission, admit, genesis
+from headwater.log.records import parse
+from headwater.log.snapshots import decode_entry
+from headwater.wire import FORMAT
+
+log = logging.getLogger("headwater.kafka")
+
+BOUND = ("layout", "events", "snapshots", "index", "checkpoints")
+"""The topics on which states depend. All others may be created again."""
+BINDING_HEADER = "headwater.topics"
+
+_ACCEPT = "If all offsets were preserved, `headwater topics accept` checks and accepts the topics"
+_INSPECTED = 500
+"""How many offsets at the end of each partition a connect inspects."""
+_ASK_S = 1.0
+
+
+class TopicBinding(msgspec.Struct, frozen=True, kw_only=True):
+    """Where data is. ``ids`` has each of `BOUND`: None if it does not exist, empty if the brokers
+    give no ids.
+    """
+
+    prefix: str
+    cluster: str
+    ids: dict[str, str | None]
+
+
+def open_layout(
+    admin: AdminClient, config: Config, existing: dict[str, int], here: TopicBinding
+) -> int:
+    """The number of partitions over which agents are spread. Writes the layout of new topics, and
+    binds those of earlier releases. ``existing`` has the number of partitions of each topic.
+
+    Raises :class:`TopicsReplaced`, and what :func:`recorded_partitions` does.
+    """
+    records = read_layout(config) or _first_layout(admin, config, existing, here)
+    partitions = recorded_partitions(config, existing, records)
+    _compare(config, records, here)
+    ids = {config.topic(name): each for name, each in here.ids.items()}
+    if not _is_bound(records, here) and guard_of(config).ids != ids:
+        _bind_inspected(config, partitions, records[0], here)
+    guard_topics(config, ids)
+    return partitions
+
+
+def check_not_deleted(
+    admin: AdminClient, config: Config, existing: dict[str, int], here: TopicBinding
+) -> None:
+    """Raise :class:`TopicsReplaced` if a missing topic had data, and so must not be created."""
+    if config.topic("layout") in existing:
+        _compare(config, read_layout(config), here)
+    elif here.ids["layout"] is None and _has_records(admin, config, existing):
+        raise _without_layout(config)
+
+
+def accept(config: Config, existing: dict[str, int], here: TopicBinding) -> bool:
+    """Bind the data to these topics after a thorough check; False if it is bound to them already.
+    Raises :class:`TopicsReplaced` if its offsets do not fit them.
+    """
+    records = read_layout(config)
+    if records:
+        partitions, value = recorded_partitions(config, existing, records), records[0].value()
+    else:
+        partitions = config.partitions or existing[config.topic("events")]
+        value = encode_layout(partitions, wall_ms())
+    if records and _is_bound(records, here):
+        check_positions(config, partitions)
+        return False
+    prefixes = {bound.prefix for bound in filter(None, map(_binding_in, records))}
+    if first_data_key(records) and prefixes - {config.prefix}:
+        raise TopicsReplaced(f"encrypted records cannot be read under another prefix. {RECOVER}")
+    _inspect(config, partitions, is_thorough=True)
+    append_layout(config, value or b"", _headers(here, is_first=not records))
+    return True
+
+
+def check_positions(config: Config, partitions: int) -> None:
+    """Raise what :class:`PositionCheck` does for any partition."""
+    with _readers(config) as (committed, undecided):
+        PositionCheck(committed, undecided).afresh(range(partitions))
+
+
+def _first_layout(
+    admin: AdminClient, config: Config, existing: dict[str, int], here: TopicBinding
+) -> list[Message]:
+    # Another process may have written the layout and then an event meanwhile.
+    has_records = _has_records(admin, config, existing)
+    if not has_records:
+        partitions = config.partitions or existing[config.topic("events")]
+        append_layout(config, encode_layout(partitions, wall_ms()), _headers(here, is_first=True))
+    if records := read_layout(config):
+        return records
+    if has_records:
+        raise _without_layout(config)
+    raise Unavailable("the layout that was just written cannot be read yet; try again")
+
+
+def _has_records(admin: AdminClient, config: Config, existing: Mapping[str, int]) -> bool:
+    topics = [topic for topic in map(config.topic, ("events", "index")) if topic in existing]
+    ends = (told_offsets(admin, each, range(existing[each]), LATEST, _ASK_S) for each in topics)
+    return any(any(each.values()) for each in ends)
+
+
+def _without_layout(config: Config) -> TopicsReplaced:
+    return TopicsReplaced(
+        f"topics {config.prefix}* have data, but no layout: {config.topic('layout')} was deleted "
+        f"or created again, or the others are a copy. {RECOVER}. {_ACCEPT}"
+    )
+
+
+def _headers(here: TopicBinding, *, is_first: bool) -> Headers:
+    first = format_headers(FORMAT) if is_first else None
+    return [*(first or ()), (BINDING_HEADER, msgspec.json.encode(here))]
+
+
+def _binding_in(record: Message) -> TopicBinding | None:
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(headers_of(record).get(BINDING_HEADER) or b"", type=TopicBinding)
+    return None
+
+
+def _is_bound(records: list[Message], here: TopicBinding) -> bool:
+    """By the last record, since one after a binding may be from a mirror; and with ids, if the
+    brokers give them now.
+    """
+    bound = _binding_in(next(each for each in reversed(records) if not first_data_key([each])))
+    if bound is None or mismatch(bound, here):
+        return False
+    return bool(bound.ids.get("layout")) or not here.ids["layout"]
+
+
+def _compare(config: Config, records: list[Message], here: TopicBinding) -> None:
+    bound = next(filter(None, map(_binding_in, reversed(records))), None)
+    if bound is not None and (cause := mismatch(bound, here)):
+        raise TopicsReplaced(f"{cause}. {RECOVER}. {_ACCEPT}")
+
+
+def mismatch(bound: TopicBinding, here: TopicBinding) -> str | None:
+    """Why data that is ``bound`` to some topics cannot be read in those ``here``, if so."""
+    replaced = differing(bound.ids, here.ids)
+    has_ids = bound.ids.get("layout") and here.ids["layout"]
+    has_moved = (bound.prefix, bound.cluster) != (here.prefix, here.cluster)
+    if "layout" in replaced or (has_moved and not has_ids):
+        return (
+            f"topics {here.prefix}* are a copy of {bound.prefix}* in cluster {bound.cluster}, as a "
+            "mirror makes it. Headwater's records refer to each other by offset, so agents would "
+            "lose changes here"
+        )
+    missing = [name for name, each in here.ids.items() if each is None]
+    for names, what in ((replaced, "deleted and created again"), (missing, "deleted")):
+        if names:
+            listed = ", ".join(here.prefix + name for name in names)
+            return f"{listed}: {what}, but the other topics still refer to the former records"
+    return None
+
+
+def _bind_inspected(config: Config, partitions: int, layout: Message, here: TopicBinding) -> None:
+    timeout = min(config.read_timeout, INSPECTION_TIMEOUT)
+    try:
+        _inspect(config.with_(read_timeout=timeout), partitions, is_thorough=False)
+        append_layout(config, layout.value() or b"", _headers(here, is_first=False), timeout)
+    except TopicsReplaced:
+        raise
+    except HeadwaterError as error:
+        # A partition may be offline, or closed to this role. Readers check positions anyway.
+        log.debug("topics %s* stay unbound: %s", config.prefix, error)
+
+
+@contextmanager
+def _readers(config: Config) -> Iterator[tuple[ReaderPool, ReaderPool]]:
+    guard = TopicGuard(config, {})
+    with (
+        closing(ReaderPool(config, clients.SCANS_TO_THE_END, guard)) as committed,
+        closing(ReaderPool(config, clients.UNDECIDED, guard)) as undecided,
+    ):
+        yield committed, undecided
+
+
+def _inspect(config: Config, partitions: int, *, is_thorough: bool) -> None:
+    """Raise if the data shows that its offsets are not those at which it was written. A thorough
+    check reads all of it, and also refuses what a damaged record could cause.
+    """
+    with _readers(config) as (committed, undecided):
+        check = PositionCheck(committed, undecided)
+        for partition in range(partitions):
+            offsets = None if is_thorough else _INSPECTED
+            if topic := lacks_markers(committed, undecided, partition, offsets):
+                check.guard.refuse(
+                    f"{topic}[{partition}] has transactions without their markers: it is a copy "
+                    "with other offsets, as a mirror makes it, so agents would lose changes here"
+                )
+            check(partition)
+            end = _snapshots_end(committed, partition)
+            check.require("snapshots", partition, end if is_thorough else min(end, 1))
+            if is_thorough and not _has_beginning(committed, partition):
+                check.guard.refuse(
+                    f"{config.topic('index')}[{partition}] is empty, and {config.topic('events')} "
+                    "lacks the first records of its agents, so the index cannot be built again"
+                )
+
+
+def _snapshots_end(readers: ReaderPool, partition: int) -> int:
+    """The offset after the snapshots that the newest index entries list."""
+    index, reached = readers.topic("index"), 0
+    first, end = index.range(partition)
+    for message in index.scan(partition, max(first, end - _INSPECTED), end):
+        if (value := message.value()) and not (message.key() or b"!").startswith(b"!"):
+            with suppress(UndecodableRecord):
+                reached = max([reached, *(p.offset + 1 for p in decode_entry(value).snapshots)])
+    return reached
+
+
+def _has_beginning(readers: ReaderPool, partition: int) -> bool:
+    """Whether there is a position, or else each agent's first record."""
+    if last_position(readers.topic("index"), partition) is not None:
+        return True
+    events, has_first = readers.topic("events"), dict[str, bool]()
+    if events.range(partition)[0]:
+        return False
+    for message in events.scan(partition):
+        with suppress(UndecodableRecord):
+            change = parse(message.key(), message.value())
+            admission = admit(genesis(change.agent_id), change)
+            if admission is not Admission.BARRIER and not has_first.get(change.agent_id):
+                has_first[change.agent_id] = admission is Admission.ADMITTED
+    return all(has_first.values())

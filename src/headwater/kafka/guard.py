@@ -1,0 +1,187 @@
+"""Stops a running process once the topics that it connected to are no longer the same.
+
+Stored records refer to each other by offset, so they are valid only in the topics that they were
+written in. Kafka's clients continue in a new topic of the same name without an error.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+from collections.abc import Mapping
+from concurrent.futures import wait
+from typing import NoReturn
+from weakref import WeakSet
+
+from confluent_kafka.admin import AdminClient
+
+from headwater.clock import suspended_clock
+from headwater.config import Config
+from headwater.errors import HeadwaterError, TopicsReplaced
+from headwater.kafka import clients
+from headwater.kafka.identity import AskedIds, ask_ids, told_ids
+
+log = logging.getLogger("headwater.kafka")
+
+RECOVER = (
+    "To recover, stop all processes and run `headwater restore-cluster --from URL` with a backup, "
+    "under a new prefix or on an empty cluster; see docs/disasters.md"
+)
+
+_VALID_S = 2.0
+"""For how long an answer serves readers."""
+_PATIENCE_S, _DOUBTING_S = 0.25, 3.0
+_WATCH_S = 5.0
+
+SeenEnds = dict[tuple[str, int], int]
+"""The last end that one reader or writer saw, by topic and partition."""
+
+
+class TopicGuard:
+    """Compares the ``ids`` that topics had at connect, by their full names, with their present
+    ones: every few seconds while they are read, and at once if a log has become shorter. No answer
+    is no evidence. A ``failure`` is final. Thread-safe.
+    """
+
+    def __init__(self, config: Config, ids: Mapping[str, str | None]) -> None:
+        self.ids = dict(ids)
+        self.failure: str | None = None
+        self.positions_checked_s: dict[int, float] = {}
+        """When each partition last passed :class:`~headwater.kafka.positions.PositionCheck`."""
+        self._config = config
+        self._lock = threading.RLock()
+        self._users: WeakSet[object] = WeakSet()
+        self._admin: AdminClient | None = None
+        self._asked: AskedIds | None = None
+        self._asked_s = suspended_clock()
+        self._doubted_s = -math.inf
+        self._empty: set[tuple[str, int]] = set()
+
+    def attach(self, user: object) -> None:
+        """Stay connected between checks, until :meth:`detach`."""
+        self._users.add(user)
+
+    def detach(self, user: object) -> None:
+        """Disconnect if that was the last user."""
+        self._users.discard(user)
+        if not self._users:
+            with self._lock:
+                self._admin = self._asked = None
+
+    def check(self, *, now: bool = False) -> None:
+        """Raise :class:`TopicsReplaced` if a topic is another one; ``now``: by a new request."""
+        since_s = max(suspended_clock() - (0.0 if now else _VALID_S), self._doubted_s)
+        if self.failure is None and self._asked_s <= since_s and any(self.ids.values()):
+            with self._lock:
+                if self._asked_s <= since_s:
+                    self._compare()
+        if self.failure is not None:
+            raise TopicsReplaced(self.failure)
+
+    def doubt(self) -> None:
+        """A log seems to have lost records: check ids and positions before they are used again."""
+        self._doubted_s, self.positions_checked_s = suspended_clock(), {}
+
+    def doubt_position(self, partition: int) -> None:
+        """Check one partition's position before it is used again."""
+        checked = self.positions_checked_s.copy()  # a check in progress notes in the old one
+        checked.pop(partition, None)
+        self.positions_checked_s = checked
+
+    def saw_end(self, seen: SeenEnds, topic: str, partition: int, end: int) -> None:
+        """Check at once if a partition has become shorter, or is empty for the first time."""
+        if topic not in self.ids:
+            return
+        place = topic, partition
+        before, seen[place] = seen.get(place, 0), end
+        if end < before:
+            self.doubt()
+        elif end:
+            self._empty.discard(place)
+        elif place not in self._empty:
+            self._doubted_s = suspended_clock()
+        self.check()
+        if not end:
+            self._empty.add(place)
+
+    def refuse(self, cause: str) -> NoReturn:
+        """Raise :class:`TopicsReplaced`, now and at each further check."""
+        self.failure = self.failure or f"{cause}. {RECOVER}"
+        raise TopicsReplaced(self.failure)
+
+    def note_rewound(self, partition: int, offset: int, reached: int) -> None:
+        """Fail because an event was acknowledged below an offset that the log had ``reached``."""
+        self.failure = self.failure or (
+            f"{self._config.topic('events')}[{partition}] acknowledged a record at offset "
+            f"{offset}, but had reached {reached} before: the topic was deleted and created again, "
+            f"or the partition was truncated. {RECOVER}"
+        )
+
+    def watch(self, stop: threading.Event) -> None:
+        """Check regularly until ``stop`` is set, for processes that may read nothing for long."""
+        self.attach(stop)
+        try:
+            while not stop.wait(_WATCH_S):
+                self.check()
+        finally:
+            self.detach(stop)
+
+    def _compare(self) -> None:
+        """Wait briefly for a new request. An unanswered one is only looked at again, so that a
+        frozen broker does not hold up every check.
+        """
+        asked_s = suspended_clock()
+        try:
+            if self._asked is not None and all(each.done() for each in self._asked.values()):
+                self._take(self._asked)
+            if self._asked is None:
+                self._admin = clients.admin(self._config) if self._admin is None else self._admin
+                self._asked = asked = ask_ids(self._admin, self._config, self.ids)
+                patience_s = _DOUBTING_S if self._doubted_s >= self._asked_s else _PATIENCE_S
+                if not wait(asked.values(), patience_s).not_done:
+                    self._take(asked)
+        except HeadwaterError as error:
+            log.debug("%s", error)
+            self._admin = self._asked = None  # it may be stranded
+        # A doubt during the request needs another one; time spent waiting does not.
+        self._asked_s = asked_s if self._asked is None else suspended_clock()
+        if not self._users:
+            self._admin = self._asked = None
+
+    def _take(self, asked: AskedIds) -> None:
+        self._asked = None
+        if replaced := differing(self.ids, told_ids(asked)):
+            self.failure = self.failure or (
+                f"{', '.join(replaced)}: deleted and created again while this process ran, or it "
+                f"now reaches a copy in another cluster. {RECOVER}"
+            )
+
+
+def differing(ids: Mapping[str, str | None], others: Mapping[str, str | None]) -> list[str]:
+    """The topics whose ids are both known, and not the same."""
+    return [name for name, each in ids.items() if each and others.get(name) not in (None, "", each)]
+
+
+_guards: dict[tuple[int, str, str], TopicGuard] = {}
+
+
+def guard_of(config: Config) -> TopicGuard:
+    """The guard of this process's last connect to these topics; else one that compares nothing."""
+    return _guards.get(_key(config)) or TopicGuard(config, {})
+
+
+def guard_topics(config: Config, ids: Mapping[str, str | None]) -> None:
+    """After a connect. Earlier connections keep their guard, and fail if the ids have changed."""
+    guard = guard_of(config)
+    if guard.failure is None and guard.ids == ids:
+        guard.positions_checked_s = {}
+    else:
+        guard.doubt()
+        _guards[_key(config)] = TopicGuard(config, ids)
+
+
+def _key(config: Config) -> tuple[int, str, str]:
+    # A forked process must neither use nor free its parent's client.
+    return os.getpid(), config.bootstrap_servers, config.prefix

@@ -1,0 +1,182 @@
+"""Checks that the offsets in the index still mean what they meant when they were written.
+
+A partition keeps its topic's id when it loses records, and some brokers give no ids. Readers begin
+at the compactor's position, so they would pass over all that is appended below it afterwards.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from itertools import pairwise
+from typing import NamedTuple
+
+from confluent_kafka import Message
+
+from headwater.clock import suspended_clock
+from headwater.errors import (
+    InvalidState,
+    Unavailable,
+    UndecodableRecord,
+    Unprovable,
+    UnsupportedFormat,
+)
+from headwater.kafka.guard import RECOVER
+from headwater.kafka.outcomes import headers_of, transactional_id
+from headwater.kafka.reader import ReaderPool, Topic, offset_of
+from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
+from headwater.wire import codec
+
+ANCHOR_HEADER = "headwater.anchor"
+
+_ANCHOR = struct.Struct(">qqq")
+_VALID_S = 10.0
+_FIRST_LOOK, _FURTHER = 4, 8
+_UNREADABLE = (InvalidState, UndecodableRecord, Unprovable, UnsupportedFormat)
+"""Damaged, deleted or newer records are no evidence; their readers report them."""
+
+
+class Anchor(NamedTuple):
+    """A header of the compactor's position: ``offset`` and ``timestamp`` of the last event that it
+    had read (-1: none), and the offset after its last snapshot.
+    """
+
+    offset: int = -1
+    timestamp: int = -1
+    snapshots_end: int = 0
+
+    def encode(self) -> bytes:
+        """The header's value."""
+        return _ANCHOR.pack(*self)
+
+
+def anchor_in(position: Message) -> Anchor:
+    """The anchor of a position record; an empty one if its writer made none."""
+    value = headers_of(position).get(ANCHOR_HEADER)
+    if isinstance(value, bytes) and len(value) >= _ANCHOR.size:
+        return Anchor(*_ANCHOR.unpack_from(value))
+    return Anchor()
+
+
+def last_position(index: Topic, partition: int) -> Message | None:
+    """The compactor's newest position record."""
+    for part in index.scan_back(partition, *index.range(partition), _FIRST_LOOK, _FURTHER):
+        if positions := [each for each in part if each.key() == POSITION_KEY]:
+            return positions[-1]
+    return None
+
+
+def next_offset_in(position: Message) -> int:
+    """Where a position record says that the tail begins."""
+    return int(codec("Position").decode(position.value() or b"")["next_offset"])
+
+
+class PositionCheck:
+    """Compares a partition's position with its logs: at its first use in a process, after a doubt,
+    and every few seconds while it is used. ``points`` reads committed records, ``undecided`` all.
+    Thread-safe.
+    """
+
+    def __init__(self, points: ReaderPool, undecided: ReaderPool) -> None:
+        self._points, self._undecided = points, undecided
+        self.guard = points.guard
+
+    def __call__(self, partition: int) -> None:
+        """Raises :class:`TopicsReplaced`, and :class:`Unavailable` while another broker may have
+        the records: a leader that was replaced, and does not know yet, has an old end of the log.
+        """
+        self.guard.check()
+        checked, now_s = self.guard.positions_checked_s, suspended_clock()
+        if now_s - checked.get(partition, -math.inf) > _VALID_S:
+            with suppress(*_UNREADABLE):
+                self._compare(partition)
+            checked[partition] = now_s
+
+    def afresh(self, partitions: Iterable[int]) -> None:
+        """Check ids and positions by new requests, before something that cannot be undone."""
+        self.guard.check(now=True)
+        for partition in partitions:
+            self.guard.doubt_position(partition)
+            self(partition)
+
+    def _compare(self, partition: int) -> None:
+        if (position := last_position(self._points.topic("index"), partition)) is None:
+            return
+        anchor = anchor_in(position)
+        self.require("snapshots", partition, anchor.snapshots_end)
+        self.require("events", partition, max(next_offset_in(position), anchor.offset + 1))
+        events = self._points.topic("events")
+        if anchor.offset >= 0:
+            found = list(events.scan(partition, anchor.offset, anchor.offset + 1))
+            if [each.timestamp()[1] for each in found] != [anchor.timestamp]:
+                self.guard.refuse(
+                    f"{events.name}[{partition}] has another record at offset {anchor.offset} than "
+                    "the compactor read there: the partition was truncated and written to again, "
+                    "or the topic is a copy or was created again"
+                )
+
+    def require(self, name: str, partition: int, reached: int) -> None:
+        """Raise unless a log is as long as the index says."""
+        topic = self._undecided.topic(name)
+        if not reached or topic.end(partition) >= reached:
+            return
+        self._undecided.doubt_leaders()
+        if (end := topic.range(partition)[1]) >= reached:
+            return
+        self.guard.check(now=True)
+        found = f"{topic.name}[{partition}] ends at offset {end}, but the index is at {reached}"
+        causes = "the partition was truncated, or the topic is a copy or was created again"
+        with self._undecided.lend() as reader:
+            if reader.replicas(topic.name, partition) == 1:
+                self.guard.refuse(f"{found}: {causes}")
+        raise Unavailable(
+            f"{found}. Its leader may be outdated; try again. If this lasts, {causes}. {RECOVER}"
+        )
+
+
+def lacks_markers(
+    committed: ReaderPool, undecided: ReaderPool, partition: int, offsets: int | None
+) -> str | None:
+    """The name of a topic whose last ``offsets`` (None: all) have a committed transaction without
+    the marker that ends it, as a copy has.
+
+    A marker shows as an offset without a record, or with a placeholder that has no value.
+    """
+    for name in ("index", "events"):
+        topic = committed.topic(name)
+        first, end = topic.range(partition)
+        start = first if offsets is None else max(first, end - offsets)
+        with suppress(*_UNREADABLE), closing(topic.scan(partition, start, end)) as records:
+            if name == "index":
+                is_lacking = _has_unmarked_commit(records)
+            else:  # while another transaction is open, the marker can be above `end`
+                is_lacking = _unmarked_until(records) == undecided.topic(name).end(partition)
+            if is_lacking:
+                return topic.name
+    return None
+
+
+def _has_unmarked_commit(index: Iterable[Message]) -> bool:
+    """Each of the compactor's transactions ends with its position or with its owner record. A
+    restore writes a position outside of a transaction, and the same one if it is repeated.
+    """
+    last_records: list[tuple[int, int]] = []
+    """For each, the number of possible markers before it, and its position; -1 for an owner."""
+    for count, message in enumerate(each for each in index if each.value() is not None):
+        if message.key() in (OWNER_KEY, POSITION_KEY):
+            position = next_offset_in(message) if message.key() == POSITION_KEY else -1
+            last_records.append((offset_of(message) - count, position))
+    return any(a[0] == b[0] and a[1] != b[1] >= 0 for a, b in pairwise(last_records))
+
+
+def _unmarked_until(events: Iterable[Message]) -> int | None:
+    """The offset after the events, if one of a transaction has no marker up to there."""
+    is_unmarked, expected = False, 0
+    for message in events:
+        if offset_of(message) != expected or message.value() is None:
+            is_unmarked = False
+        is_unmarked = is_unmarked or transactional_id(message) is not None
+        expected = offset_of(message) + 1
+    return expected if is_unmarked else None
