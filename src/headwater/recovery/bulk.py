@@ -241,6 +241,7 @@ def _read(recovery: Recovery, partition: int, left: Collection[int]) -> Iterator
     """Snapshots records, among them those at the offsets ``left``, from which the caller removes
     what it has received.
     """
+    recovery.check_position(partition)
     first, last = min(left), max(left)
     if len(left) >= _DENSE * (last - first + 1):
         # Some of the records may not exist.

@@ -217,6 +217,7 @@ class Recovery(LogReader):
 
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist."""
+        self.check_position(partition)
         groups = list(runs(offsets, NEAR))
         topic = (self.points if len(groups) == len(offsets) else self.near).topic("snapshots")
         # Each group is a round trip. For one recovery by a new client, connecting takes longer.
@@ -309,6 +310,7 @@ class Recovery(LogReader):
         """Recover from an index entry, and the events of the partition from ``start`` on."""
         reads = RecoveryReads()
         key, partition = agent_id.encode(), self.partition_of(agent_id)
+        self.check_position(partition)  # once for both reads
         tail = self.submit(self._tail, reads, key, partition, start, until)
         try:
             if NEWEST in layers:
