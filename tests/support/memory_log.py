@@ -31,6 +31,7 @@ from headwater.config import Config
 from headwater.errors import Unavailable, Unprovable
 from headwater.kafka import clients
 from headwater.kafka.follower import Follower
+from headwater.kafka.guard import TopicGuard
 from headwater.kafka.outcomes import HEADER
 from headwater.kafka.reader import Topic
 from headwater.log.fold import Head, fold, new_agent
@@ -260,6 +261,7 @@ class MemoryLog:
         self.following = True
         """Whether the follower gets records; else its subscribers read them themselves."""
         self.follower = Follower(self.config)
+        self.guard = TopicGuard(self.config, {})
 
     def clear(self) -> None:
         """Begin another log."""
