@@ -31,6 +31,7 @@ def recovery(log: MemoryLog) -> Iterator[Recovery]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(found, "undecided", readers)
         patch.setattr(found, "transactions", readers)
+        patch.setattr(found, "check_position", lambda _: None)
         yield found
     found.close()
 
