@@ -37,6 +37,16 @@ def restore_advice(config: Config, partitions: int) -> str | None:
     )
 
 
+def why_unreadable(config: Config, address: str) -> str:
+    """Why this process finds no backup at an address; empty if it does."""
+    try:
+        with open_tier(address, config, must_exist=True) as tier:
+            Archive(tier).manifest()
+    except HeadwaterError as error:
+        return str(error)
+    return ""
+
+
 def _local_places(prefix: str) -> list[str]:
     """Newest first: their names end with the time at which the topics were created."""
     places = map(str, backup_dir("").glob(f"{escape(prefix)}*"))

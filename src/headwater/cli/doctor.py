@@ -622,21 +622,9 @@ def _restorable(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResul
         yield _warning("backup", "not restored", advice)
 
 
-def _why_unreadable(config: Config, address: str) -> str:
-    """Why this process finds no backup at an address; empty if it does."""
-    from headwater.backup.archive import Archive
-    from headwater.tiers import open_tier
-
-    try:
-        with open_tier(address, config, must_exist=True) as tier:
-            Archive(tier).manifest()
-    except HeadwaterError as error:
-        return str(error)
-    return ""
-
-
 def _backup(config: Config, partitions: int, *, runs: bool) -> CheckResult:
     """Whether the backup is complete. If not, retention keeps records for it for a limited time."""
+    from headwater.backup.discover import why_unreadable
     from headwater.backup.pin import read_pins
 
     if conflict := apps.backup.location_conflict(config, partitions):
@@ -652,7 +640,7 @@ def _backup(config: Config, partitions: int, *, runs: bool) -> CheckResult:
     if not oldest.is_stale(now_ms):
         # A service that runs checks its location itself.
         address = oldest.address or config.backup
-        if address and not runs and (why := _why_unreadable(config, address)):
+        if address and not runs and (why := why_unreadable(config, address)):
             message = f"complete {age(age_ms)} ago, but not readable now: {why}"
             advice = "unless that is on another machine: mount it, or run `headwater backup run`"
             return _warning("backup", message, advice, **details)
