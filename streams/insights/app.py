@@ -6,6 +6,9 @@ records. Offsets are committed once all earlier writes are acknowledged. Process
 after a crash, boards ignore repeated samples, and repeated metrics have the same keys.
 
 Faust takes longer for an event than the agents for a record, so an event is a batch of records.
+
+Faust has its own Kafka client, so the agents decrypt what they read. Samples, table and metrics
+have only ids and numbers, and are written as plain text.
 """
 
 from __future__ import annotations
@@ -26,10 +29,12 @@ from yarl import URL
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import UndecodableRecord, UnsupportedFormat
+from headwater.encryption.records import data_key_of, record_place
+from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
 from headwater.fleet.feed import partitions_of
 from headwater.fleet.records import Heartbeat, Metric, RecoveryResult
 from headwater.kafka.access import INSIGHTS
+from headwater.kafka.data_keys import data_keys
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 
@@ -58,7 +63,7 @@ _LINGER_MS = 50
 _FETCH_BYTES, _FETCH_WAIT_MS = 256 << 10, 1000
 _RECORDS_AN_EVENT, _BUFFERED_EVENTS = 64, 256
 _AFTER_SECOND_S = 0.005
-_decode_event = msgspec.msgpack.Decoder(list[tuple[int, bytes | None]]).decode
+_decode_event = msgspec.msgpack.Decoder(list[tuple[int, int, bytes | None, bytes | None]]).decode
 _METRICS = partitions_of("metrics")
 
 
@@ -82,8 +87,8 @@ class BatchFetchingThread(AIOKafkaConsumerThread):
 
 
 class BatchConsumer(Consumer):
-    """Gives streams batches: an event's value lists the times and values of successive records, and
-    its offset is that of the last one. A stream must process its events in order.
+    """Gives streams batches: an event's value lists time, partition, key and value of successive
+    records, and its offset is that of the last one. A stream must process its events in order.
     """
 
     def _new_consumer_thread(self) -> AIOKafkaConsumerThread:
@@ -110,7 +115,7 @@ def _as_events(records: list[Any]) -> list[Any]:
     events = []
     for start in range(0, len(records), _RECORDS_AN_EVENT):
         batch = records[start : start + _RECORDS_AN_EVENT]
-        value = msgspec.msgpack.encode([(each.timestamp, each.value) for each in batch])
+        value = msgspec.msgpack.encode([(r.timestamp, r.partition, r.key, r.value) for r in batch])
         events.append(dataclasses.replace(batch[-1], value=value))
     return events
 
@@ -187,20 +192,22 @@ class Insights:
             ("commits", 1, _read_commit),
         ):
             topic = self._topic(config.topic(name), partitions)
-            self.app.agent(topic, name=name)(self._reader(read))
+            self.app.agent(topic, name=name)(self._reader(config, name, read))
         self.app.agent(self._samples, name="count")(self._count)
         self.app.task(self._tick_each_second)
         self.app.on_partitions_revoked.connect(self._forget, weak=False)
 
-    def _reader(self, read: Callable[[bytes, int], Sample | None]) -> Any:
+    def _reader(
+        self, config: Config, topic: str, read: Callable[[bytes, int], Sample | None]
+    ) -> Any:
         """An agent that converts a topic's records to samples."""
 
         async def forward(stream: Any) -> None:
             async for event in stream:
                 # Metrics of older windows are not published, and their panes are deleted.
                 oldest_ms = wall_ms() - self._windows.keep_ms
-                for at_ms, value in _decode_event(event):
-                    sample = _sample(read, value, at_ms)
+                for at_ms, partition, key, value in _decode_event(event):
+                    sample = _sample(read, _decrypted(config, topic, partition, key, value), at_ms)
                     if sample is not None and sample.at_ms >= oldest_ms:
                         self._batch.add(sample)
                 if self._batch.is_due(wall_ms()):
@@ -329,11 +336,26 @@ def _make_app(config: Config, directory: Path) -> Any:
 
 
 def _samples_in(event: bytes) -> Iterator[Sample]:
-    for _, value in _decode_event(event):
+    for *_, value in _decode_event(event):
         try:
             yield decode_sample(value or b"")
         except msgspec.MsgspecError:
             log.warning("ignored a record of %d bytes in samples: not a sample", len(value or b""))
+
+
+def _decrypted(
+    config: Config, topic: str, partition: int, key: bytes | None, value: bytes | None
+) -> bytes | None:
+    """A record's value; None if it is damaged. A missing key raises, which ends the process before
+    the record's offset is committed.
+    """
+    if value is None or data_key_of(value) is None:
+        return value
+    try:
+        return data_keys(config).opener.open(value, record_place(topic, partition, key))[0]
+    except CorruptData as error:
+        log.warning("ignored a record of %s: %s", topic, error)
+        return None
 
 
 def _sample(read: Callable[[bytes, int], Sample | None], value: Any, at_ms: int) -> Any:

@@ -14,6 +14,9 @@ from confluent_kafka import Producer, TopicPartition
 
 from headwater import Config
 from headwater.clock import wall_ms
+from headwater.encryption import new_key
+from headwater.encryption.records import record_place
+from headwater.errors import KeyUnavailable
 from headwater.fleet.feed import Feed, decoded, partitions_of
 from headwater.fleet.records import (
     AgentReport,
@@ -30,7 +33,8 @@ from headwater.fleet.records import (
 )
 from headwater.kafka import clients
 from headwater.kafka.access import INSIGHTS
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.data_keys import data_keys
+from headwater.kafka.topics import connect_fleet, connect_topics
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 from streams.insights.board import Board, Windows
@@ -280,3 +284,18 @@ def test_a_killed_worker_changes_no_metric(
             group.committed([commits], 30)[0].offset == group.get_watermark_offsets(commits, 30)[1]
         )
     assert "\x1b" not in running[0].log.read_text()
+
+
+def test_a_record_is_passed_over_if_it_is_damaged_but_not_for_a_missing_key(
+    headwater_kafka: Kafka,
+) -> None:
+    from streams.insights.app import _decrypted
+
+    config = fresh_config(headwater_kafka, partitions=1, encryption_key=new_key())
+    connect_topics(config)
+    sealed = data_keys(config).sealer().seal(b"value", record_place("outcomes", 2, b"key"))
+    assert _decrypted(config, "outcomes", 2, b"key", sealed) == b"value"
+    assert _decrypted(config, "outcomes", 2, b"key", b"plain") == b"plain"
+    assert _decrypted(config, "outcomes", 3, b"key", sealed) is None
+    with pytest.raises(KeyUnavailable):
+        _decrypted(config.with_(encryption_key=new_key()), "outcomes", 2, b"key", sealed)
