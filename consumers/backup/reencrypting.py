@@ -52,8 +52,9 @@ class Reencryption:
             is_done = self._tier.master_key_of(self._marker) == master
         if not is_done:
             self._tier.delete(self._marker)
-        self._master, self._is_due, self._left = master, not is_done, None
-        self._is_prepared = True
+        self._master, self._is_prepared, self._left = master, True, None
+        # A process that only decrypts writes plain text, but turns no ciphertext into it.
+        self._is_due = master is not None and not is_done
 
     def run(self, until_s: float) -> None:
         """Continue until that ``time.monotonic()``, with one object at least."""

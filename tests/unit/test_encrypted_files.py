@@ -183,10 +183,12 @@ def test_a_process_without_the_key_changes_nothing_in_a_backup(backup, key):
     assert stored(backup.folder) == before
 
 
-def test_a_backup_is_decrypted_before_encryption_is_turned_off(backup):
+def test_what_a_decrypt_only_process_has_saved_is_encrypted_later(backup):
     backup.add(OLD, "old").reencrypt()
     backup.add(f"decrypt-only:{OLD}", "plain").reencrypt()
-    assert backup.proved(None) == {"old", "plain"}
+    with pytest.raises(KeyUnavailable):
+        backup.proved(None)
+    assert None in backup.masters()
     backup.add(OLD, "again").reencrypt()
     assert None not in backup.masters()
 
