@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 import click
 
 from headwater.cli.connection import check_topics, load_config, record_in_audit, silence_client_logs
+from headwater.cli.encryption_status import status
 from headwater.cli.options import dry_run_option, reason_option, yes_option
 from headwater.cli.output import confirm, counted, emit_exactly, say
 from headwater.errors import KeyUnavailable
+from headwater.text import suggested
 
 if TYPE_CHECKING:
     from headwater.config import Config
@@ -19,6 +21,9 @@ if TYPE_CHECKING:
 @click.group()
 def encryption() -> None:
     """Make and rotate the keys that encrypt content."""
+
+
+encryption.add_command(status)
 
 
 @encryption.command("new-key")
@@ -61,7 +66,7 @@ def rotate(yes: bool, dry_run: bool, reason: str) -> None:
     message = f"{counted(len(keys), 'data key')} under master key {master}"
     record_in_audit(config, "encryption.rotated", f"topics:{config.prefix}", message, reason)
     say(f"{message}; running processes write under the new one, {keys[-1].key.id.hex()}, in 1 min")
-    say("keep a former master key while backups or files need it")
+    say(f"keep a former master key while {suggested('encryption status')} names it")
 
 
 @encryption.command("discard-key")

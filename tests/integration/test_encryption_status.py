@@ -1,0 +1,104 @@
+"""``headwater encryption status`` while encryption is turned on and its key is rotated."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+import headwater
+from headwater.cli import cli
+from headwater.encryption import Keyring, new_key
+from headwater.tiers import open_tier
+from tests.support.clusters import fresh_config
+
+pytestmark = pytest.mark.kafka
+
+
+def run(*words, key="", **env):
+    return CliRunner().invoke(cli, words, env={"HEADWATER_ENCRYPTION_KEY": key, **env})
+
+
+def status(*words, **options):
+    result = run("encryption", "status", "--json", *words, **options)
+    return result.exit_code, json.loads(result.stdout)
+
+
+def id_of(key):
+    return Keyring(key).master_ids()[0]
+
+
+def needing(found, key):
+    return [each["location"] for each in found["former_master_keys"].get(id_of(key), ())]
+
+
+@pytest.mark.long
+def test_from_plain_text_through_a_rotation(headwater_kafka, tmp_path, monkeypatch):
+    def write(name, key):
+        own = config.with_(encryption_key=key)
+        with headwater.connect(own) as hw, hw.agent(name) as agent, agent.change() as state:
+            state.status = "working"
+
+    def events(found):
+        return next(each for each in found["locations"] if each["name"] == config.topic("events"))
+
+    config, old, new = (
+        fresh_config(headwater_kafka, partitions=1, lease="60s"),
+        new_key(),
+        new_key(),
+    )
+    monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
+    monkeypatch.setenv("HEADWATER_PREFIX", config.prefix)
+    backup, both = str(tmp_path), f"{new},{old}"
+    write("plain", None)
+    assert run("backup", "once", "--to", backup).exit_code == 0
+    code, found = status(key=old)
+    assert (code, found["findings"], found["data_keys"]) == (1, ["plain"], [])
+    assert found["locations"][-1]["plain"] > 0
+
+    write("old", old)
+    # A wrong key must not encrypt the plain backup.
+    assert run("backup", "once", "--to", backup, key=new).exit_code == 5
+    assert not status("--no-cluster", "--tier", backup)[1]["former_master_keys"]
+    assert run("backup", "once", "--to", backup, key=old).exit_code == 0
+    code, found = status("--fail-on", "master-key", key=both)
+    assert code == 1
+    assert {config.topic("events"), config.topic("keys"), backup} <= set(needing(found, old))
+    assert (found["locations"][-1]["plain"], events(found)["plain"] > 0) == (0, True)
+
+    assert run("encryption", "rotate", "--yes", key=both).exit_code == 0
+    assert needing(status(key=both)[1], old) == [backup]
+    assert (
+        f"{id_of(old)} is needed for {backup}, until"
+        in run("encryption", "status", key=both).output
+    )
+    assert run("backup", "once", "--to", backup, key=both).exit_code == 0
+    code, found = status("--fail-on", "master-key", key=new)
+    assert (code, found["findings"]) == (0, ["plain", "data-key"])
+    assert events(found)["former_data_keys"] == events(found)["master_keys"][id_of(new)] > 0
+
+    code, found = status("--fail-on", "master-key")
+    assert (code, found["complete"], found["master_key"]) == (5, False, id_of(new))
+    assert status("--fail-on", "master-key", HEADWATER_BACKUP=backup)[0] == 0
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_kafka_tier_is_encrypted(headwater_kafka):
+    config = fresh_config(headwater_kafka, encryption_key=(key := new_key()))
+    with open_tier("kafka:values?partitions=1", config) as tier:
+        tier.save("a", b"value")
+        assert (tier.load("a"), tier.master_key_of("a")) == (b"value", id_of(key))
+
+
+def test_tiers_without_a_cluster(tmp_path):
+    old, new = new_key(), new_key()
+    config = headwater.Config(bootstrap_servers="unused:9092", encryption_key=old)
+    with open_tier(tmp_path, config) as tier:
+        tier.save("a", b"value")
+    words = "--no-cluster", "--tier", str(tmp_path)
+    assert status(*words, key=old)[0] == 0
+    code, found = status(*words, key=new)
+    assert (code, needing(found, old)) == (1, [str(tmp_path)])
+    code, found = status(*words, "--tier", str(tmp_path / "unmounted"), key=old)
+    assert (code, found["complete"]) == (5, False)
+    assert run("encryption", "status", "--no-cluster").exit_code == 2
