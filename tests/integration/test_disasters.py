@@ -162,6 +162,7 @@ def test_a_mirror_is_refused_where_brokers_give_no_ids(headwater_kafka, monkeypa
     assert (said(config), len(read_layout(config))) == (["one"], 2)
 
 
+@pytest.mark.long
 def test_a_copy_with_the_same_offsets_is_read_once_it_is_accepted(headwater_kafka, original):
     config = copied(headwater_kafka, original[1])
     with pytest.raises(TopicsReplaced, match="topics accept"):
@@ -171,6 +172,7 @@ def test_a_copy_with_the_same_offsets_is_read_once_it_is_accepted(headwater_kafk
     assert not accept_topics(config)
 
 
+@pytest.mark.long
 def test_an_earlier_installation_is_bound_by_a_role_that_may(
     headwater_kafka, original, monkeypatch
 ):
@@ -219,6 +221,7 @@ def test_events_without_their_beginning_are_not_accepted(headwater_kafka, origin
         accept_topics(config)
 
 
+@pytest.mark.long
 def test_other_topics_may_be_created_again(headwater_kafka, original):
     config = installed(headwater_kafka, original[1])
     TopicSet(config).delete(spec.name for spec in ALL if spec.name not in binding.BOUND)
@@ -263,6 +266,7 @@ def test_a_running_program_stops_at_recreated_topics(
             hw.recover("account")
 
 
+@pytest.mark.long
 def test_a_service_ends_and_the_compactor_commits_nothing(headwater_kafka, original, monkeypatch):
     monkeypatch.setattr(guard, "_WATCH_S", 0.05)
     monkeypatch.setattr(guard, "_PATIENCE_S", 60)

@@ -266,7 +266,7 @@ def _binding_here(
         return {name: ids[config.topic(name)] for name in binding.BOUND}
 
     ids = _insist(admin, config, ask)
-    return binding.TopicBinding(prefix=config.prefix, cluster=cluster.cluster_id or "", ids=ids)
+    return binding.TopicBinding(prefix=config.prefix, cluster=str(cluster.cluster_id), ids=ids)
 
 
 def check_not_deleted(admin: AdminClient, config: Config, cluster: ClusterMetadata) -> None:
