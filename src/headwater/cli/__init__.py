@@ -86,7 +86,7 @@ SECTIONS = {
         "drill": ("drill", "Cause a failure and measure the recovery."),
         "recover": ("recovery", "Measure how long agents take to recover."),
         "replay": ("recovery", "Test new code on recorded events."),
-        "topics": ("topics", "Show what Kafka's administrators have to set up."),
+        "topics": ("topics", "Plan topics and rights, and accept replicated topics."),
         "kafka": ("local", "Start, stop or inspect a local Kafka."),
         "services": ("hosting", "Run several services in one process."),
         "compact": ("services", "Run the compactor, which writes snapshots."),
