@@ -39,6 +39,7 @@ class MemorySource(Source):
         self.partitions = 1
         self._rig = rig
         self.pins = _Pins()
+        self.check_position = _AnyPosition()
         self.events_start = 0
         self._index: list[tuple[bytes, bytes]] = []
         self._known: dict[bytes, bytes] = {}
@@ -88,6 +89,16 @@ class MemorySource(Source):
     def fetch(self, partition: int, offsets: Sequence[int]) -> dict[int, bytes]:
         """Snapshots records."""
         return self._rig.store.fetch_snapshots(offsets)
+
+
+class _AnyPosition:
+    """A rig's log is never copied or truncated."""
+
+    def __call__(self, partition: int) -> None:
+        pass
+
+    def afresh(self, partitions: Sequence[int]) -> None:
+        pass
 
 
 class _Pins:
