@@ -125,7 +125,7 @@ def test_the_containers_of_the_manifests_pass_their_probes(containers: Fleet) ->
     variables = pod_variables("pods.") | {
         "HEADWATER_BACKUP": "/data/backup",
         "HEADWATER_CONSOLE_TOKEN": "the token of a test",
-        "HEADWATER_ENCRYPTION_KEY": containers.run("node-1", *NEW_KEY)[1].split()[0],
+        "HEADWATER_ENCRYPTION_KEY": containers.run("kafka-1", *NEW_KEY)[1].split()[0],
     }
     for component, container in CONTAINERS.items():
         name = f"pod-{component}"

@@ -80,6 +80,7 @@ def test_settings_are_passed_on() -> None:
         "ERASE_WITHIN",
         "FINISHED_KEEP",
         "ENCRYPTION_KEY",
+        "ALERT_TEXTS",
         "KAFKA_SASL_PASSWORD",
     )
     variables |= {f"HEADWATER_{name}" for name in shared}
