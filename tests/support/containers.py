@@ -89,10 +89,12 @@ class Fleet:
             DockerContainer(image or self.image).with_command(command).with_envs(**variables)
         )
         container.with_network(self._network).with_network_aliases(name)
-        for folder in ("/data", "/tmp"):
-            container.with_tmpfs_mount(folder, "mode=1777")
-        container.with_kwargs(
-            hostname=name, cap_drop=["ALL"], security_opt=["no-new-privileges"], read_only=True
+        container.with_tmpfs_mount("/tmp").with_kwargs(
+            hostname=name,
+            cap_drop=["ALL"],
+            security_opt=["no-new-privileges"],
+            read_only=True,
+            mounts=[docker.types.Mount("/data", "")],  # a tmpfs there would belong to root
         )
         self._all[name] = container.start()
 
