@@ -178,6 +178,8 @@ def test_a_process_without_the_key_changes_nothing_in_a_backup(backup, key):
     backup.add(None, "plain")
     backup.add(OLD, "old")
     before = stored(backup.folder)
+    with pytest.raises(KeyUnavailable):  # which each pass reads first
+        Archive(backup.tier(key)).manifest()
     with pytest.raises(KeyUnavailable):
         backup.add(key, "other")
     assert stored(backup.folder) == before
