@@ -28,7 +28,8 @@ def unknown_effects_failure(
 ) -> FailureEvent:
     """The report. The same effects give the same failure id, whichever node reports them."""
     component, type_ = effects_component(agent_id), FailureType.DATA_INCONSISTENCY
-    marks = (component, *(f"{each.key}\0{each.epoch}\0{each.version}" for each in effects))
+    # Not their keys: a failure's id stays readable under encryption, and would confirm a guess.
+    marks = (component, *(f"{each.epoch}\0{each.version}" for each in effects))
     listed = ", ".join(f"{each.name} ({each.key!r})" for each in effects[:5])
     more = f" and {len(effects) - 5} more" if len(effects) > 5 else ""
     reason = f"it is not known whether these effects took place: {listed}{more}"

@@ -33,3 +33,12 @@ def test_every_node_reports_the_same_failure() -> None:
         for each, node in ((effect, "n1"), (effect, "n2"), (later, "n1"))
     )
     assert one == same != other
+
+
+def test_a_failures_id_confirms_no_guess_of_an_effects_key() -> None:
+    effects = [RecordedEffect(key=key, name="send", epoch=3, version=5, began_at=1) for key in "kl"]
+    ids = [
+        unknown_effects_failure("a", each, 9, "n").failure_id
+        for each in (effects[:1], effects[1:], effects)
+    ]
+    assert ids[0] == ids[1] != ids[2]
