@@ -262,7 +262,10 @@ def test_back_pressure_while_the_broker_is_away(headwater_kafka: Kafka, config: 
     """
     kafka = ours(headwater_kafka)
     short = config.with_(
-        send_timeout=timedelta(seconds=2), max_in_flight_bytes=64 << 10, node_id="pressed"
+        send_timeout=timedelta(seconds=2),
+        max_in_flight_bytes=64 << 10,
+        node_id="pressed",
+        lease="30s",
     )
     with headwater.connect(short) as client, client.agent("pressed") as agent:
         append(agent, ["before", ""])

@@ -13,7 +13,13 @@ from concurrent.futures import Future
 from math import inf
 from typing import Any
 
-from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import (
+    OFFSET_INVALID,
+    IsolationLevel,
+    KafkaError,
+    KafkaException,
+    TopicPartition,
+)
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from headwater.clock import back_offs
@@ -105,7 +111,7 @@ def _of_leaders(
             answers, failed = {}, error
         for place, answer in answers.items():
             try:
-                found[place.partition] = answer.result()
+                found[place.partition] = _result(answer)
             except KafkaException as error:
                 failed = error
             else:
@@ -116,6 +122,14 @@ def _of_leaders(
                 break
             time.sleep(_AGAIN_S)
     return found, failed if left else None
+
+
+def _result(answer: Future[Any]) -> Any:
+    """A partition that has no leader yet may get an invalid offset in place of an error."""
+    result = answer.result()
+    if getattr(result, "offset", None) == OFFSET_INVALID:
+        raise KafkaException(KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
+    return result
 
 
 def _learn_leaders(admin: AdminClient, topic: str, timeout_s: float) -> None:
