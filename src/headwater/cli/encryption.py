@@ -45,16 +45,19 @@ def rotate(yes: bool, dry_run: bool, reason: str) -> None:
     """Wrap all data keys under the first master key, and begin a new data key.
 
     Needs no stop, and changes no other record. Every process must be able to get that master key
-    before. After an interruption, run it again. Turns encryption on if it is not on yet.
+    before. After an interruption, run it again. Turns encryption on if it is not on yet, which
+    cannot be undone.
     """
-    from headwater.kafka.data_keys import data_keys, rotate_keys
+    from headwater.kafka.data_keys import data_keys, read_keys, rotate_keys
+    from headwater.kafka.identity import topic_id
     from headwater.kafka.topics import connect_topics
 
     silence_client_logs()
     config = load_config()
     master = data_keys(config).keyring.master_ids()[0]
     what = f"encrypt {config.prefix}* at {config.bootstrap_servers} under master key {master}"
-    if not confirm(what, yes=yes, dry_run=dry_run):
+    is_on = topic_id(config, "keys") is not None and read_keys(config) is not None
+    if not confirm(what, yes=yes, dry_run=dry_run, final=not is_on):
         return
     connect_topics(config)
     keys = rotate_keys(config)

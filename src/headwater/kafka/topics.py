@@ -311,6 +311,11 @@ def create_missing(
         check_format(config, _count(cluster, config))
     if any(spec.name in binding.BOUND for spec in missing):
         check_not_deleted(admin, config, cluster)
+    if missing == [KEYS] and not config.create_topics:
+        raise TopicMismatch(
+            f"encryption_key is set, but {config.topic('keys')} does not exist: encryption is not "
+            "on yet, or that topic was deleted; see docs/encryption.md"
+        )
     if missing and not config.create_topics:
         names = ", ".join(config.topic(spec.name) for spec in missing)
         raise TopicMismatch(
