@@ -8,7 +8,15 @@ import types
 import pytest
 
 from headwater import Config, ConfigError, CorruptData, KeyUnavailable, UnsupportedFormat
-from headwater.encryption import Keyring, keyring, keyring_of, master_of, new_key, open_object
+from headwater.encryption import (
+    DataKey,
+    Keyring,
+    keyring,
+    keyring_of,
+    master_of,
+    new_key,
+    open_object,
+)
 from headwater.process.supervise import child_environment
 
 
@@ -127,3 +135,27 @@ def test_no_error_or_repr_shows_a_key(tmp_path, vault):
 def test_an_empty_setting_does_not_turn_encryption_off():
     with pytest.raises(ConfigError, match="encryption_key"):
         Config(bootstrap_servers="x", encryption_key="")
+
+
+def test_objects_are_not_sealed_under_a_key_that_has_replaced_all_others(tmp_path):
+    path, (right, wrong, rotated) = tmp_path / "keys", (new_key() for _ in range(3))
+
+    def sealed_with(*keys):
+        path.write_text("\n".join(keys))
+        ring.master_ids()  # reads the file again
+        return master_of(ring.seal_object(b"state", b"place"))
+
+    def id_of(key):
+        return Keyring(key).master_ids()[0]
+
+    path.write_text(right)
+    ring = Keyring(f"file:{path}")
+    ring.master_ids()
+    assert sealed_with(wrong) == sealed_with(right) == sealed_with(wrong) == id_of(right)
+    assert sealed_with(rotated, right) == sealed_with(rotated) == id_of(rotated)
+
+    # A rotation of which this process has seen only the end.
+    latest = new_key()
+    assert sealed_with(latest) == id_of(rotated)
+    ring.unwrap(Keyring(latest).wrap(DataKey()))
+    assert sealed_with(latest) == id_of(latest)

@@ -32,7 +32,7 @@ from headwater.encryption.keys import (
 )
 from headwater.encryption.sources import key_source
 from headwater.errors import CorruptData, KeyUnavailable, UnsupportedFormat
-from headwater.text import error_text
+from headwater.text import Throttle, error_text
 
 log = logging.getLogger("headwater.encryption")
 
@@ -65,6 +65,9 @@ class Keyring:
         self._source = key_source(setting.removeprefix(DECRYPT_ONLY))
         self._masters: list[MasterKey] = []
         self._loaded_s = -math.inf
+        self._trusted: set[str] = set()
+        self._last_trusted: MasterKey | None = None
+        self._warnings = Throttle(_RELOAD_S)
         self._lock = threading.RLock()
         self._unwrapped: dict[bytes, DataKey] = {}
         self._failures: dict[WrappedKey, tuple[float, str]] = {}
@@ -76,7 +79,9 @@ class Keyring:
 
     def wrap(self, key: DataKey) -> WrappedKey:
         """A data key under the current master key, after proving that it can be unwrapped."""
-        master = (self._masters or self._reload())[0]
+        return self._wrap(key, (self._masters or self._reload())[0])
+
+    def _wrap(self, key: DataKey, master: MasterKey) -> WrappedKey:
         wrapped = _ask(master, master.wrap, key.secret)
         if len(wrapped) > _MAX_WRAPPED_BYTES or _ask(master, master.unwrap, wrapped) != key.secret:
             raise KeyUnavailable(
@@ -114,6 +119,7 @@ class Keyring:
         except KeyUnavailable:
             self._masters = []  # its source may have a better one next time
             raise
+        self._trusted.add(master.id)
         return key
 
     def seal_object(self, data: bytes, place: bytes) -> bytes:
@@ -139,11 +145,27 @@ class Keyring:
                         raise
                     self._loaded_s = time.monotonic()
                     log.warning("%s; continuing with master key %s", error, known[1].master)
-            if known is None or any(first.id != known[1].master for first in self._masters[:1]):
+            master = self._trusted_master()
+            if known is None or master.id != known[1].master:
                 key = DataKey()
-                known = self._for_objects = key, self.wrap(key)
+                known = self._for_objects = key, self._wrap(key, master)
                 self._unwrapped[key.id] = key
             return known
+
+    def _trusted_master(self) -> MasterKey:
+        """The current master key, unless it came without any key that was known and has unwrapped
+        nothing. That is no rotation but a mistake, and a backup must not come to depend on it.
+        """
+        for first in self._masters[:1]:
+            if first.id in self._trusted:
+                self._last_trusted = first
+            elif self._last_trusted is not None and self._warnings.allow() is not None:
+                log.warning(
+                    "encryption_key has only unknown master keys; continuing with master key %s",
+                    self._last_trusted.id,
+                )
+        assert self._last_trusted is not None
+        return self._last_trusted
 
     def _master(self, name: str) -> MasterKey:
         masters = self._masters
@@ -161,6 +183,10 @@ class Keyring:
         with self._lock:
             self._masters = masters = self._source()
             self._loaded_s = time.monotonic()
+            ids = {each.id for each in masters}
+            if self._last_trusted is None or not ids.isdisjoint(self._trusted):
+                self._trusted |= ids
+                self._last_trusted = masters[0]
             return masters
 
 

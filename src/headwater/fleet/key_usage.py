@@ -98,6 +98,8 @@ def key_usage(
         usage.master = keyring.master_ids()[0]
     if has_cluster:
         partitions = _count_topics(config.with_(encryption_key=None), usage, advance)
+        if keyring is not None and usage.data_keys:
+            keyring.unwrap_anew(usage.data_keys[-1].key)  # a wrong key must not count as current
         backup = backup or _published_backup(config, partitions, usage)
     kinds = dict.fromkeys(tiers, TIER) | dict.fromkeys(
         filter(None, (backup, config.replica)), BACKUP
