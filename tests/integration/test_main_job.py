@@ -17,13 +17,8 @@ def test_the_main_job(headwater_kafka, tmp_path):
     run_main_job(fresh_config(headwater_kafka, partitions=2), tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("version", "instances"),
-    [
-        ("3.9", 2),
-        pytest.param("3.5", 2, marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("version", "instances"), [("3.9", 2), ("3.5", 2)])
 def test_on_kafka_3(version, instances, tmp_path):
     with LocalKafka(version=version, properties={"group.min.session.timeout.ms": "6000"}) as kafka:
         config = fresh_config(kafka, partitions=2)

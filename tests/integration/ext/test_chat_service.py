@@ -113,6 +113,7 @@ def connected(port):
 
 @pytest.mark.kafka
 @pytest.mark.fault
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_over_http_through_a_kill_and_a_rolling_restart(headwater_kafka, tmp_path):
     config, port = fresh_config(headwater_kafka, partitions=1, profile="default"), free_port()
