@@ -119,7 +119,9 @@ def test_doctor_names_missing_rights_and_hanging_transactions(company: Company) 
     assert (levels["rights"], levels["topics"], levels["transactions"]) == ("ok", "ok", "ok")
     for role in ROLES:
         checked = company.run("doctor", "--role", role, user=role)
-        assert checked.exit_code == 0 or role == "operator", checked.output
+        assert f"the role {role} has all the rights that it needs" in checked.output
+        # These two also see that the compactor was killed.
+        assert checked.exit_code == 0 or role in ("operator", "reader"), checked.output
 
     lacking = company.run("doctor", "--role", "compactor", user=NEWCOMER)
     assert lacking.exit_code == 1

@@ -27,7 +27,7 @@ class _Pace(NamedTuple):
 
 # A quota shows only in an answer, and all that is in flight by then delays the heartbeats. The hold
 # is short, since a partition without a leader may fill the window.
-_UNLIMITED = _Pace(256_000, 2_000_000, 0.5)
+_UNLIMITED = _Pace(256_000, 2_000_000, 1.0)
 # After this hold a broker has forgotten what this process sent. Others may still exceed the quota.
 _NEAR_A_QUOTA = _Pace(PACED_BYTES, 1_000_000, 12.0)
 
@@ -39,7 +39,7 @@ class Pacer:
         self.throttling = Throttling()
         """The producer's ``throttle_cb``."""
         self._heartbeats = heartbeats
-        self._bearable_s = lease_s * _LEASE_SHARE
+        self._lease_s, self._bearable_s = lease_s, lease_s * _LEASE_SHARE
         self._lock = threading.Lock()
         self._in_flight: dict[object, int] = {}
         self._sent_s = -math.inf
@@ -68,4 +68,8 @@ class Pacer:
         return in_flight > 0 and in_flight + size > pace.in_flight_bytes
 
     def _is_muted(self) -> bool:
-        return self.throttling.muted_for_s > 0 or self._heartbeats.throttle_s > self._bearable_s
+        own = self.throttling
+        # Whether a long delay reaches the heartbeats, too, shows only in the next of their answers.
+        extra_s = self._lease_s / 3 if own.throttle_s > self._bearable_s else 0.0
+        is_muted = time.monotonic() < own.muted_until_s + extra_s
+        return is_muted or self._heartbeats.throttle_s > self._bearable_s

@@ -43,20 +43,22 @@ def throttled(seconds):
 def test_without_a_quota_only_a_third_part_waits_and_not_for_long(clock, pacer):
     assert all(pacer.admit(100_000, print) is print for _ in range(100))
     assert [pacer.admit(PART, print) is None for _ in range(3)] == [False, False, True]
-    clock.now_s += 0.6
+    clock.now_s += 1.1
     assert pacer.admit(PART, print) is not None
 
 
-def test_a_record_waits_until_its_connection_is_read_again(clock, pacer):
-    pacer.throttling(throttled(2.0))
+@pytest.mark.parametrize(("throttle_s", "held_s"), [(0.25, 0.25), (2.0, 3.0)])
+def test_a_record_waits_for_its_connection_and_a_heartbeat(clock, pacer, throttle_s, held_s):
+    pacer.throttling(throttled(throttle_s))
+    clock.now_s += held_s - 0.125
     assert pacer.admit(PART, print) is None
-    clock.now_s += 2.0
+    clock.now_s += 0.125
     assert pacer.admit(PART, print) is not None
 
 
 def test_near_a_quota_one_part_is_in_flight(clock, pacer):
     reports = []
-    pacer.throttling(throttled(0.5))
+    pacer.throttling(throttled(0.25))
     clock.now_s += 1
     report = pacer.admit(PART, lambda *each: reports.append(each))
     assert pacer.admit(PART, print) is None
