@@ -126,9 +126,10 @@ class SessionInbox:
     def feed(self) -> InboxFeed:
         """The followed inbox."""
         with self._lock:
-            if self._feed is None:
-                self._feed = self._open(self._offset, partial(call_all, self._listeners.values()))
-            return self._feed
+            if (feed := self._feed) is None:  # read once: `close` takes no lock
+                notify = partial(call_all, self._listeners.values())
+                feed = self._feed = self._open(self._offset, notify)
+            return feed
 
     def messages(self) -> Sequence[StoredMessage]:
         """See :meth:`InboxFeed.messages`."""
