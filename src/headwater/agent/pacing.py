@@ -69,7 +69,7 @@ class Pacer:
 
     def _is_muted(self) -> bool:
         own = self.throttling
-        # Whether a long delay reaches the heartbeats, too, shows only in the next of their answers.
+        # Only the next heartbeat's response shows whether heartbeats share the quota.
         extra_s = self._lease_s / 3 if own.throttle_s > self._bearable_s else 0.0
         is_muted = time.monotonic() < own.muted_until_s + extra_s
         return is_muted or self._heartbeats.throttle_s > self._bearable_s

@@ -186,7 +186,7 @@ class Publisher:
                     return False
                 if not self._flush():
                     return done()
-                if not self._pacer.throttling.muted_for_s:  # then the silence has another cause
+                if not self._pacer.throttling.muted_for_s:  # a quota is no sign of a new leader
                     self._search.waited(self._topic, now - started)
         finally:
             self._waiting.discard(caller)

@@ -4,8 +4,8 @@
 
     "HWCKPT04" "ENCR" | the plain file as a sealed object | SHA-256 of everything before
 
-Format 3 refuses the number as too new. The digest covers only ciphertext; it tells damage from a
-missing key. People rename these files, so the ciphertext is not bound to a name.
+Format 3 refuses the number as too new. The digest covers only ciphertext, so damage is detected
+without a key. People rename these files, so the ciphertext is not bound to a name.
 """
 
 from __future__ import annotations
