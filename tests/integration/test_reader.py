@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from collections import defaultdict
@@ -17,7 +18,7 @@ from headwater import Config, Unavailable
 from headwater.errors import Unprovable
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import Reader
+from headwater.kafka.reader import LogEndsEarlier, Reader
 from headwater.local import LocalKafka
 from tests.support.clusters import fresh_config
 from tests.support.proxy import Proxies
@@ -30,7 +31,7 @@ PARTITIONS = 3
 @pytest.fixture
 def topic(config: Config, request: pytest.FixtureRequest) -> str:
     """A topic with ten records in each of three partitions."""
-    name = f"{config.prefix}{request.node.name}"
+    name = config.prefix + re.sub(r"\W", "_", request.node.name)
     admin: AdminClient = clients.admin(config)
     admin.create_topics([NewTopic(name, PARTITIONS, 1)])[name].result(10)
     write(config, name, range(10))
@@ -104,6 +105,22 @@ def test_what_was_deleted_is_not_passed_over(config: Config, topic: str) -> None
         read(reader, topic, {0: (0, None), 1: (4, None)})
     assert read(reader, topic, {0: (8, None), 1: (5, None)}) == {0: [8, 9], 1: [5, 6, 7, 8, 9]}
     reader.close()
+
+
+@pytest.mark.parametrize("offset", [4, 100], ids=["deleted", "past the end"])
+@pytest.mark.parametrize("partition", [0, 1], ids=["another partition", "the same"])
+def test_a_read_that_was_given_up_does_not_fail_the_next(config, topic, offset, partition):
+    """The client keeps the error of an offset out of range when the assignment changes."""
+    delete_before(clients.admin(config), topic, {1: 5}, 10)
+    with closing(Reader(config, clients.SCANS_TO_THE_END)) as reader:
+        reader.range(topic, 1)
+        for _ in range(2):
+            with closing(reader.scan(topic, 1, offset, offset + 1)) as given_up:
+                next(given_up)
+                time.sleep(0.3)
+            assert read(reader, topic, {partition: (6, None)}) == {partition: [6, 7, 8, 9]}
+        with pytest.raises(Unprovable if offset == 4 else LogEndsEarlier):
+            reader.get_strict(topic, 1, offset)
 
 
 def test_a_slow_consumer_is_not_a_silent_broker(config: Config, topic: str) -> None:

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, TypeVar, cast
 from weakref import WeakSet
 
 from confluent_kafka import (
@@ -85,7 +85,8 @@ class Reader:
         self._stranded = stranded_check(config)
         self._timeout_s = config.read_timeout.total_seconds()
         self._retries = math.inf if config.retries is None else config.retries
-        self._starts: Mapping[int, int] = {}
+        self._positions: dict[int, int] = {}
+        self._retried: set[int] = set()
         self._asked: set[str] = set()
         self._moved: set[str] = set()
 
@@ -154,7 +155,7 @@ class Reader:
     def _assigned(self, topic: str, starts: Mapping[int, int], where: str) -> Iterator[None]:
         if topic in self._guard.ids:
             self._guard.check()
-        self._starts = starts
+        self._positions, self._retried = dict(starts), set()
         with mapped(where):
             self._consumer.assign([TopicPartition(topic, p, at) for p, at in starts.items()])
         try:
@@ -180,7 +181,7 @@ class Reader:
         while left:
             if check_keys is not None:
                 check_keys(topic, left)
-            batches, ends = self._next(where, most)
+            batches, ends = self._next(topic, where, most)
             now = time.monotonic()
             if not batches and not ends:
                 search.waited(topic, now - heard)
@@ -217,7 +218,7 @@ class Reader:
             raise Unavailable(f"{where}: the connection was lost, and is made anew; try again")
 
     def _leave(self, topic: str, partition: int, left: dict[int, int | None], where: str) -> None:
-        del left[partition]
+        del left[partition], self._positions[partition]
         if left:  # it would go on being fetched, again and again, while others are waited for
             with mapped(where):
                 self._consumer.incremental_unassign([TopicPartition(topic, partition)])
@@ -374,17 +375,21 @@ class Reader:
         self._stranded.reset()
         self._consumer.close()
 
-    def _next(self, where: str, most: int) -> tuple[dict[int, list[Message]], dict[int, int]]:
+    def _next(
+        self, topic: str, where: str, most: int
+    ) -> tuple[dict[int, list[Message]], dict[int, int]]:
         """Records, and ends that were reached, by partition."""
         found = read_batch(self._consumer, _LOOK_S, where, most)
         ends: dict[int, int] = {}
+        missing: set[int] = set()
         failed = [message for message in found if message.error() is not None]
         for message in failed:
             error = cast(KafkaError, message.error())
             if error.code() == KafkaError._PARTITION_EOF:
                 ends[message.partition() or 0] = message.offset() or 0
             elif error.code() in MISSING:
-                self._raise_missing(message.topic() or "", message.partition() or 0, where)
+                if message.topic() == topic:
+                    missing.add(message.partition() or 0)
             elif not is_retryable(error):
                 raise to_headwater(error, where)
         if failed:
@@ -393,13 +398,25 @@ class Reader:
         # Partitions alternate rarely, so this takes a third of a loop's time.
         for partition, batch in groupby(found, Message.partition):
             batches[partition or 0] += batch
+        for partition in batches.keys() & self._positions.keys():
+            self._positions[partition] = offset_of(batches[partition][-1]) + 1
+        for partition in missing & self._positions.keys():
+            self._fetch_again(topic, partition, where)
         return batches, ends
 
-    def _raise_missing(self, topic: str, partition: int, where: str) -> NoReturn:
-        start, (first, end) = self._starts.get(partition, 0), self.range(topic, partition)
-        if start < first:
+    def _fetch_again(self, topic: str, partition: int, where: str) -> None:
+        """Raise if the next record is missing. librdkafka keeps that error when the assignment
+        changes, so it may be about an earlier read.
+        """
+        position, (first, end) = self._positions[partition], self.range(topic, partition)
+        if position < first:
             raise Unprovable(f"{where}: records below offset {first} were deleted")
-        raise LogEndsEarlier(f"{where}: the log of the partition's leader ends at offset {end}")
+        if position > end or partition in self._retried:
+            raise LogEndsEarlier(f"{where}: the log of the partition's leader ends at offset {end}")
+        self._retried.add(partition)
+        with mapped(where):
+            self._consumer.incremental_unassign([TopicPartition(topic, partition)])
+            self._consumer.incremental_assign([TopicPartition(topic, partition, position)])
 
 
 def read_batch(
