@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from hashlib import sha256
 from typing import Any
 
 from headwater.agent.notes import Sent, new_note, send_notes
+from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, SessionClosed, Unprovable
 from headwater.fleet.commands import EPOCHS, epochs_of, new_command
 from headwater.fleet.components import node_component
@@ -141,8 +143,12 @@ class CommandExecutor:
         paused = dict.fromkeys(agent_ids(command.arguments, "paused"), "")
         known = epochs(command.arguments)
         free = (self._host.max_agents or MOST_AGENTS) - len(self._host.slots)
+        explicit = not (command.failure_id or command.issued_by.startswith("node:"))
+        began_s = suspended_clock()
         for each in command.agents:
             route = self._route(each.agent_id)
+            if route is not None and (explicit or route.status is RouteStatus.PAUSED):
+                route = self._route_since(began_s, route)
             name = each.kind or (route.kind if route is not None else "")
             kind = self._host.kinds_by_name.get(name)
             forced = bool(command.arguments.get("force"))
@@ -172,11 +178,18 @@ class CommandExecutor:
             paused=paused,
             reason=command.reason,
             owner=incarnation(command.arguments, "owner"),
-            explicit=not (command.failure_id or command.issued_by.startswith("node:")),
+            explicit=explicit,
             epochs=known,
         )
         for result in results:
             reply.add(claimed(result))
+
+    def _route_since(self, since_s: float, known: Route) -> Route:
+        """A route as of ``since_s``: the known one may lack a pause or resume just before."""
+        with suppress(HeadwaterError):
+            directory = self._host.client._directory
+            return directory.route(known.agent_id, suspended_clock() - since_s) or known
+        return known
 
     def room(self) -> int:
         """How many more agents the node accepts now."""
@@ -263,10 +276,13 @@ class CommandExecutor:
         self._set_paused(command, reply, RouteStatus.RUNNING)
 
     def _set_paused(self, command: Command, reply: ReplyStream, status: RouteStatus) -> None:
-        for slot in self._slots(command, reply):
+        slots = self._slots(command, reply)
+        for slot in slots:
             slot.set_mode(paused=status is RouteStatus.PAUSED, reason=command.reason)
             self._host.schedule(slot)
             self._host.outbox.route(slot, status, command.reason)
+        self._host.outbox.flush()  # the caller's next command may go to another node
+        for slot in slots:
             reply.add(done(slot))
 
     def _throttle(self, command: Command, reply: ReplyStream) -> None:

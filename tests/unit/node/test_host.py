@@ -22,6 +22,7 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
+from headwater.fleet.commands import new_command
 from headwater.fleet.records import Command, CommandKind, NodeMode, Route, RouteStatus
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.commands import CommandExecutor
@@ -231,6 +232,47 @@ def test_an_agent_claimed_without_a_lease_starts_when_the_lease_holds(host: Agen
     host.fenced = False
     (result,) = host.reclaim([slot])
     assert slot.run is not None
+
+
+@pytest.mark.parametrize(
+    ("known", "written", "issued_by"),
+    [
+        (RouteStatus.PAUSED, RouteStatus.RUNNING, "a person"),
+        (RouteStatus.PAUSED, RouteStatus.RUNNING, "node:other"),
+        (RouteStatus.RUNNING, RouteStatus.PAUSED, "a person"),
+    ],
+)
+def test_a_move_keeps_a_pause_or_resume_that_the_node_has_not_read(
+    host, client, known, written, issued_by
+):
+    (kind,) = host.kinds
+
+    def route(status):
+        return Route(agent_id="a", kind=kind, node_id="other", status=status)
+
+    client._directory = SimpleNamespace(route=lambda *_: route(written))
+    host.outbox.agent_still_paused = lambda _: None
+    execute = CommandExecutor(
+        host, None, None, route=lambda _: route(known), replicas=None, memory_used=float,
+        peer=None, preceded_crash=lambda _: False, wake=None, end=None,
+    )  # fmt: skip
+    command = new_command("c", 0, "n", CommandKind.START, [("a", kind)], {}, issued_by=issued_by)
+    execute(command, SimpleNamespace(add=lambda _: None))
+    assert host.slots["a"].paused == (written is RouteStatus.PAUSED)
+
+
+def test_a_pause_is_answered_once_its_route_is_written(host):
+    list(host.claim({"a": next(iter(host.kinds.values()))}, 1.0))
+    order = []
+    host.outbox.route = lambda *_: order.append("route")
+    host.outbox.flush = lambda: order.append("acknowledged")
+    execute = CommandExecutor(
+        host, None, None, route=None, replicas=None, memory_used=None,
+        peer=None, preceded_crash=None, wake=None, end=None,
+    )  # fmt: skip
+    command = Command(command_id="c", node_id="n", kind=CommandKind.PAUSE, issued_at=0)
+    execute(command, SimpleNamespace(add=lambda _: order.append("reply")))
+    assert order == ["route", "acknowledged", "reply"]
 
 
 def test_a_node_is_writable_once_no_partition_isolates_it(host: AgentHost) -> None:
