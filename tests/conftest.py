@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -55,6 +56,17 @@ class Scheduling(LoadFileScheduling):  # type: ignore[misc]
         if module == SEARCHES:
             return nodeid
         return "three brokers" if module.startswith(CLUSTERS) else module
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector off what is imported: a pass over it can outlast a lease."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Scheduling:

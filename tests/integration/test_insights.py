@@ -244,6 +244,7 @@ def await_metrics(config: Config, expected: dict[str, Metric], program: Program)
         time.sleep(0.25)
 
 
+@pytest.mark.long
 def test_a_killed_worker_changes_no_metric(
     configs: tuple[Config, Config], running: list[Program]
 ) -> None:

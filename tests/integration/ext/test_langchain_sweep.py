@@ -97,7 +97,8 @@ def sweep(compiled):
     return world.sweep(Clerk, run)
 
 
-@pytest.mark.parametrize("how", ["retry", pytest.param("fallback", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["retry", "fallback"])
 def test_an_agent_pays_once_after_a_crash_at_any_record(how):
     recovery = {
         "retry": ModelRetryMiddleware(initial_delay=0.001, on_failure="error"),

@@ -194,7 +194,8 @@ def test_an_encrypted_thread_is_not_read_without_its_key_but_can_be_deleted(hw, 
     assert HeadwaterSaver(hw).get_tuple(on(name)) is None
 
 
-@pytest.mark.parametrize("size", [2000, pytest.param(1_000_000, marks=LONG)])
+@LONG
+@pytest.mark.parametrize("size", [2000, 1_000_000])
 @pytest.mark.timeout(600)
 def test_200_rewrites_exceed_one_state_and_all_stay_readable(headwater_kafka, size):
     config = fresh_config(headwater_kafka, max_state_bytes=64 * size)

@@ -175,6 +175,7 @@ def check_results(found):
 
 @pytest.mark.kafka
 @pytest.mark.fault
+@pytest.mark.long
 @pytest.mark.timeout(3 * PATIENCE_S)
 def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypatch):
     def have_all_ended():
