@@ -168,14 +168,13 @@ class AgentMover:
 
     def elsewhere(self, agent: str) -> str:
         """The live node that owns the agent in a later epoch than before, or an empty string. Once
-        the failure has cleared, its old node counts, too.
+        the failure has cleared, an old node that is not asked to release it counts, too.
         """
         route, before = self._context.fleet.route(agent), self.origins.get(agent)
         if route is None or not route.needs_node:
             return ""
-        live_owner = self._claim == "steal" and route.node_id in self._excluded
-        if live_owner and not self._context.cleared:
-            return ""  # it has claimed the agent again, and will be asked to release it
+        if self._claim == "steal" and route.node_id in self._excluded:
+            return ""  # it is asked to release the agent, also if the failure clears meanwhile
         process = self._context.fleet.process(route.node_id)
         if process is None or (route.incarnation and route.incarnation != process.incarnation):
             return ""

@@ -202,9 +202,7 @@ def move(
 
 
 def moved_from(context: RecoveryContext, minority: Sequence[str]) -> list[RecoveryItem]:
-    """The agents that have moved to other nodes. If the partition ended during a move, some stayed
-    where they were.
-    """
+    """The agents that have moved to other nodes."""
     items = context.journal.result.items
     return [i for i in items if i.ok and not i.error and i.node_id not in minority]
 

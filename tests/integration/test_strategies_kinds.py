@@ -323,6 +323,29 @@ def test_the_agents_of_a_minority_move_if_the_partition_lasts(
         assert "escalation.closed" in actions(config, cuts[0])
 
 
+def test_a_move_during_which_the_partition_ends_is_in_the_outcome(config, hw, detector):
+    make(hw, "late", "planned")
+    cut = failure(FailureType.NETWORK_PARTITION, "partition:e-a")
+
+    def slow(node, command, agent):
+        if command.kind is CommandKind.START:
+            detector.clears(cut)
+            time.sleep(1.0)
+        return ""
+
+    with (
+        scripted(config, "e-a", "e-b", kinds=("Late",)) as (a, b),
+        healing(config, NetworkPartitionStrategy(timedelta()), patience=QUICK),
+    ):
+        a.has_many(["late"], kind="Late")
+        found = hw.recover("late")
+        a.verified = b.verified = {"late": (found.version, found.state_hash.hex())}
+        b.script = slow
+        detector.report(cut)
+        result = detector.ended(cut)
+        assert {i.agent_id: i.node_id for i in result.items} == {"late": "e-b"}, result
+
+
 def test_a_node_without_memory_gives_away_its_heaviest_agents(
     config: Config, detector: Detector
 ) -> None:
