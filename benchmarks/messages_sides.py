@@ -84,7 +84,8 @@ def _fill(node: Node, agents: int) -> None:
             f"w-{number}" for number in range(count, min(agents, count + (500 if count else 1)))
         ]
         batch = dict.fromkeys(names, host.kinds["Listener"])
-        assert not [each for each in host.claim(batch, PATIENCE_S, routed_first=True) if each.error]
+        claimed = host.claim(batch, PATIENCE_S, explicit=True, routed_first=True)
+        assert not (errors := [each.error for each in claimed if each.error]), errors[:3]
         while not all(host.slots[name].waiting for name in names):
             assert time.monotonic() < deadline_s, "the agents did not start"
             time.sleep(0.02)
