@@ -187,7 +187,9 @@ def test_an_agent_that_its_isolated_node_claims_again_has_not_moved() -> None:
     assert mover.elsewhere("x") == "b"
     routes["x"] = route
     context.clear()
-    assert mover.elsewhere("x") == "a"
+    assert mover.elsewhere("x") == "", "the request to release it is still under way"
+    waiting = AgentMover(context, {"x": Origin("K", 5)}, excluded={"a"})
+    assert waiting.elsewhere("x") == "a", "nobody asks a node that is back to release it"
 
 
 @pytest.mark.parametrize("how", ["move", "move_one_by_one", "move_away"])
