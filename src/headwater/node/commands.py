@@ -144,11 +144,9 @@ class CommandExecutor:
         known = epochs(command.arguments)
         free = (self._host.max_agents or MOST_AGENTS) - len(self._host.slots)
         explicit = not (command.failure_id or command.issued_by.startswith("node:"))
-        began_s = suspended_clock()
+        routes = self._routes([each.agent_id for each in command.agents], explicit)
         for each in command.agents:
-            route = self._route(each.agent_id)
-            if route is not None and (explicit or route.status is RouteStatus.PAUSED):
-                route = self._route_since(began_s, route)
+            route = routes[each.agent_id]
             name = each.kind or (route.kind if route is not None else "")
             kind = self._host.kinds_by_name.get(name)
             forced = bool(command.arguments.get("force"))
@@ -184,12 +182,18 @@ class CommandExecutor:
         for result in results:
             reply.add(claimed(result))
 
-    def _route_since(self, since_s: float, known: Route) -> Route:
-        """A route as of ``since_s``: the known one may lack a pause or resume just before."""
+    def _routes(self, agents: Iterable[str], explicit: bool) -> dict[str, Route | None]:
+        """The routes of agents to start. A known one may lack a pause or resume just before, so it
+        is read again where that matters. After one read has failed, the known ones count.
+        """
+        began_s = suspended_clock()
+        routes = {agent: self._route(agent) for agent in agents}
         with suppress(HeadwaterError):
-            directory = self._host.client._directory
-            return directory.route(known.agent_id, suspended_clock() - since_s) or known
-        return known
+            for agent, known in routes.items():
+                if known is not None and (explicit or known.status is RouteStatus.PAUSED):
+                    directory = self._host.client._directory
+                    routes[agent] = directory.route(agent, suspended_clock() - began_s) or known
+        return routes
 
     def room(self) -> int:
         """How many more agents the node accepts now."""
@@ -281,9 +285,10 @@ class CommandExecutor:
             slot.set_mode(paused=status is RouteStatus.PAUSED, reason=command.reason)
             self._host.schedule(slot)
             self._host.outbox.route(slot, status, command.reason)
-        self._host.outbox.flush()  # the caller's next command may go to another node
+        recorded = self._host.outbox.flush()  # the caller's next command may go to another node
+        error = f"it is {status.lower()} on this node, but Kafka has not confirmed that; try again"
         for slot in slots:
-            reply.add(done(slot))
+            reply.add(done(slot) if recorded else failed(slot.agent_id, error, slot))
 
     def _throttle(self, command: Command, reply: ReplyStream) -> None:
         rate = number(command.arguments, "rate", 0.0)

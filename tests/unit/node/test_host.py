@@ -261,18 +261,42 @@ def test_a_move_keeps_a_pause_or_resume_that_the_node_has_not_read(
     assert host.slots["a"].paused == (written is RouteStatus.PAUSED)
 
 
-def test_a_pause_is_answered_once_its_route_is_written(host):
+def test_a_start_waits_only_once_for_routes_that_cannot_be_read(host, client):
+    (kind,) = host.kinds
+    reads = []
+
+    def unavailable(agent, max_age_s):
+        reads.append(agent)
+        raise Unavailable("no broker answers")
+
+    def known(agent):
+        return Route(agent_id=agent, kind=kind, node_id="other", status=RouteStatus.PAUSED)
+
+    client._directory = SimpleNamespace(route=unavailable)
+    host.outbox.agent_still_paused = lambda _: None
+    execute = CommandExecutor(
+        host, None, None, route=known, replicas=None, memory_used=float,
+        peer=None, preceded_crash=lambda _: False, wake=None, end=None,
+    )  # fmt: skip
+    command = new_command("c", 0, "n", CommandKind.START, [(a, kind) for a in "abc"], {})
+    execute(command, SimpleNamespace(add=lambda _: None))
+    assert reads == ["a"]
+    assert [host.slots[agent].paused for agent in "abc"] == [True] * 3
+
+
+@pytest.mark.parametrize("written", [True, False])
+def test_a_pause_is_answered_once_its_route_is_written(host, written):
     list(host.claim({"a": next(iter(host.kinds.values()))}, 1.0))
     order = []
     host.outbox.route = lambda *_: order.append("route")
-    host.outbox.flush = lambda: order.append("acknowledged")
+    host.outbox.flush = lambda: order.append("waited") or written
     execute = CommandExecutor(
         host, None, None, route=None, replicas=None, memory_used=None,
         peer=None, preceded_crash=None, wake=None, end=None,
     )  # fmt: skip
     command = Command(command_id="c", node_id="n", kind=CommandKind.PAUSE, issued_at=0)
-    execute(command, SimpleNamespace(add=lambda _: order.append("reply")))
-    assert order == ["route", "acknowledged", "reply"]
+    execute(command, SimpleNamespace(add=lambda result: order.append(result.ok)))
+    assert order == ["route", "waited", written]
 
 
 def test_a_node_is_writable_once_no_partition_isolates_it(host: AgentHost) -> None:
