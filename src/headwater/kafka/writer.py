@@ -13,7 +13,7 @@ from typing import Any
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from headwater.config import Config
-from headwater.errors import Fenced, Unavailable
+from headwater.errors import Fenced, HeadwaterError, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.headers import with_headers
@@ -77,9 +77,12 @@ class Writer:
             except BufferError:
                 self.producer.poll(_FULL_S)
             except KafkaException as error:
-                raise to_headwater(error.args[0], f"writing to {topic}") from error
+                raise self._refusal(error.args[0], f"writing to {topic}") from error
             else:
                 return
+
+    def _refusal(self, error: KafkaError, doing: str) -> HeadwaterError:
+        return to_headwater(error, doing)
 
     def check(self) -> None:
         """Raise the first error that was reported, without waiting."""
@@ -137,13 +140,12 @@ class Writer:
 
     def _disconnect(self, producer: Producer) -> None:
         producer.purge()
-        with warnings.catch_warnings():
-            # A fenced producer warns that it cannot abort its transaction.
-            warnings.simplefilter("ignore", RuntimeWarning)
-            try:
-                producer.close()
-            except KafkaException as error:  # a fenced one has nothing left to wait for
-                log.debug("%s: closed after an error: %s", self._doing, error)
+        # A fenced producer warns that it cannot abort. catch_warnings() is not for several threads.
+        warnings.filterwarnings("ignore", "Producer .* failed during close", RuntimeWarning)
+        try:
+            producer.close()
+        except KafkaException as error:  # a fenced one has nothing left to wait for
+            log.debug("%s: closed after an error: %s", self._doing, error)
 
 
 class TransactionalWriter(Writer):
@@ -179,6 +181,15 @@ class TransactionalWriter(Writer):
             self.settle()
         self._waiting_bytes += size
         super().put(topic, partition, key, value, written, **options)
+
+    def _refusal(self, error: KafkaError, doing: str) -> HeadwaterError:
+        if error.code() == KafkaError._FATAL:
+            # produce() does not name the cause, such as a takeover; the calls for transactions do.
+            try:
+                self.producer.begin_transaction()
+            except KafkaException as cause:
+                error = cause.args[0]
+        return to_headwater(error, doing)
 
     def settle(self) -> None:
         """Wait until all records are acknowledged."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -61,6 +63,16 @@ def test_a_writer_can_be_used_again_after_an_error() -> None:
     writer.put("checkpoints", 0, b"k", b"2", offsets.append)
     writer.settle()
     assert offsets == [7]
+
+
+def test_closing_hides_only_the_warnings_of_the_producer():
+    def close():
+        warnings.warn("Producer abort_transaction failed during close: x", RuntimeWarning, 1)
+        warnings.warn("of another thread", RuntimeWarning, 1)
+
+    with warnings.catch_warnings(record=True, action="always") as shown:
+        Writer(SimpleNamespace(purge=lambda: None, close=close), 1.0).close()
+    assert [str(each.message) for each in shown] == ["of another thread"]
 
 
 class _Starting:
