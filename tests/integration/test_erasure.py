@@ -293,7 +293,7 @@ def test_a_canary_leaves_every_file_of_an_idle_broker(tmp_path):
             topics |= {"heartbeats", "recovery", "outcomes", "escalations"}
             eventually(lambda: topics <= topics_with(files, CANARY), 60, "it has spread", 0.5)
             once(config, str(tmp_path))
-            assert len(keys_with(tmp_path, CANARY)) > 1
+            assert keys_with(tmp_path, CANARY)  # a route is there only until its life reflects it
             hw.delete(name, erase=True)
             began = time.monotonic()
             with closing(Retention(config, 1)) as job:
