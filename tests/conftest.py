@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import gc
 import logging
 import os
@@ -85,6 +86,9 @@ def pytest_runtest_logreport(report):
 
 
 def pytest_runtest_setup(item):
+    limit = item.get_closest_marker("timeout")
+    if limit and limit.args[0] >= float(item.config.getini("faulthandler_timeout")):
+        faulthandler.cancel_dump_traceback_later()  # it would end the run before the test's time
     if sys.version_info >= (3, 15) and item.get_closest_marker("faust"):
         pytest.skip("the extra `streams` has no build for this Python")
 
