@@ -544,7 +544,7 @@ _OF_LIVES = (
         name="undone-deletion-repeats-work",
         module="headwater.client.restoring",
         replace={"present = last.agent.document if last and is_same_life else": "present ="},
-        seeds=100,
+        seeds=300,
         only=("lives", "restores", "deletions"),
     ),
     Mutation(
@@ -627,7 +627,7 @@ _OF_SCALE = (
         name="takeover-forgets-woken-agents",
         module="streams.snapshots.reconciler",
         replace={"for prefix in (stage_prefix(LifeStage.ROUTED), OWING):": "for prefix in ():"},
-        seeds=100,
+        seeds=300,
         only=("lives", "sleep", "routes"),
     ),
 )
