@@ -35,14 +35,19 @@ from headwater.errors import (
     Unprovable,
     describe,
 )
-from headwater.fleet.deriving import FAILED_REASON, labels_record, route_without_node
+from headwater.fleet.deriving import (
+    FAILED_REASON,
+    derived_routes,
+    labels_record,
+    route_without_node,
+)
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.log.lives import Duty
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import Message
 from headwater.state.life import (
@@ -270,8 +275,14 @@ class AgentLives:
         directory.forget(agent_id)
         # Those may have been the route and labels of a successor that has just been started.
         document = context.recovery.look(agent_id).agent.document
-        if (start := start_of(document)) is not None and outcome_of(document) is None:
+        if (start := start_of(document)) is None or outcome_of(document) is not None:
+            return
+        head, life = noted_agent(context.recovery, agent_id)
+        if life.status in ("", RouteStatus.RUNNING):
             self._derive_start(agent_id, start, None)
+        else:  # it was stopped since, or is the deleted agent, restored
+            records = derived_routes(agent_id, life, head.epoch)
+            directory.write(agent_id, {key: each for key, each in records.items() if each})
 
     def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
         """See :class:`Lives`."""

@@ -204,6 +204,36 @@ def test_a_late_route_does_not_run_a_successor(hw):
     assert hw.get("reused").version == version
 
 
+@pytest.mark.parametrize("how", ["restored", "started and stopped", "started"])
+def test_a_late_clean_up_keeps_the_status_of_a_successor(hw, how, monkeypatch):
+    name, directory = f"cleaned-{how.replace(' ', '-')}", hw._directory
+    hw.start(name, kind="Unhosted")
+    version = hw.get(name).version
+    hw.delete(name)
+    forget, write, written = directory.forget, directory.write, []
+
+    def note(agent_id, records, *notes):
+        written.append(records[name] and records[name].status)
+        write(agent_id, records, *notes)
+
+    def overtaken(agent_id):
+        monkeypatch.undo()
+        if how == "restored":
+            with hw.agent(name) as agent:
+                agent.restore(version)
+        else:
+            hw.start(name, kind="Unhosted")
+        if how == "started and stopped":
+            hw.stop(name)
+        monkeypatch.setattr(directory, "write", note)
+        forget(agent_id)
+
+    monkeypatch.setattr(directory, "forget", overtaken)
+    monkeypatch.setattr(directory, "labels", lambda _: {"left": "behind"})
+    hw._lives.forget(name)
+    assert written[-1] is (RouteStatus.RUNNING if how == "started" else RouteStatus.STOPPED)
+
+
 def test_a_late_route_does_not_resume_a_stopped_agent(hw):
     hw.start("halted", kind=Echo)
     waits(hw, "halted")
