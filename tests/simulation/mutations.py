@@ -468,7 +468,7 @@ _OF_LIVES = (
     Mutation(
         name="stop-undone-by-route",
         module="headwater.node.routing",
-        replace={"return is_halted and life.epoch >= route.epoch": "return False"},
+        replace={"return is_halted and max(": "return False and max("},
         seeds=100,
         only=("lives", "stops", "routes", "pauses"),
     ),

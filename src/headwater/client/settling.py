@@ -96,7 +96,10 @@ def _write_routes(client: Client, life: LifeEntry, head: Head, recorded: Recorde
     if (route := records.get(agent_id)) and route.needs_node and head.epoch > life.epoch:
         # The route has the head's epoch, and so would outrank a stop that the entry lacks.
         latest = noted_life(client._recovery, agent_id)
-        if latest.epoch > life.epoch and latest.status != life.status:
+        # An undone deletion stops an agent without a note, and so without an epoch.
+        is_stopped = latest.status == RouteStatus.STOPPED
+        is_undone = is_stopped and latest.born_version >= life.born_version
+        if (latest.epoch > life.epoch or is_undone) and latest.status != life.status:
             return False
     client._directory.write(agent_id, records)
     return True

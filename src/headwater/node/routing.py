@@ -58,7 +58,7 @@ class RouteChecks:
             return False
         life = noted_life(self._client._recovery, found.agent_id)
         is_halted = life.status in (RouteStatus.STOPPED, RouteStatus.QUARANTINED)
-        return is_halted and life.epoch >= route.epoch
+        return is_halted and max(life.epoch, life.born_epoch) >= route.epoch
 
     def _fits(
         self, route: Route | None, found: Recovered, kind: AgentKind, before: Head | None

@@ -256,6 +256,33 @@ def test_no_route_is_derived_from_an_entry_that_lacks_a_stop(headwater_kafka):
         assert hw._directory.route("halted").status is RouteStatus.STOPPED
 
 
+def delete_and_restore(hw, name):
+    version = hw.get(name).version
+    hw.stop(name)
+    hw.delete(name)
+    with hw.agent(name) as agent:
+        agent.restore(version)
+
+
+def test_no_route_is_derived_from_an_entry_that_lacks_an_undone_deletion(headwater_kafka):
+    with headwater.connect(new_config(headwater_kafka)) as hw:
+        hw.start("back", kind=Echo)
+        behind = noted_life(hw._recovery, "back")
+        delete_and_restore(hw, "back")
+        settle_life(hw, "back", behind, RecordedRoutes(), lambda *_: None)
+        assert hw._directory.route("back").status is RouteStatus.STOPPED
+
+
+def test_a_node_refuses_a_route_from_before_an_undone_deletion(running):
+    hw, node = running
+    hw.start("returned", kind=Echo)
+    waits(hw, "returned")
+    late = hw._directory.route("returned")
+    delete_and_restore(hw, "returned")
+    found = hw.recover("returned")
+    assert node.host.routes._was_stopped(late, found, found.head)
+
+
 def test_removed_labels_do_not_remove_those_of_a_later_start(headwater_kafka, monkeypatch):
     config = new_config(headwater_kafka)
     with headwater.connect(config) as hw:
