@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, pairwise
 from math import inf
 from typing import Any, NamedTuple
 
@@ -230,7 +230,7 @@ class Biographies:
     def check(self):
         self.read()
         checks = self._runs, self._reports, self._letters, self._stopped, self._deleted
-        for problem in (each for check in checks for each in check()):
+        for problem in (each for check in (*checks, self._undone) for each in check()):
             raise BrokenPromise(problem)
 
     def _runs(self) -> Iterator[str]:
@@ -314,6 +314,15 @@ class Biographies:
                     yield f"{life} has outlived {call}"
             if life.ended < inf and not self._asked_for(life):
                 yield f"{life} was deleted at offset {life.ended}, which no caller had asked for"
+
+    def _undone(self) -> Iterator[str]:
+        """A life whose deletion is undone knows all its children, also in an older version."""
+        for before, life in pairwise(self.all()):
+            if life.is_restored and (life.agent_id, life.token) == (before.agent_id, before.token):
+                last, first = before.document, life.versions[0].document
+                forgotten = children_of(last).keys() - children_of(first).keys()
+                if forgotten and start_of(last) == start_of(first):
+                    yield f"{life} has forgotten its children {sorted(forgotten)}"
 
     def _asked_for(self, life):
         """Of a life and its ancestors, those that a caller may have deleted."""

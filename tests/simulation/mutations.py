@@ -544,7 +544,7 @@ _OF_LIVES = (
         name="undone-deletion-repeats-work",
         module="headwater.client.restoring",
         replace={"present = last.agent.document if last and is_same_life else": "present ="},
-        seeds=300,
+        seeds=100,
         only=("lives", "restores", "deletions"),
     ),
     Mutation(
