@@ -244,6 +244,18 @@ def test_an_empty_backup_is_not_ok(headwater_kafka, tmp_path):
     assert "EMPTY" in result.output and "all ok" not in result.output
 
 
+def test_verify_does_not_count_an_inbox_as_an_agent(headwater_kafka, tmp_path):
+    new = fresh_config(headwater_kafka, partitions=1)
+    with headwater.connect(new) as there, compacting(new):
+        with there.agent("a", session="s") as agent:
+            append(agent, "first")
+        there.send("a", "unread")
+        await_compacted(new, 1)
+    once(new, str(tmp_path))
+    result = _invoke(new, "backup", "verify", "--to", str(tmp_path))
+    assert "1 agent verified: all ok" in result.output
+
+
 @pytest.mark.long
 def test_up_and_doctor_name_a_backup_of_other_topics(
     config, grown, headwater_kafka, tmp_path, monkeypatch

@@ -187,6 +187,7 @@ def verify(url: str | None, as_json: bool) -> Exit:
     from headwater.backup.hosted import load_hosted
     from headwater.backup.prove import prove
     from headwater.backup.view import BackupView
+    from headwater.log.inboxes import is_inbox
     from headwater.upgrade.backups import open_backup
 
     silence_client_logs()
@@ -231,7 +232,8 @@ def verify(url: str | None, as_json: bool) -> Exit:
     for each in failed:
         say(f"{each.agent_id} FAILED: {each.problem}")
     result = f"{len(failed)} FAILED" if failed else "all ok"
-    say(f"{counted(len(agents), 'agent')} verified: {result}" if agents else _EMPTY)
+    count = sum(not is_inbox(each.agent_id) for each in agents)
+    say(f"{counted(count, 'agent')} verified: {result}" if agents else _EMPTY)
     if not_compared is None:
         _print_lag({each.agent_id: each.version for each in agents}, versions)
     else:
