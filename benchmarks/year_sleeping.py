@@ -36,11 +36,17 @@ WAKES = 40
 _SETTLE_S = FIRST.total_seconds() + 5
 _PAUSE_S = 0.25
 """The compactor's interval: sends are spread over it."""
-_STARTS = dict.fromkeys(("node", "compact", "detect", "heal", "insights"), is_ready)
+_COMMANDS = {
+    **{name: (name,) for name in ("compact", "detect", "heal", "insights", "retain")},
+    "backup": ("backup", "run"),
+    "console": ("console", "--listen=127.0.0.1:0"),
+    "node": (*NODE, "--no-supervise"),
+}
+"""A process for each, so that each has its own CPU time."""
+_STARTS = ("node", "compact", "detect", "heal", "insights")
 _BUILDS = {"retain": has_passed, "backup": has_copied}
-_CHECKS = _STARTS | _BUILDS
 
-_Processes = list[tuple[str, psutil.Process]]
+_Processes = dict[str, psutil.Process]
 
 
 def measure(agents: int, window_s: float) -> list[dict[str, float]]:
@@ -54,8 +60,8 @@ def measure(agents: int, window_s: float) -> list[dict[str, float]]:
         say(f"{agents:,} sleeping: services, retention's cache and the backup's copy")
         roots = [_start(fleet) for fleet in reversed(fleets)][::-1]  # the longest builds first
         for fleet, each in zip(fleets, roots, strict=True):
-            for command in _BUILDS:
-                fleet.wait_until(command, partial(_is_steady, each, command), BUILD_S)
+            for name, check in _BUILDS.items():
+                fleet.wait_until(name, partial(check, each[name]), BUILD_S)
         say(f"{agents:,} sleeping: idle for {_SETTLE_S:g} + {window_s:g} s")
         time.sleep(_SETTLE_S)
         for found, shares in zip(figures, _cpu_shares(roots, window_s), strict=True):
@@ -67,28 +73,19 @@ def measure(agents: int, window_s: float) -> list[dict[str, float]]:
 
 
 def _start(fleet: Installation) -> _Processes:
-    up, node = fleet.start("up", "up", "--console=127.0.0.1:0"), fleet.start("node", *NODE)
-    roots = [("broker", fleet.broker), ("up", up), ("node", node)]
-    for command in _STARTS:
-        fleet.wait_until(command, partial(_is_steady, roots, command))
-    return roots
+    roots = {name: fleet.start(name, *command) for name, command in _COMMANDS.items()}
+    for name in _STARTS:
+        fleet.wait_until(name, partial(is_ready, roots[name]))
+    return roots | {"broker": fleet.broker}
 
 
-def _family(roots: _Processes) -> _Processes:
-    """With their children, each under the name of its command."""
-    found = list(roots)
-    for name, root in roots:
-        for child in root.children(recursive=True):
-            words = set(child.cmdline())
-            found.append((next((w for w in (*_CHECKS, "console") if w in words), name), child))
-    return found
-
-
-def _is_steady(roots: _Processes, command: str) -> bool:
-    try:
-        return any(name == command and _CHECKS[name](each) for name, each in _family(roots))
-    except psutil.NoSuchProcess:
-        return False
+def _family(roots: _Processes) -> list[tuple[str, psutil.Process]]:
+    """With their children, each under the name of its root."""
+    return [
+        (name, each)
+        for name, root in roots.items()
+        for each in (root, *root.children(recursive=True))
+    ]
 
 
 def _cpu_shares(roots: list[_Processes], window_s: float) -> list[dict[str, float]]:
