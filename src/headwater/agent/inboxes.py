@@ -262,10 +262,10 @@ class Inboxes:
                 del self._writers[agent_id]
 
     def _load(self, inboxes: Sequence[FollowedInbox]) -> None:
-        """Recover many inboxes with one read of each partition."""
+        """Recover many inboxes with one read of each partition at most."""
         if len(inboxes) >= _BULK_FROM:
             by_id = {each.copy.inbox_id: each for each in inboxes}
-            for found in look_many(self.context.recovery, by_id):
+            for found in look_many(self.context.recovery, by_id, glancing=True):
                 if isinstance(found, Recovered):
                     by_id[found.agent_id].adopt(found)
                     by_id[found.agent_id].catch_up()  # its step need not wait for other partitions

@@ -155,10 +155,14 @@ def recover_many(
                 yield found
 
 
-def look_many(recovery: Recovery, agent_ids: Iterable[str]) -> Iterator[Recovered | Failed]:
-    """Like :func:`recover_many`, but agents that do not exist are returned, too."""
+def look_many(
+    recovery: Recovery, agent_ids: Iterable[str], *, glancing: bool = False
+) -> Iterator[Recovered | Failed]:
+    """Like :func:`recover_many`, but agents that do not exist are returned, too. ``glancing``
+    takes tails from the follower where it has them, see :meth:`Recovery.glance`.
+    """
     for part in recovery.by_partition(agent_ids):
-        for portion in _isolated(recovery, *part):
+        for portion in _isolated(recovery, *part, glancing=glancing):
             yield from _recover(recovery, portion, asked_for=True, missing_ok=True)
 
 
@@ -254,13 +258,15 @@ def _read(recovery: Recovery, partition: int, left: Collection[int]) -> Iterator
             yield [found]
 
 
-def _isolated(recovery: Recovery, partition: int, wanted: set[bytes] | None) -> Iterator[_Portion]:
+def _isolated(
+    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, glancing: bool = False
+) -> Iterator[_Portion]:
     """Like :func:`_read_partition`, but if the partition cannot be read, the agents that are still
     wanted have the error.
     """
     left = None if wanted is None else set(wanted)
     try:
-        for portion in _read_partition(recovery, partition, wanted):
+        for portion in _read_partition(recovery, partition, wanted, glancing=glancing):
             if left is not None:
                 left.difference_update(agent.key for agent in portion.agents)
             yield portion
@@ -272,9 +278,9 @@ def _isolated(recovery: Recovery, partition: int, wanted: set[bytes] | None) -> 
 
 
 def _read_partition(
-    recovery: Recovery, partition: int, wanted: set[bytes] | None
+    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, glancing: bool = False
 ) -> Iterator[_Portion]:
-    index, tails, end = _indexed(recovery, partition, wanted)
+    index, tails, end = _indexed(recovery, partition, wanted, glancing=glancing)
     alone: list[ReadAgent] = []
     chained: dict[bytes, IndexEntry] = {}
     for key in (index.entries.keys() | tails.keys()) if wanted is None else wanted:
@@ -398,11 +404,22 @@ def next_life(
 
 
 def _indexed(
-    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, lives: bool = False
+    recovery: Recovery,
+    partition: int,
+    wanted: set[bytes] | None,
+    *,
+    lives: bool = False,
+    glancing: bool = False,
 ) -> tuple[IndexPartition, dict[bytes, list[Message]], int]:
     """A partition's index, the events after it by key, and the offset after the last one."""
     index = recovery.index_of(partition, wanted, lives=lives)
     try:
+        if (
+            glancing
+            and wanted
+            and (got := recovery.recent_tail(partition, wanted, index.next_offset))
+        ):
+            return index, _by_key(got[0]), got[1]
         return index, *_tails(recovery, partition, index, wanted)
     except Unprovable:  # events were deleted since, see Recovery.from_index
         newer = recovery.current_index(partition)
@@ -415,9 +432,13 @@ def _tails(
     recovery: Recovery, partition: int, index: IndexPartition, wanted: set[bytes] | None
 ) -> tuple[dict[bytes, list[Message]], int]:
     """The events after the compactor's position by key, and the offset after the last one."""
-    tails: dict[bytes, list[Message]] = {}
     messages, end, _ = recovery.read_tail(partition, wanted, index.next_offset)
+    return _by_key(messages), end
+
+
+def _by_key(messages: Iterable[Message]) -> dict[bytes, list[Message]]:
+    found: dict[bytes, list[Message]] = {}
     for message in messages:
         if (key := message.key()) is not None:
-            tails.setdefault(key, []).append(message)
-    return tails, end
+            found.setdefault(key, []).append(message)
+    return found

@@ -217,11 +217,19 @@ class LogReader:
             entry, start = index.entry(key), index.next_offset
             is_young = entry is not None and entry.head.sequence <= _YOUNG_RECORDS
             first = since if is_young else start
-            if recent := self.follower.recent(partition, (key,), first, max(start, until)):
-                events = self.transactions.counted(partition, recent[0])
+            if recent := self.recent_tail(partition, (key,), first, max(start, until)):
+                events, end = recent
                 covered = bisect_left(events, start, key=offset_of)
-                return RecentEvents(entry, events[:covered], events[covered:], recent[1])
+                return RecentEvents(entry, events[:covered], events[covered:], end)
         return None
+
+    def recent_tail(
+        self, partition: int, keys: Container[bytes | None], start: int, until: int = 0
+    ) -> tuple[Sequence[Message], int] | None:
+        """:meth:`Follower.recent`, without the events of aborted transactions."""
+        self.guard.check()
+        recent = self.follower.recent(partition, keys, start, until)
+        return recent and (self.transactions.counted(partition, recent[0]), recent[1])
 
     def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
         """:meth:`lookup` from the brokers, not from a follower."""

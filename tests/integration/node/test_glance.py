@@ -109,3 +109,40 @@ def test_a_deletion_that_the_follower_has_missed_still_counts(hw, other, call):
             other.start(name, kind=Echo)
             with pytest.raises(ResultTimeout):
                 hw.result(name, timeout=0.3)
+
+
+def unread_after_prefetch(hw, names, between=lambda: None):
+    inboxes = hw._inboxes.prefetch(names)
+    eventually(lambda: all(each.is_ready() for each in inboxes.values()), PATIENCE, "all are read")
+    between()
+    found = []
+    for opened in hw._open_many(names):
+        found.append([message.payload for message in opened.session.state.inbox.peek()])
+        opened.session.release()
+    return found
+
+
+def with_messages(client, prefix):
+    names = [f"{prefix}-{number}" for number in range(8)]
+    for name in names:
+        with client.agent(name) as agent, agent.change() as state:
+            state.status = "open"
+        client.send(name, "early")
+    return names
+
+
+def test_the_inboxes_of_a_takeover_come_from_the_follower(hw, other, monkeypatch):
+    monkeypatch.setattr("headwater.kafka.follower._LATE_S", PATIENCE)
+    names = with_messages(other, "taken")
+    with hw.agent("follows"):
+        eventually(lambda: hw._recovery.glance("none", None), PATIENCE, "it follows", step_s=0.05)
+        monkeypatch.setattr(hw._recovery, "read_tail", None)
+        assert unread_after_prefetch(hw, names, monkeypatch.undo) == [["early"]] * 8
+
+
+def test_a_takeover_has_the_messages_that_the_follower_has_missed(hw, other):
+    names = with_messages(other, "missing")
+    with stalled(hw):
+        for name in names:
+            other.send(name, "late")
+        assert unread_after_prefetch(hw, names) == [["early", "late"]] * 8
