@@ -16,7 +16,7 @@ def test_a_partition_that_cannot_be_read_fails_only_its_own_agents(
 ) -> None:
     """If no names were given, the error is raised, because its agents are not known."""
 
-    def indexed(_: Recovery, partition: int, __: object) -> tuple[Any, dict[bytes, Any], int]:
+    def indexed(_: Recovery, partition: int, __: object, **options: bool) -> tuple[Any, Any, int]:
         if partition == 1:
             raise Unavailable("no leader")
         return Index(), {}, 0
