@@ -7,7 +7,6 @@ convert it to and from bytes. Fields that hold JSON text in the schema are dicti
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from enum import StrEnum
 from typing import Any, ClassVar, Self
 
@@ -565,14 +564,3 @@ class Metric(_Record, frozen=True, kw_only=True):
 
 
 _PARTS: dict[str, type[_Part]] = {"steps": RecoveryStep, "results": AgentResult}
-
-
-def _prime() -> None:
-    # msgspec analyses a class at its first conversion, and two threads that do so at the same time
-    # crash the process (15 of 40 runs, msgspec 0.22.0). An import runs in one thread at a time.
-    for cls in _Record.__subclasses__():
-        with suppress(msgspec.ValidationError):
-            msgspec.convert(None, cls)
-
-
-_prime()

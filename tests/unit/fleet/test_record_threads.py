@@ -30,7 +30,7 @@ for thread in threads:
 
 
 def test_threads_may_decode_the_first_record_together() -> None:
-    """Without care this ends the process with SIGSEGV, about every third time."""
+    """With msgspec before 0.23 this ends the process with SIGSEGV, about every third time."""
     command = [sys.executable, "-c", PROGRAM, str(ROOT / "src")]
     ends = [subprocess.run(command, check=False).returncode for _ in range(8)]
     assert ends == [0] * 8
