@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from http.client import HTTPException
 from string import punctuation
@@ -24,11 +23,12 @@ from urllib.parse import SplitResult, quote, unquote, urlsplit, urlunsplit
 
 from msgspec import structs
 
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.alerts import Alert, condition_name
 from headwater.fleet.records import Escalation, EscalationStatus
-from headwater.text import Content, clean_text, command_line, printable
+from headwater.text import Content, clean_text, command_line, header_wait_s, printable
 
 log = logging.getLogger("headwater.strategies")
 
@@ -40,7 +40,7 @@ _ALERTS = "/api/v2/alerts"
 _LASTS = timedelta(hours=1)
 _SLACK_SPACING_S = 1.0
 _WITHHELD = "text left out (alert_texts); see `headwater doctor` or the console"
-_USUAL_PAUSE_S, _LONGEST_PAUSE_S = 10.0, 3600.0
+_SHORTEST_PAUSE_S, _USUAL_PAUSE_S, _LONGEST_PAUSE_S = 1.0, 10.0, 3600.0
 
 
 class RateLimited(Unavailable):
@@ -177,9 +177,10 @@ class WebhookNotifier:
         # Never the text of an answer, which may quote the URL.
         except HTTPError as error:
             error.close()
-            after = error.headers.get("Retry-After", "")
-            if error.code == HTTPStatus.TOO_MANY_REQUESTS or after:
-                raise RateLimited(f"{self.name}: status {error.code}", _pause_s(after)) from None
+            if error.code == HTTPStatus.TOO_MANY_REQUESTS or error.headers.get("Retry-After"):
+                asked_s = header_wait_s(error.headers, wall_ms()) or _USUAL_PAUSE_S
+                pause_s = min(max(asked_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
+                raise RateLimited(f"{self.name}: status {error.code}", pause_s) from None
             moved = ", a redirect: configure the final URL" if 300 <= error.code < 400 else ""
             problem = f"status {error.code}{moved}"
         except OSError as error:
@@ -187,17 +188,6 @@ class WebhookNotifier:
         except (HTTPException, ValueError) as error:
             problem = type(error).__name__
         raise Unavailable(f"{self.name}: {problem}")
-
-
-def _pause_s(retry_after: str) -> float:
-    """The seconds of a ``Retry-After`` header, which is a number or a date."""
-    pause_s = _USUAL_PAUSE_S
-    with suppress(ValueError, TypeError, OverflowError):
-        if re.fullmatch(r"[0-9.]+", retry_after.strip()):
-            pause_s = float(retry_after)
-        else:
-            pause_s = (parsedate_to_datetime(retry_after) - datetime.now(UTC)).total_seconds()
-    return min(max(pause_s, 0.0), _LONGEST_PAUSE_S)
 
 
 def _outgoing(escalation: Escalation, config: Config | None) -> Escalation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 import shlex
 import sys
@@ -141,6 +142,30 @@ def duration(ms: int) -> str:
     if abs(ms) < 1000:
         return f"{ms} ms"
     return f"{ms / 1000:.2f} s" if ms < 120_000 else f"{ms / 60_000:,.1f} min"
+
+
+def header_wait_s(headers: Any, now_ms: int) -> float | None:
+    """How long the headers of an HTTP response ask to wait; None unless they name a positive time.
+
+    Gateways send ``Retry-After: 0`` when they know of no time, so the caller has to back off.
+    """
+    for name, per_second in (("retry-after-ms", 1000), ("retry-after", 1)):
+        with suppress(TypeError, ValueError):
+            if 0 < (seconds := float(headers.get(name)) / per_second) < math.inf:
+                return seconds
+    if (due_s := _http_time_s(headers.get("retry-after"))) is None:
+        return None
+    seconds = due_s - (_http_time_s(headers.get("date")) or now_ms / 1000)  # by the server's clock
+    return seconds if seconds > 0 else None
+
+
+def _http_time_s(header: str | None) -> float | None:
+    from email.utils import parsedate_to_datetime  # slow to import, for every command
+
+    with suppress(TypeError, ValueError, OverflowError):
+        moment = parsedate_to_datetime(header or "")
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+    return None
 
 
 def size(size_bytes: int) -> str:

@@ -2,9 +2,11 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from types import SimpleNamespace
 
 import anthropic
+import httpx
 import openai
 import pytest
 from hypothesis import given
@@ -25,6 +27,7 @@ from tests.support.hosting import ID, data, hosting, line
 from tests.support.limited import Gauge, model_api
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
+PAST = "Fri, 31 Dec 1999 23:59:59 GMT"
 HOLDER = PermitHolder(bytes(16), 1, "node", 3000)
 
 
@@ -170,6 +173,8 @@ def in_group(url):
     [
         (ask_openai, 429, {"Retry-After": "7"}, 7),
         (ask_openai, 429, {"Retry-After": "7", "retry-after-ms": "6500"}, 6.5),
+        (ask_openai, 429, {"Retry-After": "7", "retry-after-ms": "0"}, 7),
+        (ask_openai, 429, {"retry-after-ms": "250"}, 0.25),
         (ask_anthropic, 529, {"Retry-After": "Sun, 01 Mar 2026 12:00:30 GMT"}, 30),
         (
             ask_anthropic,
@@ -205,6 +210,17 @@ def test_an_sdks_retry_after_repeats_the_step_and_pauses_the_limit(ask, status, 
         (429, {}),
         (429, {"Retry-After": "soon"}),
         (429, {"Retry-After": "nan"}),
+        (429, {"Retry-After": "0"}),
+        (429, {"Retry-After": "-3"}),
+        (429, {"retry-after-ms": "0"}),
+        (503, {"Retry-After": PAST}),
+        (
+            503,
+            {
+                "Retry-After": "Mon, 02 Mar 2026 09:00:00 GMT",
+                "Date": "Mon, 02 Mar 2026 09:00:00 GMT",
+            },
+        ),
         (429, {"Retry-After": "5", "x-should-retry": "false"}),
         (401, {"Retry-After": "5"}),
     ],
@@ -214,6 +230,46 @@ def test_other_errors_of_an_sdk_are_failures(refusal):
     with model_api(refusal) as url, Harness(worker, retry=True) as harness:
         harness.start("a", kind=worker)
         assert harness.status("a") == "paused"
+
+
+def sdk_error(headers):
+    """An SDK's error, without the time that a client and a server take."""
+    response = httpx.Response(429, headers=headers, request=httpx.Request("POST", "http://model"))
+    return openai.RateLimitError("slow down", response=response, body=None)
+
+
+def waits_after(errors):
+    """The seconds between steps that raise these errors in a limit's block; None is a success."""
+    model, left, times = Limit("model", concurrency=1), list(errors), []
+
+    def step(self, agent):
+        times.append(seconds(agent))
+        if not left:
+            return Done()
+        with model:
+            if (error := left.pop(0)) is not None:
+                raise error
+        return timedelta(seconds=30)
+
+    with Harness(kind(step), now=NOON, retry=True) as harness:
+        harness.start("a", kind="Worker")
+        harness.advance("1h")
+    return [round(later - earlier, 2) for earlier, later in pairwise(times)]
+
+
+def test_a_time_that_is_not_positive_gets_the_back_off_of_a_failure():
+    assert waits_after(sdk_error({"retry-after": "0"}) for _ in range(4)) == [0.5, 1, 2, 4]
+
+
+def test_short_times_in_a_row_get_a_back_off_until_a_step_completes():
+    tiny = [sdk_error({"retry-after-ms": "1"}) for _ in range(10)]
+    waits = waits_after([*tiny[:9], None, tiny[9]])
+    assert waits == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 8, 8, 30, 0.1]
+
+
+def test_longer_times_and_a_steps_own_are_kept_however_often_they_come():
+    assert waits_after(sdk_error({"retry-after": "1"}) for _ in range(6)) == [1] * 6
+    assert waits_after(RetryAfter(0) for _ in range(6)) == [0.1] * 6
 
 
 def test_max_running_counts_agents_between_steps_but_not_waiting_parents():
@@ -313,6 +369,34 @@ def test_a_retry_time_sets_no_message_aside():
         harness.send("a", "hello")
         harness.advance("1m")
         assert harness.result("a") == 0
+
+
+def test_a_date_in_the_past_counts_as_an_attempt_of_a_message():
+    refusals = [sdk_error({"retry-after": PAST})]
+
+    def step(self, agent):
+        with agent.change() as state:
+            taken = state.inbox.take()
+            if taken and refusals:
+                raise refusals.pop()
+            state.then(Done(taken[0].attempts) if taken else Wait())
+
+    with Harness(kind(step), retry=True) as harness:
+        harness.start("a", kind="Worker")
+        harness.send("a", "hello")
+        harness.advance("1m")
+        assert harness.result("a") == 1
+
+
+def test_a_date_in_the_past_counts_as_an_attempt_of_a_graphs_turn():
+    async def answer(state):
+        raise sdk_error({"retry-after": PAST})
+
+    desk = hosting(line(answer=answer), follow_up=True, turn_attempts=1)
+    with Harness(desk) as harness:
+        harness.start(ID, kind=desk, task={"question": 1})
+        harness.advance("1s")
+        assert "slow down" in data(harness)["failed"]
 
 
 def test_a_graphs_turn_is_not_given_up_for_retry_times_or_waits():

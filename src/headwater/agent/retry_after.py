@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import math
-from contextlib import suppress
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
+from datetime import datetime
 from typing import Any
 
 from headwater.agent.call_errors import RecordedResponse, causes_of
+from headwater.clock import back_off
 from headwater.config.convert import DurationLike, as_duration
+from headwater.text import header_wait_s
 
 LONGEST_RETRY_AFTER_S = 3600.0
 """Neither a header nor any error holds up a limit for longer."""
 
 _SDKS = frozenset({"openai", "anthropic"})
 _RETRYABLE = frozenset({408, 409, 429, *range(500, 600)})
+# A provider that keeps refusing with a time below _SHORT_S gets a back-off, as long as the SDKs'.
+_SHORT_S = 1.0
+_FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S = 0.2, 8.0
 
 
 class RetryAfter(Exception):
@@ -37,9 +39,12 @@ class RetryAfter(Exception):
         return f"{reason}; {text}" if reason else text
 
 
-def retry_after_s(error: BaseException, now_ms: int, *, replayed: bool = True) -> float | None:
+def retry_after_s(
+    error: BaseException, now_ms: int, *, replayed: bool = True, repeats: int = 0
+) -> float | None:
     """The longest time that an error, its causes or the members of its groups ask to wait; None if
-    none does. Without ``replayed``, responses from the ledger of effects are ignored.
+    none does. Without ``replayed``, responses from the ledger of effects are ignored. ``repeats``
+    is how many such errors came before this one in a row.
     """
     found: list[float] = []
     for each in causes_of(error):
@@ -50,6 +55,9 @@ def retry_after_s(error: BaseException, now_ms: int, *, replayed: bool = True) -
             if not replayed and isinstance(response, RecordedResponse):
                 continue
             if (seconds := _of_response(response, now_ms)) is not None:
+                if repeats and seconds < _SHORT_S:
+                    least_s = back_off(repeats, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
+                    seconds = max(seconds, least_s)
                 found.append(min(seconds, LONGEST_RETRY_AFTER_S))
     return max(0.0, *found) if found else None
 
@@ -57,20 +65,6 @@ def retry_after_s(error: BaseException, now_ms: int, *, replayed: bool = True) -
 def _of_response(response: Any, now_ms: int) -> float | None:
     if getattr(response, "status_code", None) not in _RETRYABLE:
         return None
-    headers = response.headers
-    if headers.get("x-should-retry") == "false":
+    if response.headers.get("x-should-retry") == "false":
         return None
-    for name, per_second in (("retry-after-ms", 1000), ("retry-after", 1)):
-        with suppress(TypeError, ValueError):
-            if 0 <= (number := float(headers.get(name))) < math.inf:
-                return number / per_second
-    if (due_s := _time_of(headers.get("retry-after"))) is None:
-        return None
-    return due_s - (_time_of(headers.get("date")) or now_ms / 1000)  # by the server's clock
-
-
-def _time_of(header: str | None) -> float | None:
-    with suppress(TypeError, ValueError, OverflowError):
-        moment = parsedate_to_datetime(header or "")
-        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
-    return None
+    return header_wait_s(response.headers, now_ms)

@@ -219,7 +219,7 @@ class WritingSession(SessionBase, ABC):
         taken = self._recorder.taken
         if not taken or not isinstance(error, Exception) or isinstance(error, RetryableError):
             return
-        if retry_after_s(error, 0) is not None:
+        if retry_after_s(error, self._now_ms()) is not None:
             return
         if self.ended or not self._turn.is_held_by(change) or self._draft_was_sent():
             return

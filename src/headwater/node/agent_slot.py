@@ -183,6 +183,7 @@ class AgentSlot:
         "backing_off",
         "claiming",
         "counted_version",
+        "deferred_steps",
         "done",
         "end_reason",
         "ending",
@@ -248,6 +249,8 @@ class AgentSlot:
         self.restarts = 0
         self.failed_steps = self.terminal_steps = 0
         """Steps in a row, since it was resumed, that failed; and that raised a terminal error."""
+        self.deferred_steps = 0
+        """Steps that said when to try again, since the last one that completed."""
         self.last_error = self.pause_reason = self.end_reason = ""
         self.counted_version: int | None = None
 
@@ -386,7 +389,7 @@ class AgentSlot:
             took_s, self.active_s = now_s - self.step_started_s, now_s
             self.stepping, self.step_started_at = False, 0
             self.steps += 1
-            self.restarts = self.failed_steps = self.terminal_steps = 0
+            self.restarts = self.failed_steps = self.terminal_steps = self.deferred_steps = 0
             self.last_error = ""
             if pause_s is None:
                 self.done = True
@@ -493,6 +496,7 @@ class AgentSlot:
             run.session._invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
             self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
             self.next_step_s = self._retry_s = self._clock() + seconds
+            self.deferred_steps += 1
             return True
 
     def yield_loop(self, blocked_s: float = _LONGEST_YIELD_S) -> None:

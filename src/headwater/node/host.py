@@ -595,7 +595,7 @@ class AgentHost:
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
         cause = _terminal_cause(problem) or problem
         text = error_text(cause)
-        retry_s = deferral_s(problem, wall_ms())
+        retry_s = deferral_s(problem, wall_ms(), slot.deferred_steps)
         if not (slot.abandon(run, text) if retry_s is None else slot.defer(run, text, retry_s)):
             log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))
             return

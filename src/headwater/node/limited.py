@@ -17,9 +17,11 @@ from headwater.node.hosted import LONGEST_PAUSE_S, AgentKind
 _SHORTEST_DEFERRAL_S = 0.1
 
 
-def deferral_s(error: BaseException, now_ms: int) -> float | None:
-    """When to repeat a step whose error says so; None if it counts as a failure."""
-    seconds = retry_after_s(error, now_ms)
+def deferral_s(error: BaseException, now_ms: int, repeats: int = 0) -> float | None:
+    """When to repeat a step whose error says so, after ``repeats`` such steps in a row; None if it
+    counts as a failure.
+    """
+    seconds = retry_after_s(error, now_ms, repeats=repeats)
     if seconds is None or any(isinstance(each, TerminalError) for each in causes_of(error)):
         return None
     return min(max(seconds, _SHORTEST_DEFERRAL_S), LONGEST_PAUSE_S)

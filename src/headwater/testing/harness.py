@@ -501,6 +501,7 @@ class Harness:
                     pause = self._complete(asyncio.wait_for(pause, slot.kind.deadline_s))
             held.is_running = isinstance(pause, timedelta) and not run.cycle.due_in_s()
             slot.failed_steps, slot.terminal_steps, slot.last_error = 0, 0, ""
+            slot.deferred_steps = 0
             self._pause(held, pause.total_seconds() if isinstance(pause, timedelta) else math.inf)
 
         try:
@@ -509,7 +510,8 @@ class Harness:
             if self._slots.get(slot.agent_id) is not held and run.session.ended:
                 return  # its step has cancelled it
             run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
-            now_ms, pause_s = wall_ms(), deferral_s(error, self._cluster.now_ms)
+            now_ms = wall_ms()
+            pause_s = deferral_s(error, self._cluster.now_ms, slot.deferred_steps)
             cause = error if pause_s is None else None
             failure = self._failures.describe(run.session, error_text(error), cause, now_ms)
             self._cluster.note_failure(slot.agent_id, failure, now_ms)
@@ -517,6 +519,7 @@ class Harness:
             if pause_s is not None:
                 self.errors.append(error)
                 slot.last_error = error_text(error)
+                slot.deferred_steps += 1
                 self._pause(held, pause_s)
                 return
             if not self._retry:

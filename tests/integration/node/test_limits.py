@@ -258,6 +258,26 @@ def test_a_refused_call_pauses_the_limit_for_other_processes_and_is_repeated(hw,
     assert min(times[1] - times[0], times[2] - times[1]) >= 0.39
 
 
+def test_a_node_backs_off_from_a_provider_that_names_no_useful_time(hw, config):
+    times = []
+
+    class Asking(HostedAgent):
+        max_attempts = 2
+
+        def step(self, agent):
+            times.append(time.monotonic())
+            with openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
+                client.chat.completions.create(model="mock", messages=[])
+            return Done()
+
+    refusals = [(429, {"retry-after-ms": "1"})] * 4 + [(429, {"Retry-After": "0"})]
+    with model_api(*refusals) as url, node_of(config, "n6", Asking) as node:
+        hw.start("backing-off", kind=Asking)
+        hw.result("backing-off", timeout=PATIENCE)
+        assert node.host.kinds["Asking"].statistics.errors == 1
+    assert times[4] - times[3] >= 0.79 and times[5] - times[4] >= 0.49
+
+
 @pytest.mark.long
 def test_max_running_holds_across_nodes_and_a_parent_leaves_room_for_its_children(hw, config):
     gauge, full = Gauge(), threading.Event()

@@ -98,7 +98,8 @@ def test_the_next_instance_delivers_only_what_has_no_receipt(receiver):
 
 @pytest.mark.parametrize(
     ("header", "pause_s"),
-    [("30", 30), (None, 10), ("soon", 10), ("Fri, 31 Dec 1999 23:59:59 GMT", 0), ("99999", 3600)],
+    [("30", 30), ("99999", 3600), ("0.001", 1)]
+    + [(each, 10) for each in (None, "soon", "0", "-1", "nan", "Fri, 31 Dec 1999 23:59:59 GMT")],
 )
 def test_a_rate_limit_says_how_long_to_pause(receiver, header, pause_s):
     receiver.status, receiver.retry_after = 429, header

@@ -250,7 +250,9 @@ class HostedGraph(HostedAgent):
             error, EmptyInputError | GraphRecursionError | _InputRefused | _QuestionDropped
         ):
             return True
-        if not (self.follow_up and is_turn_error(error)) or deferral_s(error, 0) is not None:
+        if not (self.follow_up and is_turn_error(error)):
+            return False
+        if deferral_s(error, round(1000 * agent.now().timestamp())) is not None:
             return False
         # Before the node would pause the agent.
         limit = min(self.turn_attempts, self.max_attempts or self.turn_attempts)
