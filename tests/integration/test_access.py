@@ -5,17 +5,20 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import NewTopic
 
 import headwater
 from consumers.retention import Retention
 from consumers.retention.app import record_pass
 from headwater import Config
 from headwater.clock import wall_ms
-from headwater.errors import ConfigError
+from headwater.errors import AuthenticationFailed, ConfigError
 from headwater.fleet.feed import Feed
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR, DETECTOR, ROLES, missing_rights
@@ -35,7 +38,7 @@ DAYS_MS = 3 * 86_400_000
 def company() -> Iterator[Company]:
     """A broker on which an administrator has carried out the plan."""
     with company_with([*ROLES, NEWCOMER]) as made:
-        made.carry_out_plan()
+        made.carry_out_plan("--output", "invoices")
         yield made
 
 
@@ -158,3 +161,26 @@ def test_rights_on_a_group_that_does_not_exist_yet_are_checked(company: Company)
     assert missing_rights(administrator, role) == []
     groups = clients.admin(administrator).list_consumer_groups().result(20)
     assert "company.not-yet" not in {group.group_id for group in groups.valid}
+
+
+def test_transactions_may_send_only_to_the_outputs_of_the_plan(company: Company) -> None:
+    """Last in this file, since the broker denies a request."""
+    admin, roles = company.admin(), ["node", "client", "caller"]
+    for created in admin.create_topics([NewTopic("invoices", 1), NewTopic("other", 1)]).values():
+        created.result(20)
+
+    def send(role: str, topic: str) -> None:
+        with headwater.connect(company.config(role, lease="30s")) as hw, hw.transaction() as tx:
+            tx.change(f"billed-by-{role}").data["sent"] = True
+            tx.send(topic, role.encode())
+
+    for role in roles:
+        send(role, "invoices")
+    with pytest.raises(AuthenticationFailed):
+        send("client", "other")
+    consumer = clients.consumer(
+        Config(bootstrap_servers=company.kafka.bootstrap_servers), {"enable.partition.eof": False}
+    )
+    with closing(consumer):
+        consumer.assign([TopicPartition("invoices", 0, 0)])
+        assert [each.value().decode() for each in consumer.consume(3, 60)] == roles

@@ -85,9 +85,11 @@ class Company:
         """The administrator's client."""
         return AdminClient({"bootstrap.servers": self.kafka.bootstrap_servers})
 
-    def carry_out_plan(self) -> None:
-        """Create the topics, and grant each role's rights to the user of its name."""
-        options = ["topics", "plan", "--json", "--principal", f"User:{self.team}{{role}}"]
+    def carry_out_plan(self, *more: str) -> None:
+        """Create the topics, and grant each role's rights to the user of its name. ``more``
+        are further options of the plan.
+        """
+        options = ["topics", "plan", "--json", "--principal", f"User:{self.team}{{role}}", *more]
         counts = {"HEADWATER_PARTITIONS": str(PARTITIONS), "HEADWATER_REPLICATION": "1"}
         env = {**environment(self.config("admin")), **counts}
         printed = CliRunner().invoke(cli, options, env=env)

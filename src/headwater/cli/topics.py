@@ -88,6 +88,13 @@ def accept(reason: str, yes: bool) -> None:
     metavar="TOPIC",
     help="A topic that nodes read as a kind's source; may be repeated.",
 )
+@click.option(
+    "--output",
+    "outputs",
+    multiple=True,
+    metavar="TOPIC",
+    help="A topic that transactions write to with tx.send; may be repeated.",
+)
 @click.option("--commands", is_flag=True, help="Print commands of Kafka's tools, ready to run.")
 @click.option(
     "--command-config",
@@ -99,6 +106,7 @@ def plan(
     roles: tuple[Role, ...],
     principal: str,
     intake: tuple[str, ...],
+    outputs: tuple[str, ...],
     commands: bool,
     command_config: str | None,
     as_json: bool,
@@ -117,7 +125,11 @@ def plan(
     wanted = new_topics(config, specs, config.replication or _REPLICATION)
     sources = source_topics()
     rights = [
-        (role, principal.replace("{role}", role.name), role.rights(config, sources, intake))
+        (
+            role,
+            principal.replace("{role}", role.name),
+            role.rights(config, sources, intake, outputs),
+        )
         for role in roles or ROLES.values()
     ]
     if as_json:

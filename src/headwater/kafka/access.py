@@ -73,6 +73,7 @@ class Role:
     ``group``, and write in transactions whose ids begin with ``transactions``. With ``derives``
     they also read the topics from which states derive. With ``fences`` they claim agents, for which
     they may have to abort a client's transaction. With ``hosts`` they read the sources of kinds.
+    With ``sends`` they run an application's transactions, which may write to its topics.
     With ``read_only`` they write nothing, not even the layout or heartbeats.
     """
 
@@ -86,6 +87,7 @@ class Role:
     derives: bool = False
     fences: bool = False
     hosts: bool = False
+    sends: bool = False
     read_only: bool = False
 
     def group_id(self, config: Config) -> str:
@@ -98,10 +100,14 @@ class Role:
         return f"{config.prefix}{self.transactions}{number}"
 
     def rights(
-        self, config: Config, sources: Iterable[str] = (), intake: Iterable[str] = ()
+        self,
+        config: Config,
+        sources: Iterable[str] = (),
+        intake: Iterable[str] = (),
+        outputs: Iterable[str] = (),
     ) -> list[AccessRight]:
-        """All rights that the role needs. ``sources`` are topics from which states derive, and
-        ``intake`` the topics of kinds' sources.
+        """All rights that the role needs. ``sources`` are topics from which states derive,
+        ``intake`` the topics of kinds' sources, and ``outputs`` those of ``tx.send``.
         """
         keys = key_topics(config)
         read = [*_names(config, self.reads + keys), *(sources if self.derives else ())]
@@ -113,6 +119,7 @@ class Role:
         ]
         if not self.read_only:  # the first process of all writes the layout
             written = _names(config, (LAYOUT, HEARTBEATS, *self.writes))
+            written += outputs if self.sends else ()
             rights.append(_right(TOPIC, written, "Write"))
         if keys and self is OPERATOR:  # who can overwrite a data key can destroy everything
             rights.append(_right(TOPIC, _names(config, keys), "Write"))
@@ -158,6 +165,7 @@ CLIENT = Role(
     writes=(EVENTS, AUDIT, COMMANDS, DEAD_LETTERS, OPERATIONS, ROUTES),
     transactions="client",
     derives=True,
+    sends=True,
 )
 NODE = Role(
     name="node",
@@ -168,6 +176,7 @@ NODE = Role(
     transactions=CLIENT.transactions,
     derives=True,
     hosts=True,
+    sends=True,
 )
 COMPACTOR = Role(
     name="compactor",
@@ -243,6 +252,7 @@ CALLER = Role(
     reads=(*_STATES, HEARTBEATS, ROUTES, DEAD_LETTERS),
     writes=(EVENTS, OPERATIONS, ROUTES),
     transactions=CLIENT.transactions,
+    sends=True,
 )
 ROLES = {
     role.name: role

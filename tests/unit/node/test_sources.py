@@ -209,6 +209,18 @@ def test_the_plan_lets_only_nodes_read_a_source():
         assert ("tickets" in names, "headwater.source." in names) == (expected, expected)
 
 
+def test_the_plan_lets_only_an_applications_roles_write_an_output():
+    words = ["topics", "plan", "--output", "results", "--output", "invoices", "--json"]
+    env = {"HEADWATER_BOOTSTRAP_SERVERS": "127.0.0.1:1", "HEADWATER_PREFIX": "headwater."}
+    granted = {
+        role["role"]: right["operations"]
+        for role in json.loads(CliRunner(env=env).invoke(cli, words).stdout)["roles"]
+        for right in role["rights"]
+        if {"results", "invoices"} <= {*right["names"]}
+    }
+    assert granted == {"client": ["Write"], "node": ["Write"], "caller": ["Write"]}
+
+
 async def later(record):
     return "a"
 
