@@ -15,24 +15,29 @@ import hashlib
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
+from itertools import count
 from pathlib import Path
 from typing import Any
 
+from headwater.clock import back_off
 from headwater.errors import LocalKafkaError
 from headwater.local.java import INSTALL_HINT
 from headwater.local.lock import file_lock
+from headwater.local.maven import MIRROR, MavenRepository, RepositoryBusy
 from headwater.local.paths import cache_dir
 from headwater.local.progress import Progress
 from headwater.local.releases import VERSION
 
 _KAFKA = "org.apache.kafka:kafka_2.13"
 _LOGGER = "org.slf4j:slf4j-simple:1.7.36"
-_ATTEMPTS = 3
+_ATTEMPTS, _ATTEMPTS_IF_BUSY = 3, 5
+_FIRST_WAIT_S, _LONGEST_WAIT_S = 0.5, 60.0
 _CONNECTIONS = 8
 
 
@@ -172,12 +177,15 @@ def _resolve(jar: Jar, repository: Path) -> Path:
     context = _maven(repository)
     group, artifact, version = jar.coordinate.split(":")
     wanted = context.project(group, artifact).at_version(version).artifact()
-    for attempt in range(1, _ATTEMPTS + 1):
+    for attempt in count(1):
         try:
             return Path(wanted.resolve())
-        except OSError as error:  # what requests raises, and a full disk
-            if attempt == _ATTEMPTS or error.errno is not None:
+        except OSError as error:  # the network, the repository, and a full disk
+            busy = error if isinstance(error, RepositoryBusy) else None
+            if attempt >= (_ATTEMPTS_IF_BUSY if busy else _ATTEMPTS) or error.errno is not None:
                 raise LocalKafkaError(_cannot_download(jar, error)) from error
+            asked_s = min(busy.wait_s, _LONGEST_WAIT_S) if busy else 0.0
+            time.sleep(max(asked_s, back_off(attempt, _FIRST_WAIT_S, _LONGEST_WAIT_S)))
             # jgo takes a file that is there for complete, which a broken-off one is not.
             Path(wanted.cached_path).unlink(missing_ok=True)
         except RuntimeError as error:
@@ -186,12 +194,12 @@ def _resolve(jar: Jar, repository: Path) -> Path:
 
 
 def _cannot_download(jar: Jar, error: Exception) -> str:
-    # urllib3 wraps what happened in what it was trying, several lines of it.
-    reason = getattr(error.args[0], "reason", error) if error.args else error
+    source = MavenRepository.from_environment()
+    advice = f"check {MIRROR}" if source.is_mirror else f"set {MIRROR} to use a mirror"
     return (
         f"Apache Kafka is not in the cache ({cache_dir()}) and {jar.coordinate} could "
-        f"not be downloaded from Maven Central: {reason}; it is needed once, afterwards no network "
-        "is; or set HEADWATER_BOOTSTRAP_SERVERS to use a Kafka that runs already"
+        f"not be downloaded from {source.name}: {error}; it is needed once, afterwards no network "
+        f"is; {advice}, or set HEADWATER_BOOTSTRAP_SERVERS to use a Kafka that runs already"
     )
 
 
@@ -207,10 +215,12 @@ def check_jar(jar: Jar, path: Path) -> None:
 
 def _maven(repository: Path) -> Any:
     try:
-        from jgo.maven import MavenContext
+        from jgo.maven import MavenContext, PythonResolver
     except ImportError as error:
         raise LocalKafkaError(f"downloading Kafka needs jgo; {INSTALL_HINT}") from error
-    return MavenContext(repo_cache=repository, timeout=30)
+    source, resolver = MavenRepository.from_environment(), PythonResolver()
+    resolver.download = source.download  # jgo's own reports every status but 200 as "not found"
+    return MavenContext(resolver, repository, remote_repos={"central": source.url}, timeout=30)
 
 
 def make_lock(repository: Path, version: str = VERSION) -> str:

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import sys
+import threading
+import traceback
+from base64 import b64encode
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -59,7 +64,16 @@ def small_kafka(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, by
     monkeypatch.setattr(jars, "_lock_text", lambda _: lock)
     monkeypatch.setattr(jars, "locked_jars", lambda _: parse_lock(lock))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.delenv("HEADWATER_MAVEN_MIRROR", raising=False)
     return contents
+
+
+@pytest.fixture(autouse=True)
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The waits between attempts, which take no time."""
+    noted: list[float] = []
+    monkeypatch.setattr(jars, "time", SimpleNamespace(sleep=noted.append))
+    return noted
 
 
 def use(
@@ -168,3 +182,138 @@ def test_the_right_jar_passes(tmp_path: Path) -> None:
     path = tmp_path / "x.jar"
     path.write_bytes(b"x")
     check_jar(Jar(sha256=hashlib.sha256(b"x").hexdigest(), size_bytes=1, coordinate="g:x:1"), path)
+
+
+class Mirror(HTTPServer):
+    """Gives each of ``refusals``, a status and headers, in turn; then it serves the jars."""
+
+    def __init__(self, contents: dict[str, bytes]) -> None:
+        super().__init__(("127.0.0.1", 0), MirrorRequest)
+        self.contents = contents
+        self.refusals: list[tuple[int, dict[str, str]]] = []
+        self.requests: list[tuple[str, str | None]] = []
+
+
+class MirrorRequest(BaseHTTPRequestHandler):
+    server: Mirror
+
+    def do_GET(self) -> None:
+        self.server.requests.append((self.path, self.headers["Authorization"]))
+        status, headers = self.server.refusals.pop(0) if self.server.refusals else (200, {})
+        body = self.server.contents[self.path.rpartition("/")[2]]
+        self.send_response(status, f"about {self.path}")
+        for name, value in ({"Content-Length": str(len(body))} | headers).items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@pytest.fixture
+def mirror(small_kafka: dict[str, bytes], monkeypatch: pytest.MonkeyPatch) -> Iterator[Mirror]:
+    """A mirror on loopback, with secrets in the login and the path of its URL."""
+    with Mirror(small_kafka) as server:
+        url = f"http://me:secret%2F1@127.0.0.1:{server.server_port}/secret-2/"
+        monkeypatch.setenv("HEADWATER_MAVEN_MIRROR", url)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def fetch_first(repository: Path) -> bytes:
+    """Downloads one jar."""
+    return jars.fetch_jar(jars.locked_jars("")[0], repository).read_bytes()
+
+
+def failure_of_first(repository: Path) -> str:
+    """The message of a download that fails; neither it nor its causes may have a secret."""
+    with pytest.raises(LocalKafkaError) as raised:
+        fetch_first(repository)
+    assert "secret" not in "".join(traceback.format_exception(raised.value))
+    return str(raised.value)
+
+
+def test_jars_come_from_the_mirror(mirror: Mirror, capfd: pytest.CaptureFixture[str]) -> None:
+    """With the login of its URL, which is not printed."""
+    assert [path.read_bytes() for path in ensure_kafka().jars] == list(mirror.contents.values())
+    login = f"Basic {b64encode(b'me:secret/1').decode()}"
+    paths = ["/secret-2/g/a/1/a-1.jar", "/secret-2/g/b/2/b-2.jar"]
+    assert sorted(mirror.requests) == [(path, login) for path in paths]
+    assert "secret" not in "".join(capfd.readouterr())
+
+
+def test_a_mirrors_login_may_be_in_netrc(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Then the variable has no secret."""
+    (tmp_path / "netrc").write_text("machine 127.0.0.1 login you password word\n")
+    monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    monkeypatch.setenv("HEADWATER_MAVEN_MIRROR", f"http://127.0.0.1:{mirror.server_port}")
+    assert fetch_first(tmp_path) == b"first"
+    assert mirror.requests == [("/g/a/1/a-1.jar", f"Basic {b64encode(b'you:word').decode()}")]
+
+
+@pytest.mark.parametrize(
+    ("status", "said", "expected_waits"),
+    [
+        (401, "access denied", []),
+        (403, "access denied", []),
+        (404, "not found", []),
+        (503, "unavailable for now", [0.5, 1, 2, 4]),
+    ],
+)
+def test_a_status_is_named_and_only_a_passing_one_is_retried(
+    mirror: Mirror,
+    waits: list[float],
+    tmp_path: Path,
+    status: int,
+    said: str,
+    expected_waits: list[float],
+) -> None:
+    """Only a 404 means that the jar is not there."""
+    mirror.refusals = [(status, {})] * 9
+    message = failure_of_first(tmp_path)
+    assert f"mirror http://127.0.0.1:{mirror.server_port}: status {status}, {said};" in message
+    assert (waits, len(mirror.requests)) == (expected_waits, len(expected_waits) + 1)
+
+
+def test_a_download_outlasts_passing_errors(
+    mirror: Mirror, waits: list[float], tmp_path: Path
+) -> None:
+    """A body that breaks off, and retry times of zero, of some seconds and of a day."""
+    mirror.refusals = [(200, {"Content-Length": "99"})]
+    mirror.refusals += [(429, {"Retry-After": each}) for each in ("0", "7", "86400")]
+    assert fetch_first(tmp_path) == b"first"
+    assert waits == [0.5, 1, 7, 60]
+
+
+def test_a_mirror_that_is_down_is_named_without_its_secrets(
+    mirror: Mirror, waits: list[float], tmp_path: Path
+) -> None:
+    """The errors of requests quote the path."""
+    mirror.shutdown()
+    mirror.server_close()
+    assert "refused" in failure_of_first(tmp_path)
+    assert waits == [0.5, 1]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "127.0.0.1/secret",
+        "ftp://me:secret@127.0.0.1",
+        "http://me:secret/1@127.0.0.1",
+        "http://127.0.0.1:1/secret@127.0.0.1",
+        "http://127.0.0.1:1#secret@127.0.0.1",
+        "http://me:[secret]@",
+    ],
+)
+def test_a_wrong_mirror_is_refused_without_being_quoted(
+    small_kafka: dict[str, bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, url: str
+) -> None:
+    """It is not known which part of it is a password."""
+    monkeypatch.setenv("HEADWATER_MAVEN_MIRROR", url)
+    assert "HEADWATER_MAVEN_MIRROR is not a URL" in failure_of_first(tmp_path)
