@@ -218,7 +218,8 @@ def _maven(repository: Path) -> Any:
         from jgo.maven import MavenContext, PythonResolver
     except ImportError as error:
         raise LocalKafkaError(f"downloading Kafka needs jgo; {INSTALL_HINT}") from error
-    source, resolver = MavenRepository.from_environment(), PythonResolver()
+    source = MavenRepository.from_environment()
+    resolver: Any = PythonResolver()
     resolver.download = source.download  # jgo's own reports every status but 200 as "not found"
     return MavenContext(resolver, repository, remote_repos={"central": source.url}, timeout=30)
 

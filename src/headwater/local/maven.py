@@ -35,7 +35,7 @@ class MavenRepository:
 
     name: str
     url: str
-    login: tuple[bytes, bytes] | None = None
+    login: tuple[str, str] | None = None
 
     @classmethod
     def from_environment(cls) -> Self:
@@ -48,11 +48,12 @@ class MavenRepository:
             is_whole = not ("@" in parts.path or parts.query or parts.fragment) and parts.port != 0
             if parts.scheme in ("http", "https") and parts.hostname and is_whole:
                 login, _, host = parts.netloc.rpartition("@")
-                user, _, password = login.partition(":")
+                # requests sends a login as Latin-1, which keeps these bytes.
+                user, _, password = unquote_to_bytes(login).decode("latin-1").partition(":")
                 return cls(
                     name=f"the Maven mirror {parts.scheme}://{host}",
                     url=f"{parts.scheme}://{host}{parts.path.rstrip('/')}",
-                    login=(unquote_to_bytes(user), unquote_to_bytes(password)) if login else None,
+                    login=(user, password) if login else None,
                 )
         raise LocalKafkaError(
             f"{MIRROR} is not a URL like https://USER:PASSWORD@HOST/PATH; the login is optional, "
