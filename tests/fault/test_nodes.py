@@ -23,6 +23,7 @@ from tests.support.clusters import fresh_config
 from tests.support.fleet import spread
 from tests.support.network import Network, network
 from tests.support.nodes import NodeFleet, nodes_on
+from tests.support.processes import eventually
 from tests.support.troubles import Troubles
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(240)]
@@ -118,7 +119,11 @@ def test_a_node_loses_the_brokers(nodes: NodeFleet, troubles: Troubles, ways: st
     """A link cut both ways, or one way: the node fences itself before others take over."""
     troubles.cut_from_brokers("ash", ways)
     nodes.check_all()
-    assert any(record.action == "node.fenced" for record in nodes.sight.audited("node:ash"))
+    eventually(
+        lambda: any(record.action == "node.fenced" for record in nodes.sight.audited("node:ash")),
+        60,
+        "the node's fencing is audited",
+    )
 
 
 @pytest.mark.long

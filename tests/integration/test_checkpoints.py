@@ -292,7 +292,7 @@ def test_a_hung_agent_gets_its_automatic_checkpoint_once(
             with frozen.change() as state:
                 state.step = 4
             eventually(lambda: len(client.checkpoints("hung")) == 2, 30, "its next", step_s=0.1)
-            assert successor.stats().counts.checkpoints >= 2
+            eventually(lambda: successor.stats().counts.checkpoints >= 2, 30, "both are counted")
         frozen.release()
 
 

@@ -109,6 +109,7 @@ def test_up_restarts_services_and_ctrl_c_stops_them(up: Up) -> None:
     """The compactor writes snapshots, and is restarted when it is killed."""
     publish(up.config)
     eventually(lambda: snapshots(up.config) > 0, "no snapshot was taken")
+    eventually(lambda: "The console is at" in up.log.read_text(), "the console is not announced")
     console = re.search(r"The console is at (\S+)/", up.log.read_text())[1]
     eventually(lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text, "not in the console")
     first = up.compactor()

@@ -19,7 +19,7 @@ from streams.snapshots.isolation import IsolatedNodes
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.compaction import Author
 from tests.support.mutated import mutated
-from tests.support.processes import eventually, programs
+from tests.support.processes import await_logged, eventually, programs
 from tests.support.stage import PATIENCE_S, Stage, compacting, writing
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
@@ -270,7 +270,7 @@ def test_a_newer_schema_parks_its_partition_and_no_other(
         stage.say(names[1], "and on")
         stage.await_end(1)
         assert stage.position(0) == at
-    assert f"events[0] is PARKED at offset {at}" in caplog.text
+        await_logged(caplog, f"events[0] is PARKED at offset {at}")
     stage.check()
 
 

@@ -21,7 +21,7 @@ from headwater.recovery.verify import Verified, verify
 from headwater.wire import MARKER
 from streams.snapshots import Timing
 from tests.support.clusters import Kafka, fresh_config
-from tests.support.processes import environment, eventually
+from tests.support.processes import await_logged, environment, eventually
 from tests.support.sessions import append
 from tests.support.stage import PATIENCE_S, Stage, compacting
 
@@ -100,7 +100,7 @@ def test_a_parked_partition_goes_on_behind_skipped_records(
         )
         command = f"headwater skip-record 0@{offset}"
         assert command in run(stage, "doctor", code=1).output
-        assert command in caplog.text
+        await_logged(caplog, command)
         with pytest.raises(UnsupportedFormat):
             hw.recover("a")
 

@@ -91,6 +91,8 @@ def test_a_silent_node_is_reported_once_and_resolved(
     assert reports.wait("node:bob", resolved=True).resolved_at
     time.sleep(1.0)
     assert [len(reports.of(f"node:{n}")) for n in NODES] == [2, 2, 1, 0]
+    reports.await_audited("failure.detected", 3)
+    reports.await_audited("failure.resolved", 2)
     assert len([a for a in reports.audit if a.action == "failure.detected"]) == 3
     assert len([a for a in reports.audit if a.action == "failure.resolved"]) == 2
     program.end()
@@ -134,6 +136,7 @@ def test_a_detector_killed_while_it_reports_loses_and_repeats_nothing(
     reports.wait("node:ada")
     time.sleep(2.0)
     assert [len(reports.of(f"node:{n}")) for n in NODES] == [1, 1, 0, 0]
+    reports.await_audited("failure.detected", 2)
     assert {a.failure_id for a in reports.audit} == {f.failure_id for f in reports.failures}
 
 
@@ -208,6 +211,7 @@ def test_failures_in_heartbeats_are_reported_and_resolved(
     say()
     reports.wait("partition:cyd", resolved=True)
     assert len(reports.failures) == 6
+    reports.await_audited("failure.resolved", 3)
     assert [a.action for a in reports.audit].count("failure.resolved") == 3
 
 

@@ -14,7 +14,7 @@ from headwater.errors import UndecodableRecord
 from headwater.kafka import clients
 from streams.snapshots import Compactor, Timing
 from tests.support.clusters import Kafka, fresh_config
-from tests.support.processes import environment, eventually
+from tests.support.processes import await_logged, environment, eventually
 from tests.support.restoring import command
 from tests.support.sessions import append
 from tests.support.stage import PATIENCE_S, Stage, compacting
@@ -54,7 +54,7 @@ def test_an_unreadable_index_entry_is_replaced(
     with compacting(stage.config, timing=QUICK) as compactor, headwater.connect(stage.config) as hw:
         stage.say("a", "2")
         await_parked(compactor)
-        assert "headwater repair a" in caplog.text
+        await_logged(caplog, "headwater repair a")
         with pytest.raises(UndecodableRecord, match="headwater repair a"):
             hw.recover("a")
         monkeypatch.setattr(doctor, "_PROGRESS_S", (0.1,))

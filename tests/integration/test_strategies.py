@@ -17,7 +17,6 @@ from headwater import Config, connect
 from headwater.agent.lease import Heartbeats
 from headwater.clock import wall_ms
 from headwater.errors import Unavailable
-from headwater.fleet.audit import read_audit
 from headwater.fleet.feed import Feed, Sender
 from headwater.fleet.records import (
     Command,
@@ -36,7 +35,7 @@ from headwater.kafka.access import CLIENT
 from headwater.process.program import heartbeats_of
 from headwater.recovery import Recovery
 from tests.support.clusters import Kafka
-from tests.support.healing import QUICK, Detector, death, failure, fleet_topics, healing
+from tests.support.healing import QUICK, Detector, actions, death, failure, fleet_topics, healing
 from tests.support.processes import eventually, programs
 from tests.support.scripted import ScriptedNode, obedient, scripted
 
@@ -48,11 +47,6 @@ def config(headwater_kafka: Kafka) -> Config:
     """Topics for all tests of the module; each test has its own nodes and kinds."""
     # A lease of 3 s: a busy machine must not make nodes look dead that are not.
     return fleet_topics(headwater_kafka, partitions=2, profile="default")
-
-
-def actions(config: Config, reported: FailureEvent) -> list[str]:
-    """The actions in the audit of a failure."""
-    return [r.action for r in read_audit(config) if r.failure_id == reported.failure_id]
 
 
 def starts(*nodes: ScriptedNode) -> Counter[str]:
@@ -95,7 +89,7 @@ def test_the_agents_of_a_failed_node_start_on_the_others(
         assert len(result.items) == 100 and all(item.ok for item in result.items)
         assert len(b.agents) == len(c.agents) == 50
         assert set(starts(b, c).values()) == {1}
-        assert actions(config, dead) == [
+        assert actions(config, dead, "recovery.finished") == [
             "recovery.begun", "node.unavailable", "step.begun", "step.done", "recovery.finished",
         ]  # fmt: skip
 
@@ -192,7 +186,7 @@ def test_another_instance_continues_a_recovery(
         assert result.status is RecoveryStatus.SUCCEEDED, result
         assert result.attempt == 1 and result.handled_by == "second"
         assert starts(b) == {f"{place}-{n}": 1 for n in range(20)}
-        told = actions(config, dead)
+        told = actions(config, dead, "recovery.finished")
         assert told[-1] == "recovery.finished"
         if place != "begun":  # what was not in the log yet begins anew
             assert "recovery.resumed" in told

@@ -18,19 +18,17 @@ from consumers.strategies.resource_exhaustion import ResourceExhaustionStrategy
 from consumers.strategies.state_corruption import StateCorruptionStrategy
 from consumers.strategies.timeout import TimeoutStrategy
 from headwater import Client, Config
-from headwater.fleet.audit import read_audit
 from headwater.fleet.incidents import find, read_incidents
 from headwater.fleet.records import (
     Command,
     CommandKind,
-    FailureEvent,
     FailureType,
     NodeMode,
     RecoveryStatus,
 )
 from tests.support.clusters import Kafka
 from tests.support.damage import delete_events, flipped, spoil_snapshots
-from tests.support.healing import QUICK, Detector, failure, fleet_topics, healing
+from tests.support.healing import QUICK, Detector, actions, failure, fleet_topics, healing
 from tests.support.processes import eventually, programs
 from tests.support.restoring import command as run_command
 from tests.support.scripted import RESOURCES, ScriptedNode, scripted
@@ -60,11 +58,6 @@ def make(hw: Client, name: str, *statuses: str) -> None:
             with agent.change() as state:
                 state.status = status
                 state.messages.append(status)
-
-
-def actions(config: Config, reported: FailureEvent) -> list[str]:
-    """The actions in the audit of a failure."""
-    return [r.action for r in read_audit(config) if r.failure_id == reported.failure_id]
 
 
 def commands_to(node: ScriptedNode) -> list[str]:
@@ -258,7 +251,7 @@ def test_a_minority_is_frozen_reconciled_and_thawed(
             "kept": "reconciled",
         }
         assert a.mode is NodeMode.RUNNING
-        audited = actions(config, cut)
+        audited = actions(config, cut, "checkpoints.resumed")
         assert audited.index("checkpoints.paused") < audited.index("checkpoints.resumed")
         assert audited.count("checkpoints.paused") == 1
         assert "escalated" not in audited
@@ -283,7 +276,7 @@ def test_a_state_that_stays_different_alerts_a_person(
         result = detector.ended(cut)
         assert result.status is RecoveryStatus.ESCALATED, result
         assert "odd on o-a: its state at version 1 differs" in result.error
-        assert "escalated" in actions(config, cut) and a.mode is NodeMode.RUNNING
+        assert "escalated" in actions(config, cut, "escalated") and a.mode is NodeMode.RUNNING
 
 
 @pytest.mark.long
@@ -320,7 +313,7 @@ def test_the_agents_of_a_minority_move_if_the_partition_lasts(
         assert {i.agent_id: i.node_id for i in result.items} == {"far-1": "l-c", "far-2": "l-c"}
         assert detector.ended(cuts[1]).status is RecoveryStatus.SUCCEEDED
         assert a.mode is b.mode is NodeMode.RUNNING
-        assert "escalation.closed" in actions(config, cuts[0])
+        assert "escalation.closed" in actions(config, cuts[0], "escalation.closed")
 
 
 def test_a_move_during_which_the_partition_ends_is_in_the_outcome(config, hw, detector):

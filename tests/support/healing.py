@@ -12,6 +12,7 @@ from consumers.strategies import RecoveryService, ServiceSettings, Strategy
 from consumers.strategies.recovery_run import RetryPolicy
 from headwater import Config
 from headwater.clock import wall_ms
+from headwater.fleet.audit import read_audit
 from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.records import (
     DEFAULT_SEVERITY,
@@ -117,3 +118,10 @@ class Detector:
         """Close the connections."""
         self._sender.close()
         self._feed.close()
+
+
+def actions(config: Config, reported: FailureEvent, awaited: str = "") -> list[str]:
+    """The actions in the audit of a failure, once ``awaited`` is among them."""
+    if awaited:
+        eventually(lambda: awaited in actions(config, reported), 60, f"{awaited} is audited")
+    return [r.action for r in read_audit(config) if r.failure_id == reported.failure_id]

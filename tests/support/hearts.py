@@ -142,6 +142,15 @@ class Reports:
         )
         return self.of(component, resolved=resolved)[count - 1]
 
+    def await_audited(self, action: str, count: int) -> None:
+        """Wait until the audit, which is read apart from failures, has an action of so many."""
+
+        def enough() -> bool:
+            self.read()
+            return len({a.failure_id for a in self.audit if a.action == action}) >= count
+
+        eventually(enough, PATIENCE_S, f"{action} of {count} failures is audited", step_s=0.0)
+
     def close(self) -> None:
         """Stop following."""
         self._failures.close()

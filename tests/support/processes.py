@@ -19,7 +19,7 @@ from headwater import Config
 from headwater.local.process import Child
 from headwater.process.supervise import ChildProcesses, child_environment
 
-__all__ = ["ROOT", "Program", "Programs", "environment", "eventually", "programs"]
+__all__ = ["ROOT", "Program", "Programs", "await_logged", "environment", "eventually", "programs"]
 
 log = logging.getLogger("tests.support")
 
@@ -126,3 +126,9 @@ def eventually(
     seconds = time.monotonic() - started
     log.info("after %.1f s: %s", seconds, what.partition("\n")[0])
     return seconds
+
+
+def await_logged(caplog: Any, text: str) -> None:
+    """Wait until this process has logged a text: a line may follow the event that it reports."""
+    # The wait is logged, too, and must not add the text.
+    eventually(lambda: text in caplog.text, PATIENCE_S, "the expected line is logged")

@@ -6,7 +6,7 @@ import headwater
 from headwater.fleet.audit import read_audit
 from tests.support import blocking
 from tests.support.clusters import fresh_config
-from tests.support.processes import programs
+from tests.support.processes import eventually, programs
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
@@ -22,8 +22,12 @@ def hw(headwater_kafka, tmp_path):
         yield client
 
 
-def audited(hw, action):
-    return [each.component for each in read_audit(hw.config) if each.action == action]
+def audited(hw, action, at_least=1):
+    def found():
+        return [each.component for each in read_audit(hw.config) if each.action == action]
+
+    eventually(lambda: len(found()) >= at_least, PATIENCE, f"{action} is audited", step_s=0.2)
+    return found()
 
 
 def test_the_loop_is_kept_and_the_steps_that_it_held_up_end(hw):
@@ -44,5 +48,5 @@ def test_the_process_restarts_until_the_blocking_agent_is_paused(hw):
         hw.result("endless", timeout=PATIENCE)
     hw.start("after", kind=blocking.Asking)
     assert hw.result("after", timeout=PATIENCE) != first
-    assert audited(hw, "node.restarting") == ["agent:endless"] * 3
+    assert audited(hw, "node.restarting", 3) == ["agent:endless"] * 3
     assert set(audited(hw, "agent.restarted")) == {"agent:endless"}

@@ -140,8 +140,8 @@ def test_committed_records_arrive_once_and_bad_ones_are_dead_letters(hw, tickets
     with node(hw, tickets.kind()) as running:
         tickets.await_taken("a", [1, 2, 3])
         until(lambda: metric(running, "source_lag_records") == [0], "no lag is left")
-        assert metric(running, "source_records") == [3]
-        assert metric(running, "source_dead_letters") == [1]
+        until(lambda: metric(running, "source_records") == [3], "the records are counted")
+        until(lambda: metric(running, "source_dead_letters") == [1], "the letter is counted")
         until(lambda: "SourceDeadLetters" in tickets.alerts(), "the alert fires")
     place, env = f"{tickets.topic}[0]@1", child_environment(hw.config, "cli") | {"COLUMNS": "300"}
     assert place in CliRunner().invoke(cli, ["dead-letters"], env=env).output

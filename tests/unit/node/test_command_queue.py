@@ -182,6 +182,7 @@ def test_errors_are_in_the_reply_and_the_audit(stage: Stage, reason: str, text: 
     stage.add("c", "a", reason=reason)
     stage.add("d", "a")
     eventually(lambda: len(stage.finals()) == 2, 10, "both are answered")
+    eventually(lambda: len(stage.outbox.audits) >= 2, 10, "both are in the audit")
     reply = stage.outbox.replies[0]
     assert not reply.ok
     assert text in reply.error
