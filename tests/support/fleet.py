@@ -67,16 +67,24 @@ class Fleet:
         return self._record.read(self.programs.directory)
 
     def await_acks(self, agents: Iterable[str], count: int = 1) -> float:
-        """Wait until each of the agents has ``count`` acknowledged changes more than now."""
+        """Wait until each of the agents has ``count`` acknowledged changes more than now.
+
+        A worker claims its agents in turn, and may wait a lease for each. So the first change of
+        each agent has its own time limit, and all further changes share one.
+        """
         before, names = self._acked(), list(agents)
 
-        def enough() -> bool:
-            now = self._acked()
-            return all(now.get(a, 0) >= before.get(a, 0) + count for a in names)
+        def wait(number: int, changes: int) -> float:
+            def enough() -> bool:
+                now = self._acked()
+                return sum(now.get(a, 0) >= before.get(a, 0) + changes for a in names) >= number
+
+            what = f"{changes} acknowledged changes more on {number} of {len(names)} agents"
+            return eventually(enough, PATIENCE_S, what, step_s=0.1)
 
         try:
-            what = f"{count} acknowledged changes more on each agent"
-            return eventually(enough, PATIENCE_S, what, step_s=0.1)
+            first_s = sum(wait(number, min(count, 1)) for number in range(1, len(names) + 1))
+            return first_s + wait(len(names), count)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.tails()}") from None
 
