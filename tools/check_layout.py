@@ -76,6 +76,9 @@ BORROWERS = ("src/headwater/kafka/", "src/headwater/recovery/log_reader.py")
 AUDITOR = "src/headwater/demo/auditor.py"
 """It alone defines the agent of the demos, on this machine and in containers."""
 
+THREADS = "src/headwater/threads.py"
+"""It alone reads the frames of other threads, which can freeze Python 3.11."""
+
 DEMO_SCHEDULER = tuple(
     f"src/headwater/demo/{name}.py" for name in ("direct", "record", "stage", "worker")
 )
@@ -130,6 +133,17 @@ def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
 
 
+def unsafe_frames(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each use of a function of `sys` that visits all threads."""
+    if path == THREADS or path.startswith("tests/"):
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute | ast.alias):
+            name = node.attr if isinstance(node, ast.Attribute) else node.name
+            if name in ("_current_frames", "_current_exceptions"):
+                yield node.lineno, f"uses sys.{name}: use newest_frame"
+
+
 def second_demo(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and complaint for each part of a demo that does not use nodes and the one `Auditor`."""
     if path in DEMO_SCHEDULER:
@@ -148,6 +162,7 @@ def problems(path: str, source: str) -> Iterator[str]:
     for line, problem in (
         *long_functions(tree),
         *second_ways(path, tree),
+        *unsafe_frames(path, tree),
         *second_demo(path, tree),
     ):
         yield f"{path}:{line}: {problem}"

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
+import os
 import queue
+import sys
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import Executor, Future
 from contextvars import ContextVar, copy_context
 from functools import partial
-from types import MappingProxyType
+from types import FrameType, MappingProxyType
 from typing import Any, TypeAlias, TypeVar
 
 T = TypeVar("T")
@@ -25,6 +28,29 @@ _END: Any = object()
 _THREADS = 32
 _WATCH_THREADS = 8
 _IDLE_S = 1.0
+
+_frames_lock = threading.RLock()
+os.register_at_fork(
+    before=_frames_lock.acquire,
+    after_in_parent=_frames_lock.release,
+    after_in_child=_frames_lock.release,
+)
+
+
+def newest_frame(thread: threading.Thread) -> FrameType | None:
+    """The frame that a thread executes; None if it has ended.
+
+    A garbage collection inside ``sys._current_frames`` deadlocks early releases of Python 3.11
+    (python/cpython#106883), so the collector is off during that call.
+    """
+    with _frames_lock:
+        was_enabled = gc.isenabled()
+        try:
+            gc.disable()
+            return sys._current_frames().get(thread.ident or 0)
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 class ElasticThreads(Executor):

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from types import FrameType
 
-from headwater.threads import Caller
+from headwater.threads import Caller, newest_frame
 
 _FUTURES = (asyncio.Future, concurrent.futures.Future)
 _THREAD_WAITS = ("join", "result", "exception", "wait", "as_completed", "result_iterator")
@@ -77,8 +77,7 @@ def _own_work() -> Iterator[object]:
 
 def _blocked_on(thread: threading.Thread) -> Iterator[object]:
     """The futures and threads that ``thread`` waits for."""
-    newest = sys._current_frames().get(thread.ident or 0)
-    for frame in _frames(newest, "threading", "concurrent.futures._base"):
+    for frame in _frames(newest_frame(thread), "threading", "concurrent.futures._base"):
         names = frame.f_locals if frame.f_code.co_name in _THREAD_WAITS else {}
         yield from filter(None, [names.get("self")])
         if isinstance(several := names.get("fs"), set | list):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 import traceback
 from collections import Counter
@@ -17,6 +16,7 @@ from headwater.agent.traces import step_parent
 from headwater.clock import wall_ms
 from headwater.log.steps import StepFailure
 from headwater.text import clean_text
+from headwater.threads import newest_frame
 from headwater.tracing import is_tracing, step_span
 
 MOST_TRACEBACKS, TRACEBACKS_MS = 10, 3_600_000
@@ -95,7 +95,7 @@ def _format(cause: object) -> Iterable[str]:
 
 def _frames(running: object) -> Iterator[FrameType]:
     if isinstance(running, threading.Thread):
-        if (frame := sys._current_frames().get(running.ident or 0)) is not None:
+        if (frame := newest_frame(running)) is not None:
             yield from reversed([each for each, _ in traceback.walk_stack(frame)])
     elif isinstance(running, asyncio.Task):
         awaited: Any = running.get_coro()
