@@ -28,7 +28,7 @@ class ResourceMeter:
         self._disk = _existing(data_dir or Path.cwd())
         self._cgroup = cgroup
         self._cpu_limit = cpu_limit(cgroup)
-        self._memory_limit = 0, -math.inf
+        self._memory_limit: tuple[int, Path | None, float] = 0, None, -math.inf
         self._last_s = suspended_clock()
         self._last_cpu_s = self._cpu_s()
 
@@ -38,11 +38,12 @@ class ResourceMeter:
         cores = (cpu_s - self._last_cpu_s) / max(now_s - self._last_s, 1e-3)
         self._last_s, self._last_cpu_s = now_s, cpu_s
         disk = psutil.disk_usage(str(self._disk))
+        memory_bytes, memory_limit_bytes = self._memory()
         return Resources(
             cpu=_rounded(cores),
             cpu_limit=self._cpu_limit,
-            memory_bytes=self._process.memory_info().rss,
-            memory_limit_bytes=self._memory_limit_bytes(),
+            memory_bytes=memory_bytes,
+            memory_limit_bytes=memory_limit_bytes,
             disk_free_bytes=disk.free - disk.free % (disk.total // _DISK_STEPS + 1),
             disk_total_bytes=disk.total,
             open_files=self._process.num_fds(),
@@ -53,13 +54,17 @@ class ResourceMeter:
         )
 
     def memory_used(self) -> float:
-        """The share of its memory limit that the process uses."""
-        return float(self._process.memory_info().rss / max(1, self._memory_limit_bytes()))
+        """The share of its memory limit that is in use."""
+        used_bytes, limit_bytes = self._memory()
+        return used_bytes / max(1, limit_bytes)
 
-    def _memory_limit_bytes(self) -> int:
-        if (now_s := suspended_clock()) >= self._memory_limit[1]:
-            self._memory_limit = memory_limit(self._cgroup), now_s + _LIMIT_KEPT_S
-        return self._memory_limit[0]
+    def _memory(self) -> tuple[int, int]:
+        """The bytes in use, and their limit. That of a control group is for all its processes."""
+        if (now_s := suspended_clock()) >= self._memory_limit[2]:
+            self._memory_limit = *_lowest_memory_limit(self._cgroup), now_s + _LIMIT_KEPT_S
+        limit_bytes, group, _ = self._memory_limit
+        used_bytes = None if group is None else _working_set(group)
+        return self._process.memory_info().rss if used_bytes is None else used_bytes, limit_bytes
 
     def _cpu_s(self) -> float:
         times = self._process.cpu_times()
@@ -74,13 +79,30 @@ def _rounded(measured: float) -> float:
 
 def memory_limit(cgroup: Path = _CGROUP) -> int:
     """The lowest memory limit of this process, in bytes: of machine, control groups and rlimit."""
-    limits = [psutil.virtual_memory().total, _limit(resource.RLIMIT_AS, 1 << 62)]
+    return _lowest_memory_limit(cgroup)[0]
+
+
+def _lowest_memory_limit(cgroup: Path) -> tuple[int, Path | None]:
+    """Also its control group, if it has one; among equals the outermost, which fills first."""
+    lowest = min(psutil.virtual_memory().total, _limit(resource.RLIMIT_AS, 1 << 62))
+    limiting = None
     for group in groups(cgroup, "memory"):
         for name in ("memory.max", "memory.limit_in_bytes"):
             text = _read(group / name)
-            if text.isdigit():
-                limits.append(int(text))
-    return int(min(limits))
+            if text.isdigit() and int(text) <= lowest:
+                lowest, limiting = int(text), group
+    return lowest, limiting
+
+
+def _working_set(group: Path) -> int | None:
+    """The bytes that a control group uses, without the inactive files that the kernel drops before
+    it kills a process; None if that cannot be read.
+    """
+    used = _read(group / "memory.current") or _read(group / "memory.usage_in_bytes")
+    stat = dict(line.partition(" ")[::2] for line in _read(group / "memory.stat").splitlines())
+    # In cgroups v1, only the total includes the groups below, as the usage does.
+    inactive = stat.get("total_inactive_file") or stat.get("inactive_file", "")
+    return max(0, int(used) - int(inactive)) if used.isdigit() and inactive.isdigit() else None
 
 
 def cpu_limit(cgroup: Path = _CGROUP) -> float:
