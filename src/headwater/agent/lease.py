@@ -7,6 +7,9 @@ agent while its owner holds a lease. When a lease expires, a new *generation* be
 were claimed in an older one must be claimed again, at a new epoch, before an acknowledgement alone
 counts again. That also fences claims that were decided during the gap and have not reached the log
 yet (docs/decisions/0002).
+
+For its owner, a lease also ends when it has run out by the wall clock, since the machine may have
+been paused. A claimer never reads the wall clock (docs/decisions/0103).
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
-from headwater.clock import Clock, next_in_phase, suspended_clock, wall_ms
+from headwater.clock import Clock, next_in_phase, suspended_clock, wall_ms, wall_s
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.formats import FORMAT_HEADERS
@@ -53,10 +56,14 @@ _LAST_S = 1.0
 
 
 class Term(NamedTuple):
-    """What the lease allows: agents claimed in ``generation``, until ``until_s``."""
+    """What the lease allows: agents claimed in ``generation``, until ``until_s``, and by the wall
+    clock until ``until_wall_s``. ``jumps`` counts the generations that only the wall clock ended.
+    """
 
     generation: int
     until_s: float
+    until_wall_s: float = math.inf
+    jumps: int = 0
 
 
 class LeaseClock:
@@ -72,19 +79,26 @@ class LeaseClock:
         """Seconds, on the lease's clock."""
         return self._clock()
 
-    def acknowledged(self, sent_s: float) -> None:
-        """A heartbeat that was sent at ``sent_s`` was acknowledged now."""
+    def acknowledged(self, sent_s: float, sent_wall_s: float = math.inf) -> None:
+        """A heartbeat was acknowledged now that was sent at these times of the two clocks."""
+        until_s, until_wall_s = sent_s + self._lease_s, sent_wall_s + self._lease_s
         with self._lock:
-            generation, until_s = self.term
-            if self._clock() >= until_s:
-                generation += 1
-            if sent_s + self._lease_s > self._clock():
-                self.term = Term(generation, max(until_s, sent_s + self._lease_s))
+            term, now_s, now_wall_s = self.term, self._clock(), wall_s()
+            if until_s < term.until_s or now_s >= until_s or now_wall_s >= until_wall_s:
+                return
+            has_expired = now_s >= term.until_s
+            has_jumped = not has_expired and now_wall_s >= term.until_wall_s
+            generation = term.generation + (has_expired or has_jumped)
+            self.term = Term(generation, until_s, until_wall_s, term.jumps + has_jumped)
 
     def holds(self, generation: int) -> bool:
         """Whether the lease has held from when ``generation`` began until now."""
         term = self.term
-        return term.generation == generation and self._clock() < term.until_s
+        return (
+            term.generation == generation
+            and self._clock() < term.until_s
+            and wall_s() < term.until_wall_s
+        )
 
 
 class Heartbeats:
@@ -245,6 +259,8 @@ class Heartbeats:
             self._send_beat(self._heartbeat("BEAT", detailed=False), sent_s)
 
     def _send_beat(self, value: bytes, sent_s: float, *headers: tuple[str, bytes]) -> None:
+        sent_wall_s = wall_s()
+
         def delivered(error: KafkaError | None, _: Message) -> None:
             self._waiting.remove(sent_s)
             self._failure = error
@@ -254,7 +270,7 @@ class Heartbeats:
                     why = error.str() + quota_clause()
                     log.warning("heartbeat not acknowledged: %s%s", why, more)
                 return
-            self.clock.acknowledged(sent_s)
+            self.clock.acknowledged(sent_s, sent_wall_s)
             self._acknowledged_s = max(self._acknowledged_s, sent_s)
             self.round_trip_s = self.clock.now() - sent_s
             self._first.set()

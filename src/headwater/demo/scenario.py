@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from headwater.clock import wall_ms
+from headwater.clock import PolledTimeout, wall_ms
 from headwater.config import Config
 from headwater.config.services import VARIABLES
 from headwater.demo.auditor import DIRECTORY, HOLD_FILE, PLAN_FILE, Auditor
@@ -243,27 +243,26 @@ class Scenario:
         self.wait_for(lambda: all(map(has_finished, timeline.planned)), "the agents to finish")
         timeline.read_steps()
         self._narrator.say("nodes -> events", "all agents have finished")
-        until_s = time.monotonic() + _OTHER_RECOVERIES_S
+        timeout = PolledTimeout(_OTHER_RECOVERIES_S)
         self.wait_for(
             lambda: (
-                all(map(timeline.is_resolved, self._observer.failures()))
-                or time.monotonic() > until_s
+                all(map(timeline.is_resolved, self._observer.failures())) or timeout.has_expired()
             ),
             "the recoveries to end",
         )
 
     def wait_for(self, true: Callable[[], bool], what: str) -> None:
         """Report what happens until a condition is true."""
-        steps, since_s = 0, time.monotonic()
         timing = self._config.timing
         limit_s = max(_STALLED_S, _STALLED_LEASES * timing.lease.total_seconds())
+        steps, stalled = 0, PolledTimeout(limit_s)
         while not true():
             time.sleep(timing.heartbeat.total_seconds() / _LOOKS_A_HEARTBEAT)
             self.timeline.update()
             self._check_alive()
             if (done := sum(self.timeline.done.values())) > steps:
-                steps, since_s = done, time.monotonic()
-            if time.monotonic() > since_s + limit_s:
+                steps, stalled = done, PolledTimeout(limit_s)
+            if stalled.has_expired():
                 logs = self._processes.tails(3)
                 raise DemoFailed(f"gave up after waiting {limit_s:g} s for {what}\n{logs}")
 

@@ -17,6 +17,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from headwater.clock import PolledTimeout
 from headwater.errors import LocalKafkaError
 from headwater.local.jars import Distribution
 from headwater.local.java import Java
@@ -144,15 +145,14 @@ def _run(java: Java, kafka: Distribution, scratch: Path, archive: Path, group: i
         environment=broker_environment(),
         group=group,
     )
-    deadline = time.monotonic() + _TRAINING_S
+    timeout = PolledTimeout(_TRAINING_S)
     while not live_brokers(node.port):
-        if broker.exit_status is not None or time.monotonic() > deadline:
+        if broker.exit_status is not None or timeout.has_expired():
             return broker
         time.sleep(0.05)
     _exercise(f"127.0.0.1:{node.port}")
     broker.identity.signal(15)
-    while broker.exit_status is None and time.monotonic() < deadline:
-        time.sleep(0.05)
+    timeout.wait_for(lambda: not broker.running, 0.05)
     return broker
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from headwater.clock import PolledTimeout
 from headwater.errors import LocalKafkaError
 from headwater.local import layout
 from headwater.local.archive import broker_command, broker_environment, ensure_archive
@@ -92,7 +93,7 @@ class Brokers:
 
     def await_ready(self, nodes: Iterable[int], everyone: frozenset[int], timeout_s: float) -> None:
         """Waits until each of these nodes sees all of ``everyone`` alive."""
-        deadline = time.monotonic() + timeout_s
+        timeout = PolledTimeout(timeout_s)
         places = {node.id: (node.port, node.host) for node in self.cluster.nodes}
         waiting = wanted = list(nodes)
         while waiting:
@@ -104,7 +105,7 @@ class Brokers:
                 for node in waiting
                 if not everyone <= live_brokers(*places[node], cluster_id=self.cluster.cluster_id)
             ]
-            if waiting and time.monotonic() > deadline:
+            if waiting and timeout.has_expired():
                 raise LocalKafkaError(
                     self._report(waiting[0], f"did not answer within {timeout_s:.0f} s", None)
                 )
@@ -155,9 +156,9 @@ class Brokers:
         A cluster's last controllers would go on for 5 s, waiting for a quorum that is not coming
         back. Their own log needs no closing: each append to it is synced.
         """
-        deadline = time.monotonic() + timeout_s
+        timeout = PolledTimeout(timeout_s)
         open_nodes = [node for node in nodes if node in self.processes]
-        while open_nodes and time.monotonic() < deadline:
+        while open_nodes and not timeout.has_expired():
             open_nodes = [
                 node
                 for node in open_nodes

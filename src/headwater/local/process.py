@@ -13,7 +13,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from headwater.clock import PolledTimeout
+
 _POLL_S = 0.02
+_FATAL = "Fatal Python error: "
+_CRASHES = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,12 +44,7 @@ class Identity:
 
     def wait_gone(self, timeout_s: float) -> bool:
         """Waits for the process to end, for at most this long."""
-        deadline = time.monotonic() + timeout_s
-        while self.alive:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(_POLL_S)
-        return True
+        return PolledTimeout(timeout_s).wait_for(lambda: not self.alive, _POLL_S)
 
 
 def began_at(pid: int) -> str | None:
@@ -87,6 +86,8 @@ class Child:
         self.popen = popen
         self.name = name
         self.log = log
+        self.has_shown_crash = False
+        """Whether :meth:`tail` has returned the trace of its crash."""
         self.identity = Identity(pid=popen.pid, began=began_at(popen.pid) or "")
 
     @property
@@ -103,6 +104,11 @@ class Child:
     def running(self) -> bool:
         """Whether it has not ended yet."""
         return self.exit_status is None
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether a fault in native code has ended it."""
+        return -(self.exit_status or 0) in _CRASHES
 
     def send_signal(self, number: int) -> None:
         """Send a signal, unless it has ended."""
@@ -130,10 +136,13 @@ class Child:
         return None
 
     def tail(self, lines: int = 40) -> str:
-        """The last lines of its output."""
+        """The last lines of its output. The trace of a crash is returned whole, in addition."""
         if self.log is None or not self.log.exists():
             return ""
+        self.has_shown_crash = self.has_crashed  # first: the trace is then complete
         text = self.log.read_text(encoding="utf-8", errors="replace")
+        if self.has_shown_crash and _FATAL in text:
+            lines += len(text[text.rindex(_FATAL) :].splitlines())
         return "\n".join(text.splitlines()[-lines:])
 
     def disown(self) -> None:
@@ -182,10 +191,9 @@ class Watchdog:
         script = Path(__file__).with_name("watchdog.py")
         try:
             self._popen = subprocess.Popen(
-                [sys.executable, "-I", "-S", str(script), str(scratch or "")],
+                [sys.executable, "-I", "-S", "-X", "faulthandler", str(script), str(scratch or "")],
                 stdin=theirs,
                 stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
                 process_group=0,
             )
         except BaseException:

@@ -2,6 +2,9 @@
 
 Their states are saved on the node's own disk. When the lease holds again, the node claims the
 agents that it still owns.
+
+If only the wall clock has ended the lease, it was probably set, and no step is cancelled: each
+agent is claimed again between two steps. Until then its session checks ownership as any other does.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import threading
 from collections.abc import Callable
 from functools import cache
 
-from headwater.agent.lease import Lease
+from headwater.agent.lease import Lease, Term
 from headwater.agent.notes import new_note
 from headwater.agent.session import Session
 from headwater.clock import wall_ms
@@ -23,6 +26,7 @@ from headwater.kafka.quotas import quota_clause
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.exports import encode_export
 from headwater.log.notes import CheckpointType
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
 from headwater.recovery import Recovery
@@ -36,6 +40,7 @@ _ERASED_S = 600.0
 _COPY_ATTEMPTS = 5
 _MIN_REMAINING = 1 / 3
 _STEADY_LEASES = 10
+_JUMPED = "the wall clock jumped past the end of the lease, as after a pause of the machine"
 
 
 class LeaseGuard:
@@ -58,7 +63,9 @@ class LeaseGuard:
         self._store = store
         self._keyring = keyring_of(lease.config)
         self._on_resumed = on_resumed
-        self._generation: int | None = None  # no lease yet
+        self._term: Term | None = None  # no lease yet
+        self._to_claim: list[AgentSlot] = []
+        """Agents that are held until their step has ended, after a jump of the wall clock."""
         self._held = -1, 0.0
         """The newest lease that was seen to hold while the node was fenced, and since when."""
         self._fenced_at_ms = 0
@@ -75,25 +82,49 @@ class LeaseGuard:
 
     def holds(self) -> bool:
         """Whether the lease holds under which the node runs its agents."""
-        return self._generation is None or self._lease.holds(self._generation)
+        return self._term is None or self._lease.holds(self._term.generation)
 
     def check(self) -> None:
         """Fence the node if its lease has expired, or resume it."""
+        now_s = self._lease.clock.now()  # first: the term cannot be older than this
         term = self._lease.clock.term
         holds = self._lease.clock.holds(term.generation)
-        now_s = self._lease.clock.now()
         gap_s, self._checked_s = now_s - self._checked_s, now_s
         if gap_s > self._lease.lease_ms / 2000:
             self._stall = now_s, gap_s
-        if self._generation is None:
-            self._generation = term.generation if holds else None
+        if self._term is None:
+            self._term = term if holds else None
             return
-        if not self._host.fenced and (not holds or term.generation != self._generation):
+        jumps = term.jumps - self._term.jumps
+        has_expired = now_s >= term.until_s or term.generation != self._term.generation + jumps
+        if not self._host.fenced and has_expired:
             self._fence()
+        elif not self._host.fenced and jumps:
+            self._hold_all()
+            self._term = term
+        if self._to_claim:
+            self._to_claim = [slot for slot in self._to_claim if not self._end_run(slot)]
         if self._host.fenced and holds and self._is_stable(term.generation):
-            self._generation = term.generation
+            self._term = term
             self._host.fenced = False
             self._on_resumed(wall_ms() - self._fenced_at_ms)
+
+    def _hold_all(self) -> None:
+        log.warning("%s; the node claims its agents again", _JUMPED)
+        for slot in list(self._host.slots.values()):
+            slot.hold(0.0)
+            self._to_claim.append(slot)
+
+    def _end_run(self, slot: AgentSlot) -> bool:
+        """Have a held agent claimed again; False while its step or a claim is in progress."""
+        if (slot.stepping or slot.claiming) and not slot.gone:
+            return False
+        if not (slot.gone or slot.ending):
+            self._host.abandon(slot, SessionClosed(f"agent {slot.agent_id!r}: {_JUMPED}"))
+        slot.unhold()
+        if not slot.gone:
+            self._host.schedule(slot)  # a claim may have started a run meanwhile
+        return True
 
     def _is_stable(self, generation: int) -> bool:
         """Whether the lease will probably hold: not while the brokers are slow, unless it has held

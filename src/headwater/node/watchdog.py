@@ -138,6 +138,12 @@ class NodeWatchdog:
             for slot in list(self._host.slots.values()):
                 slot.extend_deadline(delay_s)
 
+    def _was_just_suspended(self) -> bool:
+        """Whether a suspension has come since the deadlines were extended: what was measured before
+        this call may include it, and is left to the next check.
+        """
+        return suspended_clock() - self._ran_s > _SUSPENDED_S
+
     def _check_steps(self) -> None:
         now_s = suspended_clock()
         if now_s < self._checked_steps_s + _CHECK_EACH_S * len(self._host.slots):
@@ -149,7 +155,7 @@ class NodeWatchdog:
         awake = [each for each in list(self._host.slots.values()) if not each.waiting]
         self._is_stepping = any(slot.stepping for slot in awake)
         for slot in awake:
-            if not slot.is_overdue(now_s):
+            if not slot.is_overdue(now_s) or self._was_just_suspended():
                 if check_starts and slot.missed_start(now_s):
                     self._host.schedule(slot)
                 continue
@@ -160,9 +166,12 @@ class NodeWatchdog:
 
     def _check_event_loop(self) -> None:
         loop = self._host.async_steps.loop
-        if loop.is_blocked and self._restart is not None:
-            self._keep_event_loop(loop.delay_s, self._restart)
-        elif loop.is_blocked and loop.delay_s > self._shortest_deadline_s:
+        delay_s = loop.delay_s
+        if not loop.is_blocked or self._was_just_suspended():
+            return
+        if self._restart is not None:
+            self._keep_event_loop(delay_s, self._restart)
+        elif delay_s > self._shortest_deadline_s:
             self._replace_event_loop()
 
     def _keep_event_loop(self, delay_s: float, restart: Callable[[str], None]) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from headwater.agent.lease import Heartbeats
+from headwater.clock import PolledTimeout
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.conditions import condition_headers
@@ -27,6 +28,7 @@ log = logging.getLogger("headwater")
 
 _LEAST_IDLE_MS = 6000
 _AGAIN_S = 2.0
+_EXIT_POLL_S = 0.1
 
 
 def run_program(name: str, run: Callable[[], object]) -> int:
@@ -64,15 +66,15 @@ def end_forked_process(parent: int, problem: BaseException | None) -> None:
 
 
 def exit_after(seconds: float) -> None:
-    """End the process with exit code 1 after so long, whatever its threads are doing then."""
+    """End the process with exit code 1 once it has run for so long, whatever its threads do."""
+    timeout = PolledTimeout(seconds)
 
     def end() -> None:
+        timeout.wait_for(lambda: False, _EXIT_POLL_S)
         log.critical("the process did not end within %g s; it exits now", seconds)
         os._exit(1)
 
-    timer = threading.Timer(seconds, end)
-    timer.daemon = True
-    timer.start()
+    threading.Thread(target=end, name="headwater-exit", daemon=True).start()
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
 import signal
@@ -15,16 +16,19 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from headwater.clock import back_off
+from headwater.clock import PolledTimeout, back_off
 from headwater.config import Config
 from headwater.config.sources import EMPTY
 from headwater.local.process import Child, Watchdog, spawn
 from headwater.process.signals import STOPS, handling
 
+log = logging.getLogger("headwater")
+
 _ALIVE_FD = "HEADWATER_ALIVE_FD"
 _KILLED_BY = "HEADWATER_KILLED_BY"
 _LOOK_S = 0.05
 _TEND_S = 0.25
+_END_POLL_S = 0.01
 
 
 def child_environment(
@@ -112,12 +116,13 @@ class ChildProcesses:
 
     def wait(self, timeout_s: float) -> None:
         """Wait at most this long for all of them to end."""
-        deadline_s = time.monotonic() + timeout_s
-        for child in self:
-            child.wait(max(0.0, deadline_s - time.monotonic()))
+        PolledTimeout(timeout_s).wait_for(lambda: not any(c.running for c in self), _END_POLL_S)
 
     def close(self) -> None:
-        """Kill what still runs."""
+        """Kill what still runs. Crashes that were not shown are logged, since their logs may go."""
+        for child in self:
+            if child.has_crashed and not child.has_shown_crash and (trace := child.tail(1)):
+                log.error("%s crashed:\n%s", child.name, trace)
         if self._watchdog is not None:
             self._watchdog.end()
             self._watchdog = None
@@ -135,7 +140,8 @@ class Patience:
     """Seconds. ``first_s``: how long a process may take until its first sign of life, and
     ``silence_s`` until each further one; by default it need not give any. ``orderly_s``: how long
     it may take to end. ``again_s``: before it is started again, doubled each time up to
-    ``longest_s``; after one that ran for ``steady_s``, that begins anew.
+    ``longest_s``; after one that ran for ``steady_s``, that begins anew. A suspension of the
+    supervisor uses none of the first three up.
     """
 
     first_s: float = math.inf
@@ -174,7 +180,7 @@ class Worker:
         self._waits = 0
         self._pipe, self._hangs = -1, False
         self._ends = 0
-        self._started_s = self._again_s = self._until_s = 0.0
+        self._started_s = self._again_s = 0.0
         self._start()
 
     @property
@@ -200,9 +206,9 @@ class Worker:
         if (status := self.process.exit_status) is not None:
             self._ended(status, now_s)
         elif self._is_alive():
-            self.was_alive, self._until_s = True, now_s + self.patience.silence_s
+            self.was_alive, self._silence = True, PolledTimeout(self.patience.silence_s)
             self.is_responding = True
-        elif now_s > self._until_s:
+        elif self._silence.has_expired():
             self._hangs = True
             self.process.send_signal(signal.SIGKILL)
         return status
@@ -242,7 +248,7 @@ class Worker:
             os.close(theirs)
         self._pipe, self._hangs = ours, False
         self._started_s = time.monotonic()
-        self._until_s = self._started_s + self.patience.first_s
+        self._silence = PolledTimeout(self.patience.first_s)
 
     def _is_alive(self) -> bool:
         with contextlib.suppress(BlockingIOError):
@@ -293,11 +299,13 @@ class Supervisor:
     ) -> None:
         for worker in self._workers:
             worker.tell(signal.SIGTERM)
-        began_s = time.monotonic()
-        for worker in self._workers:
-            if worker.process is not None:
-                left_s = began_s + worker.patience.orderly_s - time.monotonic()
-                worker.process.wait(max(0.0, left_s))
+        ending = [
+            (w.process, PolledTimeout(w.patience.orderly_s)) for w in self._workers if w.process
+        ]
+        while ending := [
+            (p, limit) for p, limit in ending if p.running and not limit.has_expired()
+        ]:
+            time.sleep(_END_POLL_S)
         self._children.close()
         for worker in self._workers:
             worker.close()
@@ -354,7 +362,7 @@ def run_supervised(
     told: list[int] = []
     with handling(STOPS, lambda number, _: told.append(number)), Supervisor(report) as supervisor:
         worker = supervisor.add(name, command, environment, patience)
-        passed_on, until_s = 0, math.inf
+        passed_on, ending = 0, None
         while True:
             status = worker.tend()
             if status is not None:
@@ -366,8 +374,8 @@ def run_supervised(
             for number in told[passed_on:]:
                 worker.tell(number)
                 passed_on += 1
-                until_s = min(until_s, time.monotonic() + patience.orderly_s)
-            if time.monotonic() > until_s:
+                ending = ending or PolledTimeout(patience.orderly_s)
+            if ending is not None and ending.has_expired():
                 worker.tell(signal.SIGKILL)
             time.sleep(_LOOK_S)
 

@@ -6,6 +6,7 @@ without a record. Its claim names the offset that it must get, so of two claims 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from contextlib import closing, contextmanager, suppress
 import msgspec
 from confluent_kafka import Message
 
+from headwater.clock import ClockReading
 from headwater.config import Config
 from headwater.errors import Conflict, Fenced, HeadwaterError
 from headwater.kafka import clients
@@ -48,7 +50,7 @@ class UpgradeLock:
         self._reader = Reader(config, clients.POINT_READS)
         self._mutex = threading.Lock()
         self._next_offset = 0
-        self._renewed_s = 0.0
+        self._renewed = ClockReading(-math.inf, -math.inf)
 
     def acquire(self) -> None:
         """Wait for a lease, and claim it. Raises :class:`Conflict` if another process has it."""
@@ -65,7 +67,7 @@ class UpgradeLock:
 
     def check(self) -> None:
         """Like :meth:`renew`, but free of cost while at least half of the lease is left."""
-        if time.monotonic() - self._renewed_s > self._lease_s / 2:
+        if self._renewed.age_s > self._lease_s / 2:
             self.renew()
 
     def set_layout(self, value: bytes, format_number: int) -> None:
@@ -80,11 +82,11 @@ class UpgradeLock:
 
     def _append_as_holder(self, key: bytes | None, value: bytes, headers: Headers = None) -> int:
         with self._mutex:
-            sent_s = time.monotonic()
+            sent = ClockReading.now()
             offset = self._append(key, value, headers)
             if offset != self._next_offset and self._was_claimed(offset):
                 raise Fenced("another `headwater upgrade` has taken over; this one has stopped")
-            self._next_offset, self._renewed_s = offset + 1, sent_s
+            self._next_offset, self._renewed = offset + 1, sent
             return offset
 
     def _was_claimed(self, until: int) -> bool:
