@@ -25,6 +25,7 @@ from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import CommandKind, NodeMode, RouteStatus
 from headwater.fleet.routes import Routes
 from headwater.kafka.topics import connect_fleet
+from headwater.process.startup import prepare_process
 
 log = logging.getLogger("compose.demo")
 
@@ -140,4 +141,5 @@ def main(name: str) -> int:
 
 
 if __name__ == "__main__":
+    prepare_process()
     sys.exit(main(sys.argv[1] if len(sys.argv) > 1 else "first"))

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from headwater.config import Config
+from headwater.process.startup import prepare_process
 from headwater.process.supervise import connect_to_supervisor
 from headwater.text import log_to_stderr
 
@@ -18,6 +19,7 @@ from .board import Windows
 
 def main() -> None:
     """Run the app until SIGTERM, in a new directory under ``--scratch``."""
+    prepare_process()
     parser = argparse.ArgumentParser(prog="streams.insights.worker")
     parser.add_argument("--scratch", type=Path, required=True)
     parser.add_argument("--window-ms", type=int, default=Windows().pane_ms)

@@ -26,6 +26,7 @@ except ModuleNotFoundError:
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
 from headwater.errors import HeadwaterError
+from headwater.process.startup import prepare_process
 from headwater.text import error_text, log_to_stderr, printable
 
 log = logging.getLogger("headwater.cli")
@@ -272,4 +273,5 @@ def completion(shell: str) -> None:
 
 def main() -> None:
     """The console script."""
+    prepare_process()
     cli()

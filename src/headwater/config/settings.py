@@ -85,8 +85,15 @@ _POSITIVE = (
 )
 
 
+started_as: dict[int, int] = {}
+"""For a program that has forked from its reaper, the process id with which it was started: the
+first process of a container keeps its default node id across restarts.
+"""
+
+
 def _default_node_id() -> str:
-    return f"{socket.gethostname()}-{os.getpid()}"
+    pid = os.getpid()
+    return f"{socket.gethostname()}-{started_as.get(pid, pid)}"
 
 
 class Settings(TypedDict, total=False):

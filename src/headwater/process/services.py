@@ -11,6 +11,7 @@ from headwater.config import Config
 from headwater.config import services as tables
 from headwater.errors import ConfigError
 from headwater.loader import load_app
+from headwater.process.startup import prepare_process
 
 Environment = Mapping[str, str]
 Arguments = dict[str, Any]
@@ -77,6 +78,7 @@ SERVICES = {
 
 def run_module(name: str) -> int:
     """A service under ``python -m``: parse the command line, and run until SIGTERM or SIGINT."""
+    prepare_process()
     from headwater.config.command_line import ServiceParser
     from headwater.process.program import run_program
 
