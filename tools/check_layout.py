@@ -144,6 +144,16 @@ def unsafe_frames(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, f"uses sys.{name}: use newest_frame"
 
 
+def invented_offsets(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each default in place of a message's missing offset."""
+    if not path.startswith(("src/", "streams/", "consumers/")):
+        return
+    for node in ast.walk(tree):
+        is_default = isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or)
+        if is_default and ast.unparse(node.values[0]).endswith(".offset()"):
+            yield node.lineno, "replaces a missing offset: use offset_of"
+
+
 def second_demo(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and complaint for each part of a demo that does not use nodes and the one `Auditor`."""
     if path in DEMO_SCHEDULER:
@@ -163,6 +173,7 @@ def problems(path: str, source: str) -> Iterator[str]:
         *long_functions(tree),
         *second_ways(path, tree),
         *unsafe_frames(path, tree),
+        *invented_offsets(path, tree),
         *second_demo(path, tree),
     ):
         yield f"{path}:{line}: {problem}"

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from confluent_kafka import Message
 
 from headwater.errors import Unavailable, UndecodableRecord
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER, headers_of
 from headwater.log.past import PAST_HEADER, decode_past
 
@@ -83,7 +84,7 @@ def _recent(partition: int, message: Message) -> RecentEvent:
         with suppress(UndecodableRecord):
             past += decode_past(encoded, 0.0).offsets.items()
     transaction = (headers[HEADER], headers.get(ATTEMPT_HEADER)) if HEADER in headers else None
-    place = partition, message.offset() or 0
+    place = partition, offset_of(message)
     return RecentEvent(
         *place, message.timestamp()[1], message.key() or b"", transaction, tuple(past)
     )

@@ -29,6 +29,7 @@ from headwater.backup.moment import (
 from headwater.backup.names import START, Offsets, SegmentName
 from headwater.crash import crash_point
 from headwater.errors import Unavailable, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.offsets import offset_of
 from headwater.log.fold import PATCHING
 from headwater.log.large import decode_large
 from headwater.log.records import READERS, parse
@@ -163,7 +164,7 @@ class MomentTaker:
             if message.key() == READERS.encode():
                 continue
             if size_bytes >= self._file_bytes:
-                save(message.offset() or 0)
+                save(offset_of(message))
                 events, size_bytes, needs = [], 0, end
             events.append(kept_event(message))
             size_bytes += events[-1].weight
@@ -177,7 +178,7 @@ def _parts_of(message: Message) -> Sequence[int]:
     if _IN_PARTS in (message.value() or b""):
         with suppress(UndecodableRecord, UnsupportedFormat):
             change = parse(message.key(), message.value())
-            large = decode_large(change.patch, message.offset() or 0)
+            large = decode_large(change.patch, offset_of(message))
             if large is not None and change.kind in PATCHING:
                 return large.parts
     return ()

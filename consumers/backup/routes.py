@@ -23,6 +23,7 @@ from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
 from headwater.fleet.feed import partitions_of
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.log.fold import genesis
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
@@ -143,7 +144,7 @@ def _kept(message: Message) -> Kept:
     partition.
     """
     kind = _REPEAT if DERIVED in headers_of(message) else _ACT
-    place = (message.offset() or 0) * _PARTITIONS + (message.partition() or 0)
+    place = offset_of(message) * _PARTITIONS + (message.partition() or 0)
     return Kept(kind, place, message.timestamp()[1], message.key() or b"", message.value())
 
 

@@ -23,7 +23,7 @@ from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
-from headwater.kafka.offsets import LATEST, list_offsets, told_offsets
+from headwater.kafka.offsets import LATEST, list_offsets, offset_of, told_offsets
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.writer import Writer
@@ -98,9 +98,7 @@ class Source:
             key = message.key() or b""
             # Owners of partitions and the progress of backups concern this cluster only.
             if not key.startswith(b"!") or (topic == INDEX and key.startswith(_COPIED)):
-                yield Kept(
-                    topic, message.offset() or 0, message.timestamp()[1], key, message.value()
-                )
+                yield Kept(topic, offset_of(message), message.timestamp()[1], key, message.value())
 
     def routes(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """The records of routes that exist from ``start`` to before ``until``."""
@@ -266,8 +264,12 @@ class Pins:
                 f"writing to {self._topic}",
             )
             self._writer = Writer(clients.producer(self._config), timeout_s, doing)
-        self._writer.put(self._topic, partition, BACKUP_KEY, value)
-        self._writer.settle()
+        try:
+            self._writer.put(self._topic, partition, BACKUP_KEY, value)
+            self._writer.settle()
+        except HeadwaterError:  # after a fatal error, its producer refuses every record
+            self.close()
+            raise
 
     def end_pass(self) -> None:
         """Disconnect if nothing was written since the last call."""

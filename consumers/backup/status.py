@@ -11,6 +11,7 @@ from headwater.backup.moment import BackupMoment, load_moment
 from headwater.backup.names import Manifest, Offsets
 from headwater.config import Config
 from headwater.errors import Unavailable
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.topics import connect_topics
 from headwater.log.records import READERS
 from headwater.recovery import Recovery
@@ -117,7 +118,7 @@ def _lag(source: Source, partition: int, reach: Offsets, end: int | None) -> tup
         stable = source.end_of("events", partition)
         for event in source.events(partition, max(end, source.first_event(partition)), stable):
             if event.key() != READERS.encode():
-                count += stable - (event.offset() or 0)
+                count += stable - offset_of(event)
                 oldest = min(oldest or event.timestamp()[1], event.timestamp()[1])
                 break
     return count, 0.0 if oldest is None else max(0.0, time.time() - oldest / 1000)

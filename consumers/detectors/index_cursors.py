@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import closing
 
+from headwater.kafka.offsets import offset_of
 from headwater.recovery.log_reader import LogReader
 
 AGENTS_A_ROUND = 500
@@ -49,7 +50,7 @@ class IndexCursors:
         with closing(self._index.scan(number, start, end)) as records:
             for count, record in enumerate(records):
                 if len(keys) == AGENTS_A_ROUND or count == RECORDS_A_ROUND:
-                    after = record.offset() or 0
+                    after = offset_of(record)
                     break
                 key = record.key()
                 if key and not key.startswith(b"!") and record.value() is not None:

@@ -28,6 +28,7 @@ from headwater.errors import RetryableError
 from headwater.fleet.components import agent_component
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import ClientOperation, FailureEvent, FailureType, OperationKind
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.shared_consumer import SharedConsumer
 
 from .detector import Finding
@@ -241,7 +242,7 @@ class OperationDetector:
 
     def _follow(self) -> None:
         for message in self._feed.read(_POLL_S):
-            operation, offset = decoded(ClientOperation, message), message.offset() or 0
+            operation, offset = decoded(ClientOperation, message), offset_of(message)
             # An offset beyond its own is one of a topic that was deleted since.
             if operation is None or operation.begun_offset > offset:
                 continue

@@ -33,6 +33,7 @@ from headwater.fleet.routes import Routes
 from headwater.kafka import clients
 from headwater.kafka.access import DETECTOR
 from headwater.kafka.membership import Membership
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import HEARTBEATS, connect_fleet
 from headwater.process.endpoint import MetricFamily, counter, gauge, loop_problem
@@ -274,7 +275,7 @@ class DetectionService:
                 continue
             self._auditor.transitions.take(record)
             if record.role in (ProcessRole.CLIENT, ProcessRole.DETECTOR):
-                offset = message.offset() or 0
+                offset = offset_of(message)
                 table.take(ReceivedHeartbeat(
                     record=record, partition=partition, offset=offset, read_s=0.0
                 ))  # fmt: skip

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from headwater.backup.pin import BACKUP_KEY, BackupPin, decode_pin
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint, decode_state, is_state_key
 from headwater.log.deletions import Deletion, decode_deletion, is_deletion_key
 from headwater.log.inboxes import is_inbox
@@ -196,7 +197,7 @@ def _stored(key: str, value: bytes, message: Message) -> Stored:
         key=key,
         agent_id=agent_id,
         kind=kind,
-        offset=message.offset() or 0,
+        offset=offset_of(message),
         written_at=message.timestamp()[1],
         size=len(message.key() or b"") + len(value),
         from_version=versions[0],
@@ -245,7 +246,7 @@ def marked(message: Message, key: bytes, value: bytes) -> Marked:
         type=checkpoint.type,
         version=checkpoint.version,
         sequence=checkpoint.sequence,
-        offset=message.offset() or 0,
+        offset=offset_of(message),
         # The writer's clock may be ahead.
         made_at=min(checkpoint.created_at, message.timestamp()[1]),
         size=len(key) + len(value),

@@ -47,6 +47,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka import topics
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.writer import TransactionalWriter
 from headwater.log.checkpoints import is_state_key
 from headwater.log.snapshots import PROOF_ERRORS
@@ -468,7 +469,7 @@ class Retention:
         if start is None or start < end:
             for message in self._broker.read(topic, number, start, end):
                 _check(stop)
-                yield (message.offset() or 0) + 1, _UPDATES[topic](message)
+                yield offset_of(message) + 1, _UPDATES[topic](message)
             yield end, None
 
     def _deleted(self, part: PartitionPlan) -> dict[str, Deleted]:
@@ -479,7 +480,7 @@ class Retention:
                 sums = found.setdefault(key, [0, 0, 0])
                 sums[0] += 1
                 sums[1] += len(message.key() or b"") + len(message.value() or b"")
-                sums[2] = message.offset() or 0
+                sums[2] = offset_of(message)
         return {
             name: Deleted(records=records, size=size, last=last)
             for name, (records, size, last) in found.items()

@@ -34,6 +34,7 @@ from headwater.kafka import clients
 from headwater.kafka.access import STRATEGIES
 from headwater.kafka.errors import is_retryable, to_headwater
 from headwater.kafka.membership import GroupMember
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet
 from headwater.loops import LoopThreads
@@ -292,7 +293,7 @@ class RecoveryService:
             if error.code() != KafkaError._PARTITION_EOF and not is_retryable(error):
                 raise to_headwater(error, "reading failures")
             return
-        number, offset = message.partition() or 0, message.offset() or 0
+        number, offset = message.partition() or 0, offset_of(message)
         partition = self._live.get(number)
         if partition is None:
             return

@@ -30,7 +30,7 @@ from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.membership import GroupMember
-from headwater.kafka.offsets import EARLIEST, LATEST, told_offsets
+from headwater.kafka.offsets import EARLIEST, LATEST, offset_of, told_offsets
 from headwater.kafka.reader import MISSING, OUT_OF_RANGE
 from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
@@ -281,7 +281,7 @@ class Compactor:
             return
         partition = self._live[number] if number in self._reading else None
         if error.code() == KafkaError._PARTITION_EOF:
-            if partition is not None and not partition.end_at(message.offset() or 0):
+            if partition is not None and not partition.end_at(offset_of(message)):
                 self._read_again(partition.number)
             return
         if partition is not None:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import header_pairs
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, mark, noted
@@ -178,7 +179,7 @@ class Ledger:
         if self.parked is not None:
             return
         for message in messages:
-            offset = message.offset() or 0
+            offset = offset_of(message)
             if offset != position.next_offset:
                 if offset < position.next_offset:
                     continue  # from before a seek

@@ -13,6 +13,7 @@ from headwater.backup.moment import EventTail
 from headwater.backup.prove import Records
 from headwater.clock import wall_ms
 from headwater.config import MOST_STATE_BYTES
+from headwater.kafka.offsets import offset_of
 from headwater.log.deletions import DELETION_KEYS
 from headwater.log.large import PART_BYTES
 from headwater.log.lists import Rows
@@ -101,7 +102,7 @@ class _ArchiveStore:
 
     def read_events(self, start: int | None, until: int) -> Iterator[list[Message]]:
         for batch in self._tail.batches():
-            yield [each for each in batch if (start or 0) <= (each.offset() or 0) < until]
+            yield [each for each in batch if (start or 0) <= offset_of(each) < until]
 
     def put_dead_letter(self, value: bytes) -> None:
         """A backup has none."""

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from headwater.errors import InvalidState, Unprovable
+from headwater.kafka.offsets import offset_of
 from headwater.log.fold import Agent, fold, new_agent, restored_agent
 from headwater.log.large import decode_large, join, joined
 from headwater.log.records import parse
@@ -59,7 +60,7 @@ class StateReader:
                         change = parse(key, message.value(), self._skips)
                     except PROOF_ERRORS:
                         continue  # a dead letter
-                    offset = message.offset() or 0
+                    offset = offset_of(message)
                     fold(agent, joined(agent.head, change, offset, self._read_parts))
         if agent.head.hash != target.head.hash:
             raise Unprovable(f"the events of agent {agent_id!r} do not lead to its head")

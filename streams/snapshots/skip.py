@@ -14,6 +14,7 @@ from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import Conflict, UndecodableRecord, UnsupportedFormat
 from headwater.kafka import clients
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import record_digest
 from headwater.log.records import parse
@@ -47,7 +48,7 @@ def unreadable_records(config: Config, partition: int, start: int) -> Iterator[U
                 continue  # becomes a dead letter
             except UnsupportedFormat as error:
                 yield UnreadableRecord(
-                    offset=message.offset() or 0,
+                    offset=offset_of(message),
                     key=key,
                     size_bytes=len(value or b""),
                     digest=record_digest(value or b""),

@@ -21,8 +21,9 @@ from headwater.config import Config
 from headwater.errors import Fenced, Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.positions import ANCHOR_HEADER, Anchor, PositionCheck, anchor_in
-from headwater.kafka.reader import ReaderPool, offset_of, runs
+from headwater.kafka.reader import ReaderPool, runs
 from headwater.kafka.topics import connect_topics
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.deadletters import MESSAGE_BYTES
@@ -242,7 +243,7 @@ class _Newest:
             if (key := message.key() or b"") == POSITION_KEY:
                 self.pointer, self.anchor = pointer_in(message), anchor_in(message)
             value = self.values[key] = message.value() or b""
-            self.offsets[key] = (message.offset() or 0) if value else REMOVED
+            self.offsets[key] = offset_of(message) if value else REMOVED
 
 
 class KafkaStore:

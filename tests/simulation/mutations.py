@@ -34,6 +34,20 @@ class Mutation:
 
 _ALL = (
     Mutation(
+        name="report-without-offset-trusted",
+        module="headwater.kafka.clients",
+        replace={"CheckedProducer(client, merged)": "client"},
+        seeds=100,
+        only=("newcomers", "many", "transactions"),
+    ),
+    Mutation(
+        name="end-taken-for-start",
+        module="headwater.kafka.offsets",
+        replace={"if found is None or not 0 < found[0] == found[1]:": "if True:"},
+        seeds=30,
+        only=("newcomers", "readers", "kills"),
+    ),
+    Mutation(
         name="missing-key-is-damage",
         # A record whose key is missing counts as undecodable, and readers pass over it.
         module="headwater.kafka.encrypted",

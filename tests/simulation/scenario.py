@@ -29,6 +29,7 @@ FAULTS: Mapping[str, float] = {
     "tiers": 0.6,  # the backup's tier is unreachable, or refuses the credentials
     "rules": 0.5,  # nodes are replaced by a release with other transitions
     "keys": 0.12,  # all is encrypted, and a process gets no keys while they are rotated
+    "newcomers": 0.2,  # a broker refuses a first request, because it is not yet the leader
 }
 """Each fault, and the share of seeds that have it."""
 
@@ -102,7 +103,7 @@ _LATER = (
 """Drawn apart, so that older seeds have the same other faults and activities as before."""
 _LATER += ("tiers", "rules", "messages", "children", "sleep")
 _LATER += ("schedules",)
-_LATER += ("limits", "keys")
+_LATER += ("limits", "keys", "newcomers")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -95,6 +95,7 @@ class World:
             brokers.Cluster(
                 latency_s=scenario.latency_s,
                 lost=0.02 if scenario.has("lost") else 0.0,
+                newcomers=0.3 if scenario.has("newcomers") else 0.0,
                 slow_p=0.02 if scenario.has("slow") else 0.001,
                 slow_s=scenario.slow_s if scenario.has("slow") else 0.02,
             )

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from confluent_kafka import KafkaError, Message, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, Message, TopicPartition
 
 from headwater.agent.claim import Claimant, Claimer
 from headwater.agent.context import Context
@@ -168,6 +168,13 @@ class MemoryConsumer:
     def get_watermark_offsets(self, *_: object, **__: object) -> tuple[int, int]:
         """The ends of the log."""
         return self._log.first, len(self._log.records)
+
+    def offsets_for_times(self, places, timeout):
+        """The start or the end of the log."""
+        (place,) = places
+        first, end = self.get_watermark_offsets()
+        offset = first if place.offset == OFFSET_BEGINNING else end
+        return [TopicPartition(place.topic, place.partition, offset)]
 
     def consume(self, most: int, timeout_s: float) -> list[Record]:
         """Nothing more: records come one by one."""

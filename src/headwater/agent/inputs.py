@@ -15,6 +15,7 @@ from confluent_kafka import Consumer, Message, TopicPartition
 
 from headwater.errors import ChangeRejected, InputRevoked
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.offsets import offset_of
 
 InputPartition = tuple[int, str, int]
 """The identity of a consumer, a topic and a partition."""
@@ -73,7 +74,7 @@ class TransactionInput:
     def add(self, message: Message) -> None:
         """Consume this message, too."""
         place = id(self.consumer), message.topic() or "", message.partition() or 0
-        self.offsets.setdefault(place, set()).add(message.offset() or 0)
+        self.offsets.setdefault(place, set()).add(offset_of(message))
 
     def validate(self, timeout_s: float) -> tuple[list[TopicPartition], object]:
         """The offsets to commit, and the group's metadata. Raises :class:`InputRevoked`."""

@@ -19,6 +19,7 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.config.levels import Level
 from headwater.fleet.records import ClientOperation, OperationKind
+from headwater.kafka.offsets import offset_of
 
 log = logging.getLogger("headwater.operations")
 
@@ -67,7 +68,7 @@ class OperationRecorder:
 
     def _delivered(self, error: KafkaError | None, message: Message) -> None:
         if error is None:
-            self._next_offset = max(self._next_offset, (message.offset() or 0) + 1)
+            self._next_offset = max(self._next_offset, offset_of(message) + 1)
         else:
             log.debug("an operation was not recorded: %s", error.str())
 

@@ -11,6 +11,7 @@ from enum import Enum
 from confluent_kafka import KafkaError, Message
 
 from headwater.agent.lease import Lease
+from headwater.kafka.offsets import offset_of
 from headwater.threads import Caller
 
 
@@ -242,7 +243,7 @@ class Flight:
                 pending.delivery = Delivery.FAILED
             else:
                 pending.report = message
-                pending.offset = message.offset() or 0
+                pending.offset = offset_of(message)
                 held = self._lease.holds(self._generation)
                 if 0 <= pending.offset < self.next_offset and self._on_rewound is not None:
                     self._on_rewound(pending.offset, self.next_offset)

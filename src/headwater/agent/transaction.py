@@ -53,6 +53,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka.access import CLIENT
+from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER
 from headwater.kafka.writer import Headers, TransactionalWriter, take_over_id
 from headwater.log.chain import genesis_hash, record_digest
@@ -253,9 +254,10 @@ class TransactionWriters:
 
     def discard(self, named: NamedWriter) -> None:
         """Its transaction may be open: abort it in the background, and never use it again."""
-        threading.Thread(
-            target=named.writer.close, name="headwater-transaction", daemon=True
-        ).start()
+        with suppress(RuntimeError):  # Python 3.12 starts no thread at exit; Kafka aborts it then
+            threading.Thread(
+                target=named.writer.close, name="headwater-transaction", daemon=True
+            ).start()
 
     def end(self, name: str) -> None:
         """See :func:`end_transaction`."""
@@ -558,7 +560,8 @@ class Transaction:
             # No commit was sent, and none will be.
             self._writers.discard(named)
             self._conclude(committed=False)
-            if isinstance(error, Fenced):  # it took so long that a reader aborted it
+            # It took so long that a reader aborted it, or a record may be missing.
+            if isinstance(error, Fenced | UnprovenDelivery):
                 return False
             if isinstance(error, Unavailable):
                 topics = ", ".join(sorted({output.topic for output in self._outputs}))
@@ -615,7 +618,7 @@ class Transaction:
             writer.put(events, partition, key.encode(), value, written, headers=headers)
             crash_point("transaction.event_sent")
         for output in self._outputs:
-            writer.put(*output[:4], _ignore, headers=output.headers)
+            writer.put(*output[:4], headers=output.headers)
         writer.settle()
         if self._input is not None:
             writer.add_offsets(*self._input.validate(self._timeout_s))
@@ -650,7 +653,3 @@ class Transaction:
             self._input.conclude()
         self.committed = committed
         self._deciding = None  # last: until then, settle() does all of this again
-
-
-def _ignore(_: int) -> None:
-    """Makes the producer report a record, so that its error is raised."""

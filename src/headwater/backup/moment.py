@@ -19,6 +19,7 @@ from headwater.backup.archive import Archive, end_of
 from headwater.backup.format import Kept, Segment, encode_segment, open_segment
 from headwater.backup.names import ROOT, Offsets, SegmentName, chain, up_to
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 
 FOLDER = f"{ROOT}/moment/"
@@ -132,7 +133,7 @@ def kept_event(message: Message) -> Kept:
     """An event with its headers, for :func:`save_tail`."""
     event: _Event = message.value(), dict(headers_of(message))
     value = msgspec.msgpack.encode(event)
-    return Kept(0, message.offset() or 0, message.timestamp()[1], message.key() or b"", value)
+    return Kept(0, offset_of(message), message.timestamp()[1], message.key() or b"", value)
 
 
 def save_tail(archive: Archive, name: TailName, events: Sequence[Kept]) -> None:

@@ -11,6 +11,7 @@ from typing import Self
 from headwater.config import Config
 from headwater.errors import RetryableError
 from headwater.kafka import clients
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Reader
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
@@ -71,7 +72,7 @@ class Gauge:
     def _look(self, reader: Reader, partition: int, start: int | None) -> int | None:
         for batch in reader.scan(self._config.topic("index"), partition, start):
             for message in batch:
-                start = (message.offset() or 0) + 1
+                start = offset_of(message) + 1
                 key, value = message.key(), message.value()
                 if value is not None and key in (OWNER_KEY, POSITION_KEY):
                     compactor = str(codec("Position").decode(value)["node_id"])

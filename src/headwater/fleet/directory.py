@@ -24,6 +24,7 @@ from headwater.fleet.records import Command, Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.identity import topic_id
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet, connect_topics
 from headwater.log.chain import partition_of
@@ -121,7 +122,7 @@ class RoutesCursor:
                 for _, messages, _ in topic.scan_many({self._partition: (start, end)}):
                     for message in messages:
                         yield message
-                        self._position = (message.offset() or 0) + 1
+                        self._position = offset_of(message) + 1
         except HeadwaterError:
             self._topic.doubt()
             if not self.is_void():

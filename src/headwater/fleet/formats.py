@@ -16,6 +16,7 @@ from headwater.errors import OutdatedService
 from headwater.fleet.components import SERVICES
 from headwater.fleet.feed import decoded, partitions_of
 from headwater.fleet.records import Heartbeat, NodeMode, ProcessRole
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.wire import FORMAT
 
@@ -84,7 +85,7 @@ class FormatGate:
         for partition, messages, _ in self._topic.scan_many(spans):
             for message in messages:
                 self._take(message)
-                self._positions[partition] = (message.offset() or 0) + 1
+                self._positions[partition] = offset_of(message) + 1
         self._outdated = {key: beat for key, beat in self._outdated.items() if _runs(beat, now_ms)}
         since_ms = now_ms - self._history_ms
         self._newest = {k: v for k, v in self._newest.items() if v[1].timestamp()[1] >= since_ms}

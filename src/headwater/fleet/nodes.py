@@ -28,6 +28,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.shared_consumer import SharedConsumer
 
 _PRESENT_LEASES = 3.0
@@ -292,7 +293,7 @@ class NodeTable:
         beat = ReceivedHeartbeat(
             record=record,
             partition=message.partition() or 0,
-            offset=message.offset() or 0,
+            offset=offset_of(message),
             read_s=now_s,
             conditions=conditions_in(message.headers()),
         )

@@ -28,6 +28,7 @@ from headwater.kafka.client_log import ClientLog
 from headwater.kafka.errors import is_refused_login, mapped, to_headwater
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
+from headwater.kafka.producer import CheckedProducer
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
 from headwater.kafka.quotas import Throttling
 from headwater.kafka.stranded import StrandedCheck
@@ -168,8 +169,10 @@ def producer(config: Config, **properties: Any) -> Producer:
     with mapped("making a producer"):
         merged = _properties(config, "producer", base, _dotted(properties))
         if config.encryption_key is None:
-            return _create(Producer, merged)
-        return cast("Producer", _encrypted().producer(config, partial(_create, properties=merged)))
+            client = _create(Producer, merged)
+        else:
+            client = _encrypted().producer(config, partial(_create, properties=merged))
+    return cast("Producer", CheckedProducer(client, merged))
 
 
 def _encrypted() -> ModuleType:

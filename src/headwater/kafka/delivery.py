@@ -6,6 +6,7 @@ from confluent_kafka import KafkaError, Message
 
 from headwater.errors import HeadwaterError
 from headwater.kafka.errors import to_headwater
+from headwater.kafka.offsets import offset_of
 
 
 class DeliveryReport:
@@ -27,7 +28,7 @@ class DeliveryReport:
         if error is not None:
             self.fail(to_headwater(error, self.doing))
         else:
-            self.offset, self.message, self.done = message.offset() or 0, message, True
+            self.offset, self.message, self.done = offset_of(message), message, True
 
     def fail(self, error: HeadwaterError) -> None:
         """End with an error."""

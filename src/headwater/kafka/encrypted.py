@@ -20,6 +20,7 @@ from headwater.config import Config
 from headwater.encryption.records import HiddenHeaders, record_place
 from headwater.errors import ConfigError, CorruptData, KeyUnavailable
 from headwater.kafka.data_keys import DataKeys, data_keys
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER, headers_of
 from headwater.kafka.topics import ALL, FLEET, LAYOUT
 from headwater.log.past import PAST_HEADER
@@ -163,7 +164,7 @@ class DecryptingConsumer(Consumer):
                     plain, hidden = open_envelope(value, place)
                 except KeyUnavailable as error:
                     reason = f"{_where(message)} cannot be decrypted: {error}"
-                    stops[_place_of(message)] = message.offset() or 0, reason
+                    stops[_place_of(message)] = offset_of(message), reason
                     continue
                 except CorruptData as error:
                     self._log(f"{_where(message)}: {error}")

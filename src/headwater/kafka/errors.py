@@ -22,6 +22,8 @@ from headwater.errors import (
 )
 from headwater.kafka.quotas import quota_clause
 
+NO_OFFSET = "the record was reported without an offset, and may not be stored"
+
 _FENCED = frozenset(
     {
         KafkaError._FENCED,
@@ -144,6 +146,10 @@ _ADVICE: tuple[tuple[frozenset[int], type[HeadwaterError], str], ...] = (
 """What to do about the errors of each table."""
 
 
+class UnprovenDelivery(Unavailable):
+    """A record was reported without an offset: it may be stored or not."""
+
+
 def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """The Headwater error for ``error``, met while ``doing`` something.
 
@@ -152,6 +158,8 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """
     code = error.code()
     text = f"{doing}: {error.str()} [{error.name()}]"
+    if error.str() == NO_OFFSET:
+        return UnprovenDelivery(f"{text}; the call can be made again")
     if code in (*_LOGIN, KafkaError._SSL) and _INTERRUPTED_LOGIN.search(error.str()):
         return Unavailable(f"{text}; the call can be made again")
     for codes, kind, advice in _ADVICE:

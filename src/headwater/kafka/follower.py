@@ -27,9 +27,10 @@ from headwater.errors import HeadwaterError, RetryableError, SessionClosed, Unde
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.guard import guard_of
+from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.outcomes import HEADER as TRANSACTION_HEADER
 from headwater.kafka.outcomes import headers_of
-from headwater.kafka.reader import OUT_OF_RANGE, offset_of, read_batch
+from headwater.kafka.reader import OUT_OF_RANGE, read_batch
 from headwater.log.past import PAST_HEADER, CausalPast, decode_past
 from headwater.log.records import StateChange, parse
 
@@ -501,7 +502,7 @@ class Follower:
         clients.LeaderSearch(consumer).ask(self._topic)
         before, ends = partition.position, None
         with suppress(KafkaException):
-            ends = consumer.get_watermark_offsets(self._place(partition), timeout=_ASK_S)
+            ends = watermarks(consumer, self._place(partition), _ASK_S)
         with mapped(_DOING):
             consumer.incremental_unassign([self._place(partition)])
         with self.lock:

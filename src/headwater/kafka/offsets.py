@@ -14,15 +14,19 @@ from math import inf
 from typing import Any
 
 from confluent_kafka import (
+    OFFSET_BEGINNING,
     OFFSET_INVALID,
+    Consumer,
     IsolationLevel,
     KafkaError,
     KafkaException,
+    Message,
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from headwater.clock import back_offs
+from headwater.errors import Unavailable
 from headwater.kafka.errors import is_retryable, mapped
 
 EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
@@ -32,6 +36,32 @@ _AGAIN_S = 0.05
 
 _Answers = Mapping[TopicPartition, Future[Any]]
 _Ask = Callable[[list[TopicPartition], float], _Answers]
+
+
+def offset_of(message: Message) -> int:
+    """The offset of a record, or of a partition's end. A missing one is an error, never 0."""
+    offset = message.offset()
+    if offset is None:
+        raise Unavailable(f"{message.topic()}[{message.partition()}]: a record has no offset")
+    return offset
+
+
+def watermarks(
+    consumer: Consumer, place: TopicPartition, timeout_s: float
+) -> tuple[int, int] | None:
+    """A partition's first offset and its end; None where time ran out.
+
+    librdkafka asks for them by two requests. If a broker becomes the leader between these, it loses
+    the error of the first and returns the end twice, so that a full partition looks empty.
+    """
+    found: tuple[int, int] | None = consumer.get_watermark_offsets(place, timeout=timeout_s)
+    if found is None or not 0 < found[0] == found[1]:
+        return found
+    asked = TopicPartition(place.topic, place.partition, OFFSET_BEGINNING)
+    (first,) = consumer.offsets_for_times([asked], timeout=timeout_s)
+    if first.error is not None:
+        raise KafkaException(first.error)
+    return None if first.offset < 0 else (min(first.offset, found[1]), found[1])
 
 
 def list_offsets(

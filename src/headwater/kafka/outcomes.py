@@ -16,6 +16,7 @@ from confluent_kafka import Message
 
 from headwater.clock import back_offs
 from headwater.errors import HeadwaterError, Unavailable
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.log.deadletters import Header
 
@@ -93,7 +94,7 @@ class TransactionOutcomes:
         Waits while the outcome is open. Raises :class:`Unavailable` if that takes too long, and
         :class:`Unprovable` if the records were deleted meanwhile.
         """
-        marked = [m.offset() or 0 for m in messages if transactional_id(m) is not None]
+        marked = [offset_of(m) for m in messages if transactional_id(m) is not None]
         if not marked:
             return messages
         aborted = set(marked) - self.committed(partition, marked)

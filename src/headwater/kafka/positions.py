@@ -24,8 +24,9 @@ from headwater.errors import (
     UnsupportedFormat,
 )
 from headwater.kafka.guard import RECOVER
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of, transactional_id
-from headwater.kafka.reader import ReaderPool, Topic, offset_of
+from headwater.kafka.reader import ReaderPool, Topic
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
 

@@ -31,6 +31,7 @@ from headwater.errors import RetryableError, TopicMismatch, Unavailable, Unprova
 from headwater.kafka.clients import LeaderSearch, consumer, stranded_check
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
+from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.quotas import quota_clause
 from headwater.threads import check_cancelled
 
@@ -197,11 +198,11 @@ class Reader:
                 if partition not in left:
                     continue  # it comes on while others are waited for
                 stop = left[partition]
-                done = stop is not None and (batch[-1].offset() or 0) >= stop - 1
+                done = stop is not None and offset_of(batch[-1]) >= stop - 1
                 if done:
                     self._leave(topic, partition, left, where)
                     if not whole:
-                        batch = [m for m in batch if (m.offset() or 0) < (stop or 0)]
+                        batch = [m for m in batch if offset_of(m) < (stop or 0)]
                 yield partition, batch, done
             # Markers of transactions have offsets, too, and are never returned.
             for partition in [p for p in ends if p in left and ends[p] >= (left[p] or 0)]:
@@ -268,7 +269,7 @@ class Reader:
             try:
                 for batch in self.scan(topic, partition, run[0], run[-1] + 1):
                     for message in batch:
-                        offset = message.offset() or 0
+                        offset = offset_of(message)
                         if offset in wanted:
                             found[offset] = message.value() or b""
             except (Unprovable, LogEndsEarlier):  # this is about the first one; others may exist
@@ -301,10 +302,7 @@ class Reader:
         first, end = self._ask_leader(
             f"asking for the ends of {topic}[{partition}]",
             asked,
-            lambda timeout_s: cast(
-                "tuple[int, int] | None",  # None, whatever the stubs say, where time ran out
-                self._consumer.get_watermark_offsets(asked, timeout=timeout_s),
-            ),
+            lambda timeout_s: watermarks(self._consumer, asked, timeout_s),
         )
         self._guard.saw_end(self._ends, topic, partition, end)
         return first, end
@@ -386,7 +384,7 @@ class Reader:
         for message in failed:
             error = cast(KafkaError, message.error())
             if error.code() == KafkaError._PARTITION_EOF:
-                ends[message.partition() or 0] = message.offset() or 0
+                ends[message.partition() or 0] = offset_of(message)
             elif error.code() in MISSING:
                 if message.topic() == topic:
                     missing.add(message.partition() or 0)
@@ -431,11 +429,6 @@ def read_batch(
             return []
         # consume(n, t) waits for n records or the whole of t, so it only drains.
         return [first, *consumer.consume(most - 1, 0)] if most > 1 else [first]
-
-
-def offset_of(message: Message) -> int:
-    """A record's offset."""
-    return message.offset() or 0
 
 
 def runs(offsets: Iterable[int], gap: int) -> Iterator[list[int]]:

@@ -10,6 +10,8 @@ from collections.abc import Iterable
 
 from confluent_kafka import Message
 
+from headwater.kafka.offsets import offset_of
+
 _ORIGIN = "origin"
 
 
@@ -31,4 +33,4 @@ def in_first_order(messages: Iterable[Message]) -> list[Message]:
 
 def _origin(message: Message) -> int:
     named = dict(message.headers() or ()).get(_ORIGIN)
-    return int(named) if named and named.isdigit() else message.offset() or 0
+    return int(named) if named and named.isdigit() else offset_of(message)

@@ -24,6 +24,7 @@ from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.identity import id_by_full_name
 from headwater.kafka.membership import GroupMember
+from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.outcomes import header_pairs
 from headwater.log.deadletters import Header
 
@@ -174,11 +175,12 @@ class SourceConsumer:
         self._checked_s = time.monotonic()
 
     def _take(self, message: Message) -> tuple[SourcePartition, RawRecord] | None:
-        number, offset, error = message.partition(), message.offset() or 0, message.error()
+        number, error = message.partition(), message.error()
         partition = None if number is None else self.partitions.get(number)
         if error is not None:
-            self._take_error(partition, offset, error)
-        if error is not None or partition is None or offset < partition.position:
+            self._take_error(partition, message, error)
+            return None
+        if partition is None or (offset := offset_of(message)) < partition.position:
             return None
         partition.position, partition.unfinished[offset] = offset + 1, len(message)
         return partition, RawRecord(
@@ -186,10 +188,12 @@ class SourceConsumer:
             *(header_pairs(message), message.timestamp()[1]),
         )
 
-    def _take_error(self, partition: SourcePartition | None, at: int, error: KafkaError) -> None:
+    def _take_error(
+        self, partition: SourcePartition | None, at: Message, error: KafkaError
+    ) -> None:
         if error.code() == KafkaError._PARTITION_EOF:
             if partition is not None:  # the markers of transactions have offsets, too
-                partition.position = max(partition.position, at)
+                partition.position = max(partition.position, offset_of(at))
         elif error.code() == KafkaError._AUTO_OFFSET_RESET and partition is not None:
             self._skip_gap(partition)
         elif is_retryable(error) or error.code() == KafkaError._MAX_POLL_EXCEEDED:
@@ -211,7 +215,7 @@ class SourceConsumer:
 
     def _watermarks(self, consumer: Consumer, number: int) -> tuple[int, int]:
         place = TopicPartition(self._topic, number)
-        if not (found := consumer.get_watermark_offsets(place, self._timeout_s)):
+        if not (found := watermarks(consumer, place, self._timeout_s)):
             raise Unavailable(f"the offsets of {self._topic}[{number}] are unknown")
         return found
 

@@ -17,6 +17,7 @@ from headwater.errors import Fenced, HeadwaterError, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.headers import with_headers
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.quotas import quota_clause
 
 log = logging.getLogger("headwater.kafka")
@@ -38,9 +39,6 @@ Headers = Sequence[tuple[str, bytes]] | None
 
 class Writer:
     """The records of one producer. Not for use by two threads."""
-
-    _reports_each = True
-    """Whether each record needs a delivery report."""
 
     def __init__(self, producer: Producer, timeout_s: float, doing: str = "writing") -> None:
         self.producer = producer
@@ -69,8 +67,7 @@ class Writer:
         if headers:
             produce = partial(with_headers, produce)
             options["headers"] = headers
-        if written is not None or self._reports_each:
-            options["on_delivery"] = partial(self._delivered, written)
+        options["on_delivery"] = partial(self._delivered, written)
         while True:
             try:
                 produce(topic, value, key, partition, **options)
@@ -108,7 +105,7 @@ class Writer:
         if error is not None:
             self._failed = self._failed or error
         elif written is not None:
-            written(sent.offset() or 0)
+            written(offset_of(sent))
 
     def _flush(self) -> int:
         deadline = time.monotonic() + self._timeout_s
@@ -156,8 +153,6 @@ class TransactionalWriter(Writer):
     to a partition, and while others wait for that, its thread polls without a pause.
     """
 
-    _reports_each = False  # a commit fails if one of its records was not written
-
     def __init__(
         self, make: Callable[[], Producer], timeout_s: float, doing: str = "writing"
     ) -> None:
@@ -165,6 +160,7 @@ class TransactionalWriter(Writer):
         self._make = make
         self._open = False
         self._waiting_bytes = 0
+        self._unsettled: HeadwaterError | None = None
 
     def put(
         self,
@@ -192,8 +188,14 @@ class TransactionalWriter(Writer):
         return to_headwater(error, doing)
 
     def settle(self) -> None:
-        """Wait until all records are acknowledged."""
-        super().settle()
+        """Wait until all records are acknowledged. After an error, it can only abort."""
+        if self._unsettled is not None:
+            raise self._unsettled
+        try:
+            super().settle()
+        except HeadwaterError as error:
+            self._unsettled = error
+            raise
         self._waiting_bytes = 0
 
     def take_over(self, topic: str) -> None:
@@ -248,7 +250,6 @@ class TransactionalWriter(Writer):
         self.begin()
         try:
             yield
-            self.settle()
             self.commit()
         except BaseException:
             self.abort()
@@ -265,6 +266,7 @@ class TransactionalWriter(Writer):
 
     def commit(self) -> None:
         """Commit the transaction. Raises :class:`Fenced` once another process has taken over."""
+        self.settle()  # librdkafka would commit without a record that it reported without an offset
         self._retry(lambda: self.producer.commit_transaction(self._step_s), "committing")
         self._open = False
 
@@ -272,7 +274,7 @@ class TransactionalWriter(Writer):
         """Abort the transaction, if one is open. False where this fails: a successor does it, and
         this writer can only be closed.
         """
-        self._failed = None
+        self._failed = self._unsettled = None
         if not self._open:
             return True
         self._open = False

@@ -11,8 +11,9 @@ from confluent_kafka import Message
 
 from headwater.errors import UndecodableRecord
 from headwater.kafka.follower import Notify
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import transactional_id
-from headwater.kafka.reader import LogEndsEarlier, offset_of
+from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import PATCHING, Admission, Agent, admit, is_in_parts
 from headwater.log.records import StateChange
 from headwater.recovery.recover import Recovery

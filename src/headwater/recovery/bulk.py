@@ -19,6 +19,7 @@ from headwater.errors import (
     Unprovable,
     UnsupportedFormat,
 )
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import (
@@ -225,7 +226,7 @@ def read_chains(
         portion: list[ReadAgent] = []
         size = 0
         for message in batch:
-            offset = message.offset() or 0
+            offset = offset_of(message)
             agent = owners.pop(offset, None)
             if agent is None:
                 continue
@@ -399,7 +400,7 @@ def next_life(
     patch, after = b"", advance(head, change)
     if change.kind in PATCHING:
         with suppress(Unprovable):  # one damaged agent must not end a listing
-            patch = recovery.joined(head, change, message.offset() or 0).patch
+            patch = recovery.joined(head, change, offset_of(message)).patch
     return after, after_record(life, after, change, patch)
 
 

@@ -11,6 +11,7 @@ from headwater.config import Config
 from headwater.errors import ConfigError
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Reader
 from headwater.loader import installed_plugins
 from headwater.log.records import check_agent_id
@@ -152,7 +153,7 @@ class TopicRecords:
                     for message in batch:
                         yield TopicRecord(
                             partition=partition,
-                            offset=message.offset() or 0,
+                            offset=offset_of(message),
                             key=message.key(),
                             value=message.value(),
                             timestamp_ms=message.timestamp()[1],

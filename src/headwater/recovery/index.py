@@ -19,6 +19,7 @@ from headwater.errors import HeadwaterError, RetryableError, Unavailable, Undeco
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, ReaderPool
 from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
@@ -148,7 +149,7 @@ class IndexTail:
             newest = {}
             with suppress(UndecodableRecord):  # the one before still covers what was forgotten
                 self._begin_at(decode_root(message.value() or b""))
-                self._root_at = message.offset() or 0
+                self._root_at = offset_of(message)
         self._apply(newest)
         if position is not None:
             self.index.pointer, self._lists = pointer_in(position), None
@@ -450,5 +451,5 @@ def _note_read(consumer: AssignedConsumer, behind: dict[int, int], message: Mess
         place = TopicPartition(message.topic() or "", number)
         with mapped(_DOING):
             _, behind[number] = consumer.client.get_watermark_offsets(place, cached=True)
-    if 0 <= behind[number] <= (message.offset() or 0):
+    if 0 <= behind[number] <= offset_of(message):
         del behind[number]

@@ -25,6 +25,7 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import Agent, Head, fold, genesis, new_agent
@@ -396,7 +397,7 @@ def read_snapshots(
     values: dict[int, tuple[bytes, bytes]] = {}
     try:
         for message in log.scans.topic("snapshots").scan(partition, None, end):
-            offset, key, value = message.offset() or 0, message.key() or b"", message.value()
+            offset, key, value = offset_of(message), message.key() or b"", message.value()
             if value is None or not key.startswith(prefix):
                 continue
             if is_chunk_key(key):
@@ -425,7 +426,7 @@ def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -
         except PROOF_ERRORS:
             continue
         if change.kind != "PART":  # read again when a change refers to it
-            own.append(Event(offset=message.offset() or 0, change=change, value=value))
+            own.append(Event(offset=offset_of(message), change=change, value=value))
     return Events(first=first, own=own)
 
 

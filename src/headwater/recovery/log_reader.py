@@ -17,9 +17,10 @@ from headwater.errors import (
 )
 from headwater.kafka import clients
 from headwater.kafka.follower import Follower
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import TransactionOutcomes
 from headwater.kafka.positions import PositionCheck
-from headwater.kafka.reader import ReaderPool, offset_of
+from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import partition_of
 from headwater.log.snapshots import POSITION_KEY, IndexEntry
 from headwater.recovery.index import (

@@ -27,6 +27,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.fleet.formats import FormatGate
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import NEAR, runs
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import (
@@ -256,7 +257,7 @@ class Recovery(LogReader):
         :class:`Unprovable` if parts of a large change were deleted.
         """
         change = parse(event.key(), event.value(), self.skips)
-        change = self.joined(agent.head, change, event.offset() or 0)
+        change = self.joined(agent.head, change, offset_of(event))
         return change, fold(agent, change)
 
     def recover(
@@ -392,7 +393,7 @@ class Recovery(LogReader):
                 wanted = []
                 for message in batch:
                     one = groups[p].get(message.key() or b"")
-                    if one is not None and (message.offset() or 0) >= one.next_offset:
+                    if one is not None and offset_of(message) >= one.next_offset:
                         wanted.append(message)
                 for message in self.transactions.counted(p, wanted):
                     own[message.key() or b""].append(message)

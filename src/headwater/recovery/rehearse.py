@@ -21,6 +21,7 @@ from headwater.errors import (
     Unprovable,
     UnsupportedValue,
 )
+from headwater.kafka.offsets import offset_of
 from headwater.log.fold import OUTSIDE, Admission, Agent, admit, genesis, new_agent
 from headwater.log.inboxes import is_inbox
 from headwater.log.records import StateChange, parse
@@ -200,7 +201,7 @@ class _Run:
             self._ended = {"error": f"offset {event.offset()}: {error}"}
 
     def _take(self, event: Message) -> None:
-        replay, offset = self._replay, event.offset() or 0
+        replay, offset = self._replay, offset_of(event)
         if replay is None:
             first = parse(event.key(), event.value(), self._recovery.skips)
             if first.kind in OUTSIDE:

@@ -10,6 +10,7 @@ import msgspec
 from confluent_kafka import Message
 
 from headwater.errors import HeadwaterError, UndecodableRecord, Unprovable, UnsupportedFormat
+from headwater.kafka.offsets import offset_of
 from headwater.log.deletions import ERASES
 from headwater.log.fold import (
     OUTSIDE,
@@ -70,7 +71,7 @@ class Replay:
         Raises :class:`Unprovable` if parts of a large change were deleted. Then begin again behind
         it: it may be the oldest event that retention kept, and snapshots include what it changed.
         """
-        if (event.offset() or 0) < self.offset or self.error is not None:
+        if offset_of(event) < self.offset or self.error is not None:
             return ReplayStep(self, event, UNKNOWN)
         inapplicable = self.agent.inapplicable
         try:
@@ -153,7 +154,7 @@ class PartitionReplay:
             return replay.fold(self._recovery, event)
         except Unprovable:
             del self._replays[key]
-            self._begin([key], (event.offset() or 0) + 1)
+            self._begin([key], offset_of(event) + 1)
             return ReplayStep(self.of(key), event, BEGINS_AGAIN)
         except HeadwaterError as error:
             replay.error = error
@@ -211,7 +212,7 @@ def begin_replays(
             found[key] = Replay(new_agent(key.decode(errors="replace")), error=error)
     until = max((each.replay.offset for each in anchors.values()), default=first)
     for event in recovery.events(partition, anchors, first, until):
-        anchor, offset = anchors[event.key() or b""], event.offset() or 0
+        anchor, offset = anchors[event.key() or b""], offset_of(event)
         if offset < anchor.replay.offset:
             with suppress(UndecodableRecord, UnsupportedFormat):
                 anchor.take(parse(event.key(), event.value(), recovery.skips), offset)
@@ -365,7 +366,7 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
         if erasure is not None and change is not None and erasure.covers(change):
             continue
         yield Entry(
-            offset=event.offset() or 0,
+            offset=offset_of(event),
             change=change,
             outcome=outcome,
             version=step.replay.agent.head.version,

@@ -15,6 +15,8 @@ from sys import maxsize
 
 from confluent_kafka import Message
 
+from headwater.kafka.offsets import offset_of
+
 # Memory of an event besides its value.
 _OVERHEAD_BYTES = 400
 
@@ -55,13 +57,13 @@ class TailCache:
             if tail is None or not tail.start <= start <= tail.end:
                 return [], start
             if start > tail.start:
-                left = tail.events[bisect_left(tail.events, start, key=_offset) :]
+                left = tail.events[bisect_left(tail.events, start, key=offset_of) :]
                 tail = _Tail(start, tail.end, left, _size_of(left))
             self._tails[partition] = tail
             found = [
                 event
                 for event in tail.events
-                if (keys is None or event.key() in keys) and _offset(event) < stop
+                if (keys is None or event.key() in keys) and offset_of(event) < stop
             ]
             return found, min(tail.end, stop)
 
@@ -100,11 +102,7 @@ class TailCache:
 
 def after(message: Message) -> int:
     """The offset after a record."""
-    return _offset(message) + 1
-
-
-def _offset(message: Message) -> int:
-    return message.offset() or 0
+    return offset_of(message) + 1
 
 
 def _size_of(events: Sequence[Message]) -> int:

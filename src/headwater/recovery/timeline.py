@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.log.fold import Admission
 from headwater.log.inboxes import inbox_id
@@ -46,7 +47,7 @@ class TimelineReader:
             if step.outcome == BEGINS_AGAIN and step.replay is own:
                 timeline = Timeline(own.agent, self._most)
             # Before the agent's replay there may be an erasure, which would not be seen.
-            elif (step.event.offset() or 0) >= own.offset:
+            elif offset_of(step.event) >= own.offset:
                 self._take(timeline, step)
         if (error := replays.of(self._key).error) is not None:
             raise error

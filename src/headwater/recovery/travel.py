@@ -18,6 +18,7 @@ from headwater.errors import (
     PointNotFound,
     Unprovable,
 )
+from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import Checkpoint, CheckpointState
 from headwater.log.snapshots import PROOF_ERRORS, Pointer
 from headwater.recovery.checkpoints import find_checkpoint
@@ -158,7 +159,7 @@ class _Journey:
         for event in self._recovery.events(self._partition, {self._key}, start, until, count):
             value = event.value()
             self.size_bytes += len(value or b"")
-            yield event.offset() or 0, value
+            yield offset_of(event), value
 
     def read_events(self, agent_id: str, offsets: Sequence[int]) -> Mapping[int, bytes]:
         """The values of events by offset, without deleted ones."""
@@ -174,7 +175,7 @@ class _Journey:
                 if key.startswith(prefix):
                     kept.pop(key, None)
                     if value is not None:
-                        kept[key] = message.offset() or 0, len(value)
+                        kept[key] = offset_of(message), len(value)
         return ((key, *place) for key, place in kept.items())
 
     def find(self, moment: Moment) -> tuple[Point, Checkpoint | None]:

@@ -12,6 +12,7 @@ from confluent_kafka import Message
 
 from headwater.backup.source import is_answer
 from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import Admission, Agent, Head, admit
 from headwater.log.records import parse
@@ -118,7 +119,7 @@ class _Check:
 
     def take(self, recovery: Recovery, step: ReplayStep) -> None:
         """Count one event, and compare the agent after it."""
-        offset, error = step.event.offset() or 0, step.replay.error
+        offset, error = offset_of(step.event), step.replay.error
         self.events += 1
         if step.outcome == UNKNOWN:
             self._check_indexed(recovery, step.event, offset)
@@ -253,7 +254,7 @@ class _PartitionCheck:
             raise LogEndsEarlier(f"partition {self._number} of the index went back between reads")
 
         def accept(event: Message) -> bool:
-            return (event.offset() or 0) < ends.get(event.key() or b"", end)
+            return offset_of(event) < ends.get(event.key() or b"", end)
 
         if until := max(end, *ends.values(), 0):
             # From the offset that the checks assume: if events are deleted there, this fails.

@@ -67,7 +67,7 @@ class _MemoryWriter:
         partition: int,
         key: Any,
         value: Any,
-        written: Callable[[int], object],
+        written: Callable[[int], object] = int,
         *,
         headers: Any = None,
     ) -> None:

@@ -18,7 +18,7 @@ import msgspec
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, HeadwaterError
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import TopicSpec, check_topics, create_missing, partition_counts
@@ -171,9 +171,14 @@ class KafkaStore:
         self, topic: str, partition: int, records: Iterable[tuple[bytes, bytes | None]]
     ) -> tuple[int, ...]:
         writer, offsets = self._connected(), list[int]()
-        for key, value in records:
-            writer.put(topic, partition, key, value, offsets.append)
-        writer.settle()
+        try:
+            for key, value in records:
+                writer.put(topic, partition, key, value, offsets.append)
+            writer.settle()
+        except HeadwaterError:  # after a fatal error, its producer refuses every record
+            self._writer = None
+            writer.close()
+            raise
         return tuple(sorted(offsets))
 
     def _connected(self) -> Writer:

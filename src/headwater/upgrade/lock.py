@@ -20,7 +20,7 @@ from headwater.config import Config
 from headwater.errors import Conflict, Fenced, HeadwaterError
 from headwater.kafka import clients
 from headwater.kafka.layout import format_headers, read_layout
-from headwater.kafka.offsets import delete_before
+from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.reader import Reader
 from headwater.kafka.writer import Headers, Writer
 
@@ -55,7 +55,7 @@ class UpgradeLock:
     def acquire(self) -> None:
         """Wait for a lease, and claim it. Raises :class:`Conflict` if another process has it."""
         records = read_layout(self._config)
-        end = (records[-1].offset() or 0) + 1
+        end = offset_of(records[-1]) + 1
         time.sleep(max(self._lease_s, *(_renewal(each).lease_s for each in records)))
         if self._append(_KEY, msgspec.json.encode(_Renewal(self._lease_s, end))) != end:
             raise Conflict("another `headwater upgrade` is running; wait until it has ended")

@@ -16,7 +16,7 @@ from headwater.crash import crash_point
 from headwater.errors import Conflict, RetryableError, TopicMismatch, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
-from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
+from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets, offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import partition_counts
 from headwater.kafka.writer import Writer
@@ -92,7 +92,7 @@ class TopicSet:
                 for m in readers.topic(name).scan(partition):
                     yield (
                         partition,
-                        LogRecord(m.offset() or 0, m.timestamp()[1], m.key(), m.value()),
+                        LogRecord(offset_of(m), m.timestamp()[1], m.key(), m.value()),
                     )
 
     def delete(self, names: Iterable[str]) -> None:

@@ -74,12 +74,14 @@ class Cluster:
         slow_s: float = 0.2,
         lost: float = 0.0,
         *,
+        newcomers: float = 0.0,
         session_s: float = 0.4,
         member_session_s: float = 1.5,
         member_heartbeat_s: float = 0.3,
         sweep_s: float = 10.0,
     ) -> None:
         self.latency_s, self.slow_p, self.slow_s, self.lost = latency_s, slow_p, slow_s, lost
+        self.newcomers = newcomers
         self.session_s, self.sweep_s = session_s, sweep_s
         self.member_session_s, self.member_heartbeat_s = member_session_s, member_heartbeat_s
         self.brokers = {node: Broker() for node in (1, 2, 3)}
@@ -200,9 +202,13 @@ class Cluster:
         self.brokers[node].isolated = False
         self._regain(node)
 
+    def is_newcomer(self) -> bool:
+        """Whether a broker refuses the first of two requests, and is the leader for the second."""
+        return bool(self.newcomers) and kernel.sim.rnd() < self.newcomers
+
     def restore(self) -> None:
         """End all faults."""
-        self.lost = self.slow_p = 0.0
+        self.lost = self.slow_p = self.newcomers = 0.0
         for node, broker in self.brokers.items():
             if not broker.responsive:
                 broker.up, broker.isolated = True, False

@@ -485,7 +485,8 @@ class Consumer(Client):
             return self._watermarks.get(partition, (OFFSET_INVALID, OFFSET_INVALID))
         view = self._ask_leader(partition, partition.view, timeout)
         end = view.last_stable_offset if self.reads_committed else view.high
-        return view.start, end
+        # The error of the request for the start is lost.
+        return end if self.cluster.is_newcomer() else view.start, end
 
     @serial
     def offsets_for_times(
@@ -499,6 +500,8 @@ class Consumer(Client):
                 view = partition.view(node)
                 if view is not None and at == OFFSET_END:
                     return view.last_stable_offset if self.reads_committed else view.high
+                if view is not None and at == OFFSET_BEGINNING:
+                    return view.start
                 return None if view is None else partition.offset_since(at)
 
             offset = self._ask_leader(partition, look, timeout)

@@ -25,6 +25,7 @@ _SCAN_S = 1.0
 _ASK_AGAIN_S = 0.5
 """After this time a producer that got no id asks for one again."""
 _CONNECT_S = 0.01
+_REFUSAL_S = 0.1
 _ROUNDING_S = 1e-6
 _RETRIABLE = frozenset(
     {
@@ -65,7 +66,8 @@ class Line:
     """The messages of one partition, in their order: in flight, to be sent again, and queued."""
 
     __slots__ = (
-        "gap", "in_flight", "partition", "queue", "registered", "retries", "sequence", "wake_at",
+        "gap", "in_flight", "partition", "queue", "registered", "retries", "sequence", "stored",
+        "wake_at",
     )  # fmt: skip
 
     def __init__(self, partition: Partition) -> None:
@@ -74,6 +76,8 @@ class Line:
         self.retries: list[Batch] = []
         self.in_flight: list[Batch] = []
         self.sequence = 0
+        self.stored = -1
+        """The highest sequence number of an acknowledged batch."""
         self.gap = False
         """Whether messages were purged that had their sequence numbers."""
         self.registered = False
@@ -237,7 +241,11 @@ class Producer(Client):
         def reply(offset: int) -> None:
             self.respond(node, number, self._answered, line, batch, offset)
 
-        produce = line.partition.produce
+        def refuse(*_: object) -> None:
+            kernel.sim.after(_REFUSAL_S * kernel.sim.rnd(), reply, NOT_LEADER)
+
+        is_refused = batch.sequence == 0 and self.cluster.is_newcomer()
+        produce = refuse if is_refused else line.partition.produce
         number = self.send(node, produce, node, batch.messages, writer, self._acks_all, reply)
 
     def _answered(self, line: Line, batch: Batch, offset: int) -> None:
@@ -246,7 +254,13 @@ class Producer(Client):
             return
         line.in_flight.remove(batch)
         if offset >= 0:
+            # It takes the earlier batches for stored, though their responses said otherwise.
+            while line.retries and line.retries[0].sequence < batch.sequence:
+                self._report(line.partition, line.retries.pop(0), None, -1001)
             self._report(line.partition, batch, None, offset)
+            line.stored = max(line.stored, batch.sequence)
+        elif offset == NOT_LEADER and batch.sequence < line.stored:
+            self._report(line.partition, batch, None, -1001)
         elif line.gap and offset == OUT_OF_ORDER:
             line.gap = False
             self._report(line.partition, batch, KafkaError(KafkaError._PURGE_QUEUE), -1001)
@@ -312,7 +326,7 @@ class Producer(Client):
         self._renewing = False
         self._epoch += 1
         for line in self._lines.values():
-            line.sequence, line.gap = 0, False
+            line.sequence, line.stored, line.gap = 0, -1, False
             for batch in line.retries:
                 batch.sequence = line.sequence
                 line.sequence += len(batch.messages)
@@ -406,7 +420,7 @@ class Producer(Client):
                 continue
             message = Message(
                 topic=partition.topic, partition=partition.number, key=sent.key,
-                value=sent.value, offset=offset if error else offset + number,
+                value=sent.value, offset=offset if offset < 0 else offset + number,
             )  # fmt: skip
             try:
                 sent.on_delivery(error, message)
@@ -648,6 +662,6 @@ class Producer(Client):
         for line in self._lines.values():
             line.registered = False
             if self._needs_epoch:
-                line.sequence, line.gap = 0, False
+                line.sequence, line.stored, line.gap = 0, -1, False
         self._needs_epoch = False
         self._state = "ready"

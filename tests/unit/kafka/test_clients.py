@@ -28,7 +28,7 @@ confluent_kafka.Consumer, confluent_kafka.Producer = (type("Traced", (c,), {}) f
 from headwater import Config
 from headwater.kafka import clients
 config = Config(bootstrap_servers="127.0.0.1:1")
-made = clients.consumer(config, {}), clients.producer(config)
+made = clients.consumer(config, {}), clients.producer(config).client
 print(*(type(each).__name__ for each in made))
 made[0].close()
 """
