@@ -4,7 +4,7 @@ import random
 import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 import pytest
@@ -39,9 +39,8 @@ def config(relay):
         for each in ("order-1", "order-2"):
             with hw.agent(each) as agent:
                 change(agent, "open")
-    before = relay.refused
     yield config
-    assert relay.refused == before + 1
+    assert relay.marker is None, "no batch was refused"
 
 
 def change(agent, status):
@@ -142,3 +141,27 @@ def test_a_transaction_delivers_all_its_outputs(relay, config):
                 tx.send(config.topic("dead-letters"), each, partition=0)
         assert hw.get("order-1").state.status == "paid"
     assert [each.value() for each in records_of(config, "dead-letters")] == outputs
+
+
+def test_a_delayed_commit_does_not_end_the_next_transaction(relay, config):
+    topic = config.topic("dead-letters")
+    with closing(take_over_id(config, config.prefix + "id", "events", "a test")) as writer:
+        relay.delays_end = True
+        with writer.transaction():
+            writer.put(topic, 0, None, b"whole")
+        with suppress(UnprovenDelivery):
+            writer.begin()
+            writer.put(topic, 0, None, b"half")
+            writer.settle()
+        relay.deliver_delayed()
+    take_over_id(config, config.prefix + "id", "events", "a test").close()
+    assert [each.value() for each in records_of(config, "dead-letters")] == [b"whole"]
+
+
+def test_transactions_continue_after_a_resent_commit(relay, config):
+    with headwater.connect(config) as hw:
+        relay.delays_end = True
+        for status in ("paid", "shipped"):
+            with hw.transaction() as tx:
+                tx.change("order-1").status = status
+        assert (relay.delays_end, hw.get("order-1").state.status) == (False, "shipped")

@@ -35,8 +35,14 @@ class Mutation:
 _ALL = (
     Mutation(
         name="report-without-offset-trusted",
-        module="headwater.kafka.clients",
-        replace={"CheckedProducer(client, merged)": "client"},
+        module="headwater.kafka.producer",
+        replace={
+            'self._holds = "transactional.id" not in properties': "self._holds = False",
+            "        error = self.error_of(error, message)\n": (
+                "        message = Message(key=message.key(), value=message.value(),"
+                " partition=message.partition(), offset=message.offset() or 0)\n"
+            ),
+        },
         seeds=100,
         only=("newcomers", "many", "transactions"),
     ),

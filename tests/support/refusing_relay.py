@@ -5,7 +5,7 @@ import socket
 import threading
 from contextlib import suppress
 
-PRODUCE, NOT_LEADER, NO_PARTITION = 0, 6, (9999).to_bytes(4)
+PRODUCE, END_TXN, NOT_LEADER, NO_PARTITION = 0, 26, 6, (9999).to_bytes(4)
 
 
 def after_varint(frame, at):
@@ -25,11 +25,19 @@ class RefusingRelay:
 
     def __init__(self):
         self.marker, self.refused, self.tasks = None, 0, set()
+        self.delays_end, self.delayed = False, None
+        """Whether to withhold the next EndTxn and disconnect its client; that request."""
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.broker = free.getsockname()[1]
         threading.Thread(target=asyncio.run, args=(self.serve(),), daemon=True).start()
+
+    def deliver_delayed(self):
+        """Send the withheld request, and wait for its answer."""
+        with socket.create_connection(("127.0.0.1", self.broker)) as connection:
+            connection.sendall(self.delayed)
+            connection.recv(4)
 
     async def serve(self):
         await (await asyncio.start_server(self.relay, sock=self.listener)).serve_forever()
@@ -56,6 +64,10 @@ class RefusingRelay:
             with suppress(OSError, EOFError):
                 while size := await reader.readexactly(4):
                     frame = await reader.readexactly(int.from_bytes(size))
+                    if reader is requests and frame[1] == END_TXN and self.delays_end:
+                        self.delays_end, self.delayed = False, size + frame
+                        to_client.close()
+                        break
                     if reader is requests:
                         frame = self.refuse(frame, refused)
                     elif frame[:4] in refused:

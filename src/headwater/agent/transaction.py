@@ -560,7 +560,7 @@ class Transaction:
             # No commit was sent, and none will be.
             self._writers.discard(named)
             self._conclude(committed=False)
-            # It took so long that a reader aborted it, or a record may be missing.
+            # It took so long that a reader aborted it, or its writer is unreliable.
             if isinstance(error, Fenced | UnprovenDelivery):
                 return False
             if isinstance(error, Unavailable):

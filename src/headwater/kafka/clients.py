@@ -31,6 +31,7 @@ from headwater.kafka.login.tokens import token_source
 from headwater.kafka.producer import CheckedProducer
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
 from headwater.kafka.quotas import Throttling
+from headwater.kafka.resent_ends import EndTxnLog
 from headwater.kafka.stranded import StrandedCheck
 
 T = TypeVar("T")
@@ -168,11 +169,11 @@ def producer(config: Config, **properties: Any) -> Producer:
         base["retries"] = max(1, config.retries)  # idempotence requires one
     with mapped("making a producer"):
         merged = _properties(config, "producer", base, _dotted(properties))
-        if config.encryption_key is None:
-            client = _create(Producer, merged)
-        else:
-            client = _encrypted().producer(config, partial(_create, properties=merged))
-    return cast("Producer", CheckedProducer(client, merged))
+        ends = EndTxnLog(_client_log, merged) if "transactional.id" in merged else None
+        create = partial(_create, properties=merged, logger=ends or _client_log)
+        is_plain = config.encryption_key is None
+        client: Any = create(Producer) if is_plain else _encrypted().producer(config, create)
+    return cast("Producer", CheckedProducer(client, merged, ends))
 
 
 def _encrypted() -> ModuleType:

@@ -23,6 +23,7 @@ from headwater.errors import (
 from headwater.kafka.quotas import quota_clause
 
 NO_OFFSET = "the record was reported without an offset, and may not be stored"
+RESENT_END = "the end of its last transaction was sent twice, so this producer must be replaced"
 
 _FENCED = frozenset(
     {
@@ -147,7 +148,7 @@ _ADVICE: tuple[tuple[frozenset[int], type[HeadwaterError], str], ...] = (
 
 
 class UnprovenDelivery(Unavailable):
-    """A record was reported without an offset: it may be stored or not."""
+    """It is not known whether a record was stored, or whether an earlier request has arrived."""
 
 
 def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
@@ -158,7 +159,7 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """
     code = error.code()
     text = f"{doing}: {error.str()} [{error.name()}]"
-    if error.str() == NO_OFFSET:
+    if error.str() in (NO_OFFSET, RESENT_END):
         return UnprovenDelivery(f"{text}; the call can be made again")
     if code in (*_LOGIN, KafkaError._SSL) and _INTERRUPTED_LOGIN.search(error.str()):
         return Unavailable(f"{text}; the call can be made again")

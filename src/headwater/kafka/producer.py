@@ -22,8 +22,9 @@ from confluent_kafka.cimpl import Producer
 
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError
-from headwater.kafka.errors import NO_OFFSET
+from headwater.kafka.errors import NO_OFFSET, RESENT_END
 from headwater.kafka.headers import with_headers
+from headwater.kafka.resent_ends import EndTxnLog
 
 _IDLE_S = 60.0
 """Brokers forget an idle producer after `producer.id.expiration.ms`, by default a day."""
@@ -104,8 +105,11 @@ class CheckedProducer:
     offset, and ``poll`` or ``flush`` sends them; a transaction is aborted after an error instead.
     """
 
-    def __init__(self, client: Producer, properties: dict[str, Any]) -> None:
+    def __init__(
+        self, client: Producer, properties: dict[str, Any], ends: EndTxnLog | None = None
+    ) -> None:
         self.client = client
+        self._ends = ends
         self._holds = "transactional.id" not in properties
         self._timeout_s = float(properties["message.timeout.ms"]) / 1000 or math.inf
         self._max_bytes = int(properties["queue.buffering.max.kbytes"]) * 1024
@@ -233,6 +237,13 @@ class CheckedProducer:
                 place = {"topic": record.topic, "partition": record.partition, "key": record.key}
                 record.to(error, Message(**place, value=record.value, error=error))
         return count
+
+    def begin_transaction(self) -> None:
+        """As that of librdkafka's producer, unless the end of an earlier one may still arrive."""
+        self.client.begin_transaction()
+        self.client.poll(0)  # takes the log lines
+        if self._ends is not None and self._ends.was_unanswered:
+            raise KafkaException(KafkaError(KafkaError._RETRY, RESENT_END))
 
     def poll(self, timeout: float = -1) -> int:
         """As that of librdkafka's producer."""

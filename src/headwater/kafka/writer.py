@@ -306,6 +306,8 @@ class TransactionalWriter(Writer):
                     raise to_headwater(cause, f"{self._doing}: {what}") from error
                 if self.waiting is not None:
                     self.waiting()
+            except SystemError as error:  # as in _flush()
+                raise Fenced(f"{self._doing}: another process has taken over") from error
             else:
                 return
 
