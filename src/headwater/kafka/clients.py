@@ -22,6 +22,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 # and its producer appends to the caller's list of headers, which here is often a shared one.
 from confluent_kafka.cimpl import Consumer, Producer
 
+from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.client_log import ClientLog
@@ -312,11 +313,14 @@ class LeaderSearch:
     def __init__(self, client: LastingProducer | Consumer) -> None:
         self._client = client
         self._asked_s = -math.inf
+        self._unanswered = 0
 
     def waited(self, topic: str, seconds: float) -> None:
         """No answer for so long; called repeatedly during one wait."""
         now_s = time.monotonic()
         gap_s = _GAP_S if seconds < _PATIENT_S else _PATIENT_GAP_S
+        # A request that was given up stays in the broker's queue, before the client's next write.
+        gap_s = max(gap_s, back_off(self._unanswered + 1, _GAP_S, _REQUEST_TIMEOUT_MS / 1000))
         if seconds < _SILENCE_S or now_s - self._asked_s < gap_s:
             return
         self._asked_s = now_s
@@ -327,7 +331,10 @@ class LeaderSearch:
         try:
             self._client.list_topics(topic, timeout=_METADATA_S)
         except KafkaException as error:  # only asked to hasten the client's own retries
+            self._unanswered += 1
             log.debug("no metadata: %s", error)
+        else:
+            self._unanswered = 0
 
 
 def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consumer:
