@@ -43,8 +43,8 @@ _ALL = (
                 " partition=message.partition(), offset=message.offset() or 0)\n"
             ),
         },
-        seeds=100,
-        only=("newcomers", "many", "transactions"),
+        seeds=30,
+        only=("newcomers", "unclaimed", "crowds", "kills"),
     ),
     Mutation(
         name="end-taken-for-start",

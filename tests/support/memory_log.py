@@ -201,7 +201,7 @@ class MemoryWriter:
         __: int,
         key: bytes,
         value: bytes,
-        written: Callable[[int], object],
+        written: Callable[[int], object] = int,
         **___: Any,
     ) -> None:
         """Append a record."""
