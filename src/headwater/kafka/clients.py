@@ -319,7 +319,7 @@ class LeaderSearch:
         """No answer for so long; called repeatedly during one wait."""
         now_s = time.monotonic()
         gap_s = _GAP_S if seconds < _PATIENT_S else _PATIENT_GAP_S
-        # A request that was given up stays in the broker's queue, before the client's next write.
+        # A timed-out request stays in the broker's queue, ahead of the client's next write.
         gap_s = max(gap_s, back_off(self._unanswered + 1, _GAP_S, _REQUEST_TIMEOUT_MS / 1000))
         if seconds < _SILENCE_S or now_s - self._asked_s < gap_s:
             return
