@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections.abc import Callable, Iterator
 from itertools import count, repeat
@@ -99,3 +100,10 @@ def back_off(attempt: int, first_s: float, longest_s: float) -> float:
 def back_offs(first_s: float, longest_s: float) -> Iterator[float]:
     """The :func:`back_off` of each attempt in turn, without end."""
     return map(back_off, count(1), repeat(first_s), repeat(longest_s))
+
+
+def jittered(wait_s: float) -> float:
+    """Between a half and the whole of a wait, so that processes that failed together do not retry
+    together.
+    """
+    return wait_s * random.uniform(0.5, 1.0)

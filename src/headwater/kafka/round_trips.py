@@ -1,0 +1,102 @@
+"""How long brokers take to answer, from which follows how long to wait for them.
+
+A fixed timer takes a busy or distant broker for a dead one, and answers with more requests. See
+docs/decisions/0102.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from typing import NamedTuple
+
+from headwater.config import Config
+
+REQUEST_TIMEOUT_S = 3.0
+"""After this time without an answer a broker counts as frozen, and a client disconnects from it."""
+_RECENT_S = 60.0
+_RISE, _FALL = 1 / 4, 1 / 8
+_PEAK_FALL = 1 / 16
+_MARGIN = 2.0
+
+
+class Latency:
+    """The recent durations of one kind of wait. Threads that race lose a sample at most."""
+
+    __slots__ = ("noted_s", "peak_s", "usual_s")
+
+    def __init__(self) -> None:
+        self.usual_s = 0.0
+        self.peak_s = 0.0
+        """Rises at once and falls slowly, so that it covers a broker with recurring pauses."""
+        self.noted_s = -math.inf
+
+    def note(self, seconds: float) -> None:
+        """A wait took so long, or was given up after so long."""
+        seconds = min(seconds, REQUEST_TIMEOUT_S)
+        gain = 1.0 if self.noted_s == -math.inf else _RISE if seconds > self.usual_s else _FALL
+        self.usual_s += gain * (seconds - self.usual_s)
+        self.peak_s = max(seconds, self.peak_s + _PEAK_FALL * (seconds - self.peak_s))
+        self.noted_s = time.monotonic()
+
+    def patience_s(self, least_s: float, trips: float = 1) -> float:
+        """How long to allow for so many such waits in a row: ``least_s``, and more for each."""
+        return least_s + min(
+            _MARGIN * (trips * self.usual_s + self.peak_s), trips * REQUEST_TIMEOUT_S
+        )
+
+
+class BrokerRoundTrip(NamedTuple):
+    """The usual time that a broker takes to answer."""
+
+    broker: int
+    seconds: float
+
+
+class RoundTrips:
+    """This process's estimate for each broker of a cluster. Thread-safe.
+
+    It counts requests for metadata and offsets, which a broker answers as soon as it can. Fetches
+    do not count, because brokers hold them on purpose.
+    """
+
+    def __init__(self) -> None:
+        self._brokers: dict[int, Latency] = {}
+
+    def note(self, broker: int, seconds: float) -> None:
+        """A broker has answered a request after so long."""
+        (self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())).note(seconds)
+
+    def patience_s(self, least_s: float, trips: float = 1, broker: int | None = None) -> float:
+        """How long to wait for what takes ``trips`` requests in a row, and ``least_s`` at most if
+        brokers answer at once. Without a ``broker``, or for an unknown one, the slowest counts.
+        """
+        known = None if broker is None else self._brokers.get(broker)
+        if known is not None:
+            return known.patience_s(least_s, trips)
+        latest = self._latest().values()
+        return max((each.patience_s(least_s, trips) for each in latest), default=least_s)
+
+    def slowest(self) -> BrokerRoundTrip | None:
+        """The slowest of the brokers that have answered in the last minute."""
+        since_s = time.monotonic() - _RECENT_S
+        recent = [
+            (e.usual_s, broker) for broker, e in self._latest().items() if e.noted_s > since_s
+        ]
+        return BrokerRoundTrip(max(recent)[1], max(recent)[0]) if recent else None
+
+    def _latest(self) -> dict[int, Latency]:
+        """Without brokers that were not heard for long while others were: they may be gone."""
+        brokers = self._brokers.copy()
+        since_s = max((each.noted_s for each in brokers.values()), default=0.0) - _RECENT_S
+        return {broker: each for broker, each in brokers.items() if each.noted_s >= since_s}
+
+
+_clusters: dict[tuple[int, str], RoundTrips] = {}
+
+
+def round_trips_of(config: Config) -> RoundTrips:
+    """The estimates that all clients of this process share for a cluster."""
+    key = os.getpid(), config.bootstrap_servers
+    return _clusters.get(key) or _clusters.setdefault(key, RoundTrips())
