@@ -16,7 +16,7 @@ import headwater
 from headwater import ConfigError, Done, HostedAgent, Limit, RetryAfter, Wait
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.lease import LeaseClock
-from headwater.agent.permits import HolderWatch
+from headwater.agent.permits import HolderWatch, Permits
 from headwater.agent.tickets import Ticket
 from headwater.log.limits import Allowance, PermitHolder, PermitQueue, PermitStage, QueueEntry
 from headwater.node.limited import PermitWaits
@@ -435,3 +435,17 @@ def test_the_silence_of_a_stalled_broker_evicts_no_holder():
 
     assert not any(expired_at(n, is_stalled=0 < n < 20) for n in range(23))
     assert expired_at(23.5)
+
+
+def test_a_pause_and_a_period_last_their_whole_time_from_within_a_millisecond(monkeypatch):
+    now_ms, tickets = 21_662.6, []
+    permits = Permits(SimpleNamespace)
+    monkeypatch.setattr(permits, "ask", lambda ticket: setattr(ticket, "is_granted", True))
+    monkeypatch.setattr(permits, "end", tickets.append)
+    monkeypatch.setattr("headwater.agent.permits.wall_ms", lambda: int(now_ms))
+    hw = SimpleNamespace(_check=lambda: None, _context=SimpleNamespace(permits=permits))
+    with pytest.raises(RetryAfter), Limit("model", rate="5/4s").using(hw):
+        raise RetryAfter(1.5)
+    (ticket,) = tickets
+    assert now_ms + 1500 <= ticket.pause_until <= now_ms + 1501
+    assert now_ms <= ticket.started_at <= now_ms + 1

@@ -66,8 +66,8 @@ class Permits(PermitStore):
         return self._get_context()
 
     def now_ms(self) -> int:
-        """See :class:`PermitStore`."""
-        return wall_ms()
+        """Rounded up, so that no pause or period of a rate ends early."""
+        return wall_ms() + 1
 
     def check_may_block(self) -> None:
         """See :class:`PermitStore`."""

@@ -89,7 +89,7 @@ class PermitStore(ABC):
 
     @abstractmethod
     def now_ms(self) -> int:
-        """The time by which rates and pauses are measured."""
+        """The time from which a pause, or a start within a rate, is measured."""
 
     @abstractmethod
     def check_may_block(self) -> None:
