@@ -18,7 +18,7 @@ BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph"),
-    *("messages", "year", "lives", "intake", "encryption"),
+    *("messages", "year", "lives", "intake", "encryption", "slow"),
 )
 
 
@@ -54,7 +54,9 @@ def _two_sizes(text: str) -> tuple[int, int]:
     help="lives: run only this engine; may be repeated.",
 )
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
-    """Run one benchmark and print its report. A figure that misses its bar is no failure."""
+    """Run one benchmark and print its report. A figure that misses its bar is no failure; one that
+    could not be measured is, with exit status 1.
+    """
     given = {option: value for option, value in options.items() if value}
     for option in given:
         if name != (owner := "lives" if option == "engine" else "year"):
@@ -66,6 +68,8 @@ def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options:
         os.environ[PROFILE_ENV] = str(profile.resolve())
     report = importlib.import_module(f"benchmarks.{name}").run(quick=quick, **given)
     emit(report, as_json=as_json)
+    if unmeasured := report.unmeasured():
+        raise click.ClickException(f"could not measure {', '.join(unmeasured)}")
 
 
 if __name__ == "__main__":

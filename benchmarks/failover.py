@@ -65,6 +65,7 @@ def run(*, quick: bool) -> Report:
     )
     if quick:
         report.notes.append("quick: one round of each, and no 1,000 agents on the dead node")
+        report.left_out.add("takeover_1000_p99_ms")
     with tempfile.TemporaryDirectory(prefix="headwater-bench-") as scratch:
         say("starting three brokers")
         with LocalKafka(NODES) as kafka:

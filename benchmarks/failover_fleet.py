@@ -41,9 +41,9 @@ class BenchmarkProcesses(ChildProcesses):
         self.notes = scratch / "acknowledged.txt"
         """What agents noted as acknowledged."""
 
-    def start(self, name: str, *arguments: str) -> None:
-        """Start ``headwater ARGUMENTS`` under a node id."""
-        environment = child_environment(self.config, name, checkout_environment())
+    def start(self, name: str, *arguments: str, **variables: str) -> None:
+        """Start ``headwater ARGUMENTS`` under a node id, with further environment variables."""
+        environment = child_environment(self.config, name, checkout_environment() | variables)
         self.spawn(name, headwater_command(*arguments), {**environment, NOTES_ENV: str(self.notes)})
 
 

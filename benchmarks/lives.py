@@ -65,6 +65,7 @@ def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
     if quick and not engine:
         names.remove("temporal")
         _skip(report, "temporal", "too slow for --quick")
+    report.left_out = left_out(names)
     pythons = _install(report, names)
     for number, order in enumerate(schedule(list(pythons), 1 if quick else 3), start=1):
         results = {}
@@ -82,6 +83,13 @@ def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
         report.add(**figures(results))
     report.tables.append(_table(report.sides))
     return report
+
+
+def left_out(names: Sequence[str]) -> set[str]:
+    """The targets that need an engine other than these."""
+    if "headwater" not in names:
+        return set(TARGETS)
+    return {field for field, (_, peer) in _RATIOS.items() if peer not in names}
 
 
 def schedule(names: Sequence[str], rounds: int) -> list[list[str]]:

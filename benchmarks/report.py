@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import platform
 import sys
@@ -44,13 +45,15 @@ class Report:
 
     ``rounds`` holds a figure's value in each round; the figure itself is their median. ``sides``
     holds each side's own figures, round by round; the names of ours begin with ``headwater``.
-    ``details`` are further fields of the JSON, and ``tables`` show them to people.
+    ``details`` are further fields of the JSON, and ``tables`` show them to people. ``left_out``
+    names the targets that the command's options exclude from the run.
     """
 
     name: str
     question: str
     quick: bool
     targets: Mapping[str, Target]
+    left_out: set[str] = field(default_factory=set)
     rounds: dict[str, list[float]] = field(default_factory=dict)
     sides: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
     setup: dict[str, Any] = field(default_factory=dict)
@@ -72,6 +75,11 @@ class Report:
     def figures(self) -> dict[str, float]:
         """Each figure's median over the rounds."""
         return {name: spread(values)["median"] for name, values in self.rounds.items()}
+
+    def unmeasured(self) -> list[str]:
+        """The targets that the run should have measured, and has no finite figure for."""
+        measured = {name for name, value in self.figures().items() if math.isfinite(value)}
+        return [name for name in self.targets if name not in measured | self.left_out]
 
     def to_json(self) -> dict[str, Any]:
         """Everything, figures at the top level; a bar without a figure counts as missed."""

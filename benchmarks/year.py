@@ -26,6 +26,11 @@ TARGETS = {
     "sleeping_cpu_share": Target(at_most=0.03),
     "wake_ms": Target(at_most=500),
 }
+_TARGETS_OF_PARTS = {
+    "finished": ("lookup_records", "ready_cpu_s", "rss_mb", "backup_kb"),
+    "backup": ("backup_kb",),
+    "sleeping": ("sleeping_cpu_share", "wake_ms"),
+}
 _FINISHED_ROWS = {
     "look-up of a new id: records": "lookup_records.median",
     "look-up of a new id: CPU ms": "client.cpu_ms",
@@ -69,6 +74,7 @@ def run(
         question="what do finished and sleeping agents cost?",
         quick=quick,
         targets=TARGETS,
+        left_out={name for part in without for name in _TARGETS_OF_PARTS.get(part, ())},
         setup={"sizes": sizes, "sleeping": sleeping, "window_s": window, "without": list(without)},
     )
     logging.getLogger("headwater").setLevel(logging.ERROR)  # each old snapshot gets a warning

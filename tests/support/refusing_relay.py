@@ -2,8 +2,8 @@
 
 import asyncio
 import socket
-import threading
-from contextlib import suppress
+
+from tests.support.relay import Relay, framed
 
 PRODUCE, END_TXN, NOT_LEADER, NO_PARTITION = 0, 26, 6, (9999).to_bytes(4)
 
@@ -20,18 +20,14 @@ def after_topic(frame, at, version):
     return at + (16 if version >= 13 else frame[at]) + 1
 
 
-class RefusingRelay:
+class RefusingRelay(Relay):
     """Refuses the next batch with sequence 0 that contains `marker`, 300 ms late."""
 
     def __init__(self):
-        self.marker, self.refused, self.tasks = None, 0, set()
+        self.marker, self.refused = None, 0
         self.delays_end, self.delayed = False, None
         """Whether to withhold the next EndTxn and disconnect its client; that request."""
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.broker = free.getsockname()[1]
-        threading.Thread(target=asyncio.run, args=(self.serve(),), daemon=True).start()
+        super().__init__()
 
     def deliver_delayed(self):
         """Send the withheld request, and wait for its answer."""
@@ -39,46 +35,26 @@ class RefusingRelay:
             connection.sendall(self.delayed)
             connection.recv(4)
 
-    async def serve(self):
-        await (await asyncio.start_server(self.relay, sock=self.listener)).serve_forever()
-
-    def refuse(self, frame, refused):
-        """Sends the batch to a partition that does not exist, so that it is not stored."""
-        version = int.from_bytes(frame[2:4])
+    def partition_to_refuse(self, frame, version):
+        """Where the partition's number is, if this is the batch to refuse."""
         if frame[1] != PRODUCE or version < 9 or not self.marker or self.marker not in frame:
-            return frame
+            return None
         at = 10 + int.from_bytes(frame[8:10]) + 1
         at = after_topic(frame, at + max(frame[at], 1) + 6, version)
         batch = after_varint(frame, at + 4)
-        if int.from_bytes(frame[batch + 53 : batch + 57]):
-            return frame
+        return None if int.from_bytes(frame[batch + 53 : batch + 57]) else at
+
+    async def answer(self, request, exchange):
+        if request[1] == END_TXN and self.delays_end:
+            self.delays_end, self.delayed = False, framed(request)
+            raise ConnectionResetError
+        version = int.from_bytes(request[2:4])
+        if (at := self.partition_to_refuse(request, version)) is None:
+            return await exchange(request)
         self.marker, self.refused = None, self.refused + 1
-        refused[frame[4:8]] = version, frame[at : at + 4]
-        return frame[:at] + NO_PARTITION + frame[at + 4 :]
-
-    async def relay(self, requests, to_client):
-        self.tasks.add(asyncio.current_task())
-        refused = {}
-
-        async def pump(reader, writer):
-            with suppress(OSError, EOFError):
-                while size := await reader.readexactly(4):
-                    frame = await reader.readexactly(int.from_bytes(size))
-                    if reader is requests and frame[1] == END_TXN and self.delays_end:
-                        self.delays_end, self.delayed = False, size + frame
-                        to_client.close()
-                        break
-                    if reader is requests:
-                        frame = self.refuse(frame, refused)
-                    elif frame[:4] in refused:
-                        version, partition = refused.pop(frame[:4])
-                        at = after_topic(frame, 5, version)
-                        frame = frame[:at] + partition + NOT_LEADER.to_bytes(2) + frame[at + 6 :]
-                        await asyncio.sleep(0.3)
-                    writer.write(size + frame)
-            writer.close()
-
-        with suppress(OSError):
-            answers, to_broker = await asyncio.open_connection("127.0.0.1", self.broker)
-            await asyncio.gather(pump(requests, to_broker), pump(answers, to_client))
-        to_client.close()
+        partition = request[at : at + 4]
+        # A partition that does not exist, so that the batch is not stored.
+        answer = await exchange(request[:at] + NO_PARTITION + request[at + 4 :])
+        at = after_topic(answer, 5, version)
+        await asyncio.sleep(0.3)
+        return answer[:at] + partition + NOT_LEADER.to_bytes(2) + answer[at + 6 :]

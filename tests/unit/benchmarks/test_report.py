@@ -1,7 +1,13 @@
 import json
+import math
+import signal
+import sys
+from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
+from benchmarks.__main__ import main
 from benchmarks.measure import latencies_ms, per_event, percentile, spread
 from benchmarks.report import Report, Target, emit
 
@@ -88,3 +94,25 @@ def test_an_event_costs_its_share() -> None:
     found = per_event({"cpu_s": 2.0, "wall_s": 4.0}, 1_000_000)
     assert (found["cpu_us"], found["events_per_s"]) == (2.0, 250_000.0)
     assert spread([2.0])["median"] == 2.0
+
+
+@pytest.mark.parametrize(
+    ("figures", "left_out", "status"),
+    [
+        ({"ratio": 9.0, "other": 1.0}, set(), 0),
+        ({"other": 1.0}, set(), 1),
+        ({"ratio": math.nan, "other": 1.0}, set(), 1),
+        ({"other": 1.0}, {"ratio"}, 0),
+        ({}, {"other"}, 1),
+    ],
+)
+def test_a_benchmark_fails_only_if_it_could_not_measure(monkeypatch, figures, left_out, status):
+    report = make_report(ratio=Target(at_most=2.0), other=Target(at_most=2.0))
+    report.add(**figures)
+    report.left_out = left_out
+    monkeypatch.setitem(sys.modules, "benchmarks.failover", SimpleNamespace(run=lambda **_: report))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    result = CliRunner().invoke(main, ["failover", "--json"])
+    assert result.exit_code == status
+    assert json.loads(result.stdout)["bench"] == "some"
+    assert ("could not measure ratio" in result.stderr) == bool(status)
