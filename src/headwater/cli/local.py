@@ -509,6 +509,8 @@ def demo(agents: int, workers: int, steps: int, as_json: bool) -> Exit:
     from headwater.demo.run import Settings, run
 
     os.environ.update(environment())  # for the child processes
+    # Training a class archive takes ten times as long as it would save in the demo's one start.
+    os.environ.setdefault("HEADWATER_KAFKA_ARCHIVE", "0")
     silence_client_logs()
     settings = Settings(agents=agents, workers=workers, steps=steps)
     with stop_signals(Exit.FAILED), _Narrator() as narrator:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import platform
 import secrets
 import tempfile
@@ -12,6 +11,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -32,13 +32,16 @@ from headwater.fleet.records import FailureType
 from headwater.kafka import clients
 from headwater.kafka.topics import ALL, FLEET, key_topics
 from headwater.local import VERSION, ExistingKafka, LocalKafka, kafka_or_existing
+from headwater.node.resources import cpu_limit
 from headwater.recovery import Failed, Recovered
 from headwater.recovery.verify import Verified, verify
 from headwater.state.model import AgentState
 from headwater.text import counted
 
 PARTITIONS = 4
-_PROBE_S = 0.2
+_PROBE_ROUNDS, _PROBE_S = 2_000_000, 0.3
+"""A core that computes so many squares in this time is fast enough for the profile ``fast``."""
+_KAFKA_START = timedelta(seconds=60)
 _BUSY = 1.4
 _LONGEST_STRETCH = 20
 _WRONG_STATES = (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY)
@@ -92,16 +95,18 @@ def run(settings: Settings, narrator: Narrator) -> Result:
     began = time.monotonic()
     narrator.heading("Start Kafka, the nodes and the services")
     plan = make_plan(installed_packages(), settings.agents, settings.steps)
-    stretch = stretch_for(_slowdown(), settings.workers, os.cpu_count() or 1)
+    stretch = stretch_for(_slowdown(), settings.workers, cpu_limit())
     with (
         _calmly(plan) as calm,
-        kafka_or_existing(properties=_broker_properties(stretch)) as kafka,
+        kafka_or_existing(
+            properties=_broker_properties(stretch), timeout=_KAFKA_START * stretch
+        ) as kafka,
         _folder() as folder,
         _topics(kafka, stretch) as config,
     ):
         how = "started" if isinstance(kafka, LocalKafka) else "found"
         narrator.say("Kafka", f"{how} at {kafka.bootstrap_servers}; topics {config.prefix}*")
-        why = "; the machine is busy" if stretch > 1 else ""
+        why = "; the machine is slow or busy" if stretch > 1 else ""
         lease_s = config.timing.lease_ms / 1000
         narrator.say("lease", f"a node loses its agents after {lease_s:g} s of silence{why}")
         with scenario(config, plan, folder, narrator) as demo:
@@ -133,14 +138,13 @@ def run(settings: Settings, narrator: Narrator) -> Result:
 
 
 def _slowdown() -> float:
-    """How many times as long a computation takes now as with a core of its own."""
+    """How many times as long a computation takes now as on a free core that is fast enough."""
     began_s, used_s = time.monotonic(), time.thread_time()
-    while time.thread_time() < used_s + _PROBE_S:
-        pass
-    return (time.monotonic() - began_s) / _PROBE_S
+    sum(number * number for number in range(_PROBE_ROUNDS))
+    return (time.monotonic() - began_s) / min(time.thread_time() - used_s, _PROBE_S)
 
 
-def stretch_for(slowdown: float, nodes: int, cores: int) -> int:
+def stretch_for(slowdown: float, nodes: int, cores: float) -> int:
     """The factor for the time limits of the profile ``fast``, which assume free cores. On a busy
     machine, all of the demo's processes may have to share the time that one computation gets.
     """

@@ -52,6 +52,7 @@ _KILL_AT = 0.3
 _START_AGAIN_S = 5.0
 _OTHER_RECOVERIES_S = 10.0
 _LOOKS_A_HEARTBEAT = 6
+_REPORT_WAIT_S = 5.0
 
 
 class DemoFailed(TerminalError):
@@ -256,12 +257,17 @@ class Scenario:
         timing = self._config.timing
         limit_s = max(_STALLED_S, _STALLED_LEASES * timing.lease.total_seconds())
         steps, stalled = 0, PolledTimeout(limit_s)
+        report_s = time.monotonic() + _REPORT_WAIT_S
         while not true():
             time.sleep(timing.heartbeat.total_seconds() / _LOOKS_A_HEARTBEAT)
             self.timeline.update()
             self._check_alive()
             if (done := sum(self.timeline.done.values())) > steps:
                 steps, stalled = done, PolledTimeout(limit_s)
+            if time.monotonic() >= report_s:
+                report_s = time.monotonic() + _REPORT_WAIT_S
+                total = sum(self.timeline.planned.values())
+                self._narrator.say("waiting", f"for {what}; {done} of {total} steps are done")
             if stalled.has_expired():
                 logs = self._processes.tails(3)
                 raise DemoFailed(f"gave up after waiting {limit_s:g} s for {what}\n{logs}")

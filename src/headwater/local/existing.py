@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 from headwater.local.cluster import LocalKafka
@@ -28,6 +29,7 @@ def kafka_or_existing(
     *,
     data_dir: Path | str | None = None,
     properties: Mapping[str, str] | None = None,
+    timeout: timedelta = timedelta(seconds=60),
 ) -> Iterator[LocalKafka | ExistingKafka]:
     """The cluster that ``HEADWATER_BOOTSTRAP_SERVERS`` or the configuration file names, else a
     local one that ends with the block.
@@ -41,5 +43,5 @@ def kafka_or_existing(
     if address := named_servers():
         yield ExistingKafka(bootstrap_servers=address)
         return
-    with LocalKafka(brokers, data_dir=data_dir, properties=properties) as kafka:
+    with LocalKafka(brokers, data_dir=data_dir, properties=properties, timeout=timeout) as kafka:
         yield kafka
