@@ -40,12 +40,15 @@ TARGETS = {
 FAR_S, BUSY_S, BUSIEST_S = 0.2, 0.1, 0.3
 NEAR, FAR, BUSY, BUSIEST, OVERLOAD = "near", "far:200", "busy:100", "busy:300", "overload"
 _FULL = {"warm_s": 15, "near_s": 60, "slow_s": 20, "busiest_s": 20, "step_s": 12, "overload_s": 30}
-_QUICK = {"warm_s": 8, "near_s": 6, "slow_s": 7, "busiest_s": 12, "step_s": 7, "overload_s": 8}
-_RATES, _QUICK_RATES = (8, 16, 32, 64, 128, 256), (12, 48, 192)
+_QUICK = {"warm_s": 8, "near_s": 6, "slow_s": 7, "busiest_s": 12, "step_s": 8, "overload_s": 8}
+_RATES, _QUICK_RATES = (8, 16, 32, 64, 128, 256), (8, 24, 72, 216)
 _RISE_S = 4
 """At the beginning of a rate, in which results still come at the rate before."""
+_AGAIN_S = 4
 _KEPT_UP = 0.8
 _OVERLOAD = 3
+_OVERLOADS = 4
+_NOISE = 1.2
 _READY_S = 120
 _EXPIRED = b"the lease expired"
 
@@ -111,9 +114,9 @@ def figures(phases: Mapping[str, SlowPhase]) -> dict[str, float]:
 
 
 def capacity(phases: Mapping[str, SlowPhase]) -> float:
-    """The highest rate of lives at 100 ms a request. A burst counts only up to what was offered."""
+    """The highest rate of lives at 100 ms a request."""
     steps = [phase for name, phase in phases.items() if name != OVERLOAD]
-    rates = [min(step.lives_per_s, step.offered_per_s) for step in steps if step.offered_per_s]
+    rates = [step.lives_per_s for step in steps if step.offered_per_s]
     return max([phases[BUSY].lives_per_s, *rates])
 
 
@@ -210,21 +213,36 @@ async def _phases(
             (FAR, FAR_S, 0, sizes["slow_s"]),
             (BUSY, 0, BUSY_S, sizes["slow_s"]),
             (BUSIEST, 0, BUSIEST_S, sizes["busiest_s"]),
+            ("near again", 0, 0, _AGAIN_S),
         ):
             relay.delay(far_s=far_s, busy_s=busy_s)
             await load.users(seconds)
             meter.end(name)
         relay.delay(busy_s=BUSY_S)
-        for rate in rates:
-            await load.offer(rate, sizes["step_s"])
-            if meter.end(f"{rate}/s", rate, _RISE_S).lives_per_s < _KEPT_UP * rate:
-                break
-        if offered := _OVERLOAD * capacity(meter.phases):
-            await load.offer(offered, sizes["overload_s"])
-            meter.end(OVERLOAD, offered)
+        await _overload(load, meter, sizes, rates)
         relay.delay()
         await load.abandon()
     return meter.phases
+
+
+async def _overload(
+    load: LifeLoad, meter: _PhaseMeter, sizes: Mapping[str, int], rates: Sequence[int]
+) -> None:
+    """Find the capacity, and offer a multiple of it."""
+    for rate in rates:
+        await load.offer(rate, sizes["step_s"])
+        if meter.end(f"{rate}/s", rate, _RISE_S).lives_per_s < _KEPT_UP * rate:
+            break
+    for _ in range(_OVERLOADS):
+        if not (best := capacity(meter.phases)):
+            return
+        offered = _OVERLOAD * best
+        await load.offer(offered, sizes["overload_s"])
+        name = f"{offered:.1f}/s"
+        # A phase that clearly beats the capacity has found a higher one, and was no overload.
+        if meter.end(name, offered).lives_per_s <= _NOISE * best:
+            meter.phases[OVERLOAD] = meter.phases.pop(name)
+            return
 
 
 def _add_failures(config: Config, phases: Mapping[str, SlowPhase]) -> None:

@@ -1,10 +1,14 @@
 """The figures of the benchmark `slow`, and its relay."""
 
+import asyncio
 import socket
 import threading
+from collections import defaultdict
+from unittest.mock import AsyncMock
 
 import pytest
 
+from benchmarks import slow
 from benchmarks.slow import BUSIEST, BUSY, FAR, NEAR, OVERLOAD, TARGETS, SlowPhase, figures
 from tests.support.relay import Relay, framed
 
@@ -22,7 +26,7 @@ def test_each_figure_comes_from_its_phases():
             FAR: phase(p50_s=4.0, requests_per_s=240, expired_leases=1),
             BUSIEST: phase(lives=7),
             BUSY: phase(p50_s=2.5, connections={"node": 50}),
-            "8/s": phase(offered_per_s=8, lives_per_s=20),
+            "8/s": phase(offered_per_s=8, lives_per_s=8),
             "16/s": phase(offered_per_s=16, lives_per_s=10, requests_per_s=900),
             OVERLOAD: phase(offered_per_s=30, lives_per_s=12, expired_leases=2, failures=["x"]),
         }
@@ -47,6 +51,21 @@ def test_a_phase_without_lives_gives_no_duration():
     found = figures({NEAR: phase(), FAR: phase(), BUSIEST: stuck, BUSY: stuck})
     assert found["fewest_lives"] == 0
     assert TARGETS.keys() - found.keys() == {"busy_delays", "overload_ratio"}
+
+
+def test_an_overload_that_beats_the_capacity_is_repeated_with_more():
+    class Meter:
+        def __init__(self):
+            self.phases, self.rates = {BUSY: phase()}, iter([2, 6, 10, 7])
+
+        def end(self, name, offered, rise_s=0):
+            self.phases[name] = phase(offered_per_s=offered, lives_per_s=next(self.rates))
+            return self.phases[name]
+
+    meter = Meter()
+    asyncio.run(slow._overload(AsyncMock(), meter, defaultdict(int), (8, 16)))
+    assert [each.offered_per_s for each in meter.phases.values()] == [None, 8, 6, 18, 30]
+    assert (slow.capacity(meter.phases), meter.phases[OVERLOAD].lives_per_s) == (10, 7)
 
 
 def request(key, client):
