@@ -9,6 +9,14 @@ groups:
         annotations:
           summary: No process can write to Kafka.
           runbook: docs/monitoring.md#brokersunreachable
+      - alert: HeadwaterBrokersSlow
+        # Medians over the processes: one with a slow link or a busy CPU is not a slow Kafka.
+        expr: quantile(0.5, quantile_over_time(0.5, headwater_kafka_round_trip_seconds[1m])) >= 0.1
+        for: 2m
+        labels: {severity: medium}
+        annotations:
+          summary: Kafka is slow, with a round trip of {{ $value | humanizeDuration }}.
+          runbook: docs/monitoring.md#brokersslow
       - alert: HeadwaterCompactorLag
         expr: max(headwater_compactor_lag_seconds unless headwater_compactor_parked == 1) > 60
         for: 1m

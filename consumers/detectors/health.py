@@ -73,6 +73,7 @@ class Canary:
         self._held_up_at_s = float("-inf")
         self.proven_s = float("-inf")
         self.sent_s = float("-inf")
+        self.took_s = 0.0
 
     def sent(self, sequence: int, now_s: float) -> None:
         """Record a canary that was sent; ``sequence`` increases."""
@@ -89,7 +90,7 @@ class Canary:
                 self.proven_s = sent_s
         if oldest_s is None:
             return
-        took_s = now_s - oldest_s
+        self.took_s = took_s = now_s - oldest_s
         if took_s > self._interval_s / 2 and took_s >= self.held_up_s(now_s):
             self._held_up_s, self._held_up_at_s = took_s, now_s
 

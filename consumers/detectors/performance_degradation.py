@@ -4,6 +4,8 @@ Each figure is compared with its own baseline: the median and the median absolut
 last minutes (:mod:`.robust_statistics`), without windows that were bad themselves. The steps of
 each kind on each node come from heartbeats, in windows of two seconds; figures of kinds, the fleet
 and the brokers come from the metrics of ``streams/insights``. Pure; times come from the records.
+
+A bad window does not count if the whole fleet's round trip to Kafka has risen enough to explain it.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from statistics import median
 
 from headwater.fleet.components import node_component
 from headwater.fleet.latency import quantile_ms
@@ -24,6 +27,7 @@ from headwater.fleet.records import (
     NodeMode,
 )
 
+from .broker_delay import BrokerDelay
 from .detector import Finding, Silence, since_read
 from .resource_exhaustion import is_gone
 from .robust_statistics import spread
@@ -42,6 +46,9 @@ LEAST_MS = {"step_ms": 5.0, "commit_ms": 50.0, "broker_rtt_ms": 20.0}
 """The figures that are monitored, and their smallest relevant increase."""
 
 _METRIC_WINDOW_MS = 5000
+_BROKER_FACTOR = 1.5
+_TRIPS = 5
+"""How many round trips to Kafka a short step is assumed to make."""
 
 
 @dataclass(slots=True)
@@ -51,10 +58,14 @@ class MetricSeries:
     sign: int
     least: float
     values: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
+    brokers_ms: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
+    """The fleet's round trip to Kafka in the windows of ``values``."""
     last_ms: int = -1
     value: float = 0.0
     bad: int = 0
     good: int = 0
+    unusual: int = 0
+    """Bad windows in a row, with those that Kafka explains."""
     onset_ms: int = 0
 
     def limit(self) -> float:
@@ -67,7 +78,7 @@ class MetricSeries:
             return max(usual + by, usual * _FACTOR)
         return min(usual - by, usual / _FACTOR)
 
-    def take(self, start_ms: int, value: float) -> None:
+    def take(self, start_ms: int, value: float, brokers: BrokerDelay | None = None) -> None:
         """Add the value of the window that started at ``start_ms``; a repeated window is
         ignored.
         """
@@ -76,13 +87,27 @@ class MetricSeries:
         self.last_ms, self.value = start_ms, value
         if self.sign * value <= self.sign * self.limit():
             self.values.append(value)
-            self.good, self.bad = self.good + 1, 0
+            self.brokers_ms.append(brokers.latest_ms if brokers else 0.0)
+            self.good, self.bad, self.unusual = self.good + 1, 0, 0
             return
-        self.onset_ms = start_ms if not self.bad else self.onset_ms
-        self.good, self.bad = 0, self.bad + 1
-        if self.bad >= _USUAL_AFTER:
+        self.good, self.unusual = 0, self.unusual + 1
+        if brokers is None or not self._is_explained_by(brokers.ms):
+            self.onset_ms = start_ms if not self.bad else self.onset_ms
+            self.bad += 1
+        if self.unusual >= _USUAL_AFTER:
             self.values.clear()
-            self.bad = 0
+            self.brokers_ms.clear()
+            self.bad = self.unusual = 0
+
+    def _is_explained_by(self, brokers_ms: float) -> bool:
+        """Whether Kafka is slower than in the baseline, by much or by enough for the last value."""
+        usual, usual_brokers_ms = median(self.values), median(self.brokers_ms)
+        if self.sign > 0:
+            excess_ms = self.value - usual
+        else:
+            excess_ms = 1000 / self.value - 1000 / usual if self.value > 0 else float("inf")
+        enough_ms = min(LEAST_MS["broker_rtt_ms"], excess_ms / _TRIPS)
+        return brokers_ms >= max(_BROKER_FACTOR * usual_brokers_ms, usual_brokers_ms + enough_ms)
 
     @property
     def degraded(self) -> bool:
@@ -106,8 +131,12 @@ class PerformanceDegradationDetector:
     type = FailureType.PERFORMANCE_DEGRADATION
 
     def __init__(
-        self, processes: Mapping[str, NodeProcess], silent_s: Silence = since_read
+        self,
+        processes: Mapping[str, NodeProcess],
+        silent_s: Silence = since_read,
+        brokers: BrokerDelay | None = None,
     ) -> None:
+        self._brokers = brokers or BrokerDelay()
         self._processes = processes
         self._silent_s = silent_s
         self._begun: dict[tuple[str, str], _Begun] = {}
@@ -136,7 +165,7 @@ class PerformanceDegradationDetector:
         component = node_component(process.node_id)
         if sum(counts.values()) >= _LEAST_STEPS:
             series = self._of(component, f"step_ms:{kind.kind}", 1, LEAST_MS["step_ms"])
-            series.take(begun.at_ms, quantile_ms(counts, 0.5))
+            series.take(begun.at_ms, quantile_ms(counts, 0.5), self._brokers)
         # Steps per running agent: neither fewer agents nor idle ones are a degradation.
         at_work = [
             bool(a.step_started_at)
@@ -148,7 +177,7 @@ class PerformanceDegradationDetector:
             least = _LEAST_STEPS / (took_ms / 1000) / len(at_work)
             series = self._of(component, f"steps_per_s:{kind.kind}", -1, least)
             if pace >= series.limit() or 2 * sum(at_work) >= len(at_work):
-                series.take(begun.at_ms, pace)
+                series.take(begun.at_ms, pace, self._brokers)
 
     def take_metric(self, metric: Metric) -> None:
         """Handle a metric."""
@@ -158,7 +187,7 @@ class PerformanceDegradationDetector:
         # The steps of nodes are measured from heartbeats, which is faster.
         if metric.count >= _LEAST_STEPS and not (of_node and metric.name == "step_ms"):
             series = self._of(metric.component, metric.name, 1, least)
-            series.take(metric.window_start, metric.p50)
+            series.take(metric.window_start, metric.p50, self._brokers)
 
     def _of(self, component: str, figure: str, sign: int, least: float) -> MetricSeries:
         series = self._series.get((component, figure))

@@ -40,6 +40,7 @@ from headwater.process.endpoint import MetricFamily, counter, gauge, loop_proble
 from headwater.text import Throttle
 
 from .auditor import FIRST, AuditDetector, StateAuditor
+from .broker_delay import SAMPLE_S, BrokerDelay
 from .data_inconsistency import AuditScope
 from .detector import Detector, Finding, reporting_partition
 from .failure_log import FailureLog
@@ -48,7 +49,7 @@ from .network_partition import NetworkPartitionDetector
 from .node_failure import TO_RUN, NodeFailureDetector, lost_clients, unseen_nodes
 from .operations import OPERATIONS, OperationDetector
 from .performance_degradation import PerformanceDegradationDetector
-from .resource_exhaustion import ResourceExhaustionDetector
+from .resource_exhaustion import ResourceExhaustionDetector, is_gone
 from .timeout import TimeoutDetector
 
 log = logging.getLogger("headwater.detectors")
@@ -160,9 +161,10 @@ class DetectionService:
         )
         self._nodes_found = 0
         self._partitions = NetworkPartitionDetector(processes, silent_s)
-        self._timeouts = TimeoutDetector(processes, self._routes, silent_s)
+        self._brokers = BrokerDelay()
+        self._timeouts = TimeoutDetector(processes, self._routes, silent_s, self._brokers)
         self._exhaustion = ResourceExhaustionDetector(processes, silent_s)
-        self._degradation = PerformanceDegradationDetector(processes, silent_s)
+        self._degradation = PerformanceDegradationDetector(processes, silent_s, self._brokers)
         self._started_s = clock()
         self._loop_s = self._started_s
         self._jobs = self._plan()
@@ -192,6 +194,7 @@ class DetectionService:
         return [
             PeriodicTask("ownership", self._tend, self._tend_s),
             PeriodicTask("unseen processes", self._report_unseen, _UNSEEN_S),
+            PeriodicTask("round trip", self._sample_round_trip, SAMPLE_S),
             PeriodicTask("metrics", self._read_metrics, _METRICS_S),
             PeriodicTask("open failures", self._list_open, _LOOK_S),
             PeriodicTask("scope", self._update_audit_scope, _SCOPE_S),
@@ -361,6 +364,13 @@ class DetectionService:
 
     def _mine(self, of: FailureType) -> list[FailureEvent]:
         return [e for e in self._journal.open(of) if self._is_mine(e.component)]
+
+    def _sample_round_trip(self, now_s: float) -> None:
+        nodes, silent_s = self._heartbeats.latest.values(), self._canaries.silent_s
+        self._brokers.sample(
+            (each for each in nodes if not is_gone(each, silent_s, now_s)),
+            max(canary.took_s for canary in self._canaries.each.values()),
+        )
 
     def _read_metrics(self, now_s: float) -> None:
         for message in self._metrics.read(0):

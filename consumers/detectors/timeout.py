@@ -23,7 +23,9 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.fleet.routes import RouteTable
+from headwater.fleet.slow_brokers import SLOW_BROKER_MS
 
+from .broker_delay import BrokerDelay
 from .detector import Finding, Silence, since_read
 from .resource_exhaustion import is_gone
 
@@ -35,6 +37,8 @@ _LATE_BEATS = 2
 _STALL_MS = 60_000
 _STALL_TIMES = 30
 _PACE = 20
+_TRIPS = 30
+"""A slow Kafka explains the timeouts of steps whose deadline is at most so many round trips."""
 _AT_WORK = frozenset({AgentMode.RUNNING, AgentMode.BACKING_OFF})
 _DEADLINE_ERROR = "a step took longer than"
 """The beginning of a node's error message for a step that exceeded its deadline."""
@@ -83,7 +87,9 @@ class TimeoutDetector:
         processes: Mapping[str, NodeProcess],
         routes: RouteTable,
         silent_s: Silence = since_read,
+        brokers: BrokerDelay | None = None,
     ) -> None:
+        self._brokers = brokers or BrokerDelay()
         self._processes = processes
         self._silent_s = silent_s
         self._routes = routes
@@ -124,7 +130,7 @@ class TimeoutDetector:
                 continue
             paces, late = self._paces.get(node_id, {}), self._late.get(node_id, {})
             for agent_id, report in process.busy.items():
-                found = _again(process, report)
+                found = _again(process, report, self._brokers.ms)
                 if late.get((agent_id, report.step_started_at), 0) >= _LATE_BEATS:
                     found = _overdue(process, report)
                 if found is None and (pace := paces.get(agent_id)) is not None:
@@ -197,13 +203,16 @@ def _overdue(process: NodeProcess, report: AgentReport) -> Finding:
     )
 
 
-def _again(process: NodeProcess, report: AgentReport) -> Finding | None:
+def _again(process: NodeProcess, report: AgentReport, brokers_ms: float) -> Finding | None:
     if (
         report.restarts < _RESTARTS
         or report.state not in _AT_WORK
         or not report.last_error.startswith(_DEADLINE_ERROR)
     ):
         return None
+    kind = process.kinds.get(report.kind)
+    if kind and brokers_ms >= max(SLOW_BROKER_MS, kind.deadline_ms / _TRIPS):
+        return None  # they would time out on any node
     return _finding(
         process,
         report,

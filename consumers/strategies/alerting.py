@@ -41,6 +41,7 @@ _CRASHES_S = 300.0
 _STEADY_S = 60.0
 """After so long a new process counts as steady, and a dead one's partitions have a new owner."""
 _REPORTERS = {
+    "BrokersSlow": ProcessRole.STRATEGIES,
     "CompactorLag": ProcessRole.COMPACTOR,
     "PartitionParked": ProcessRole.COMPACTOR,
     "ReconcilerFailing": ProcessRole.COMPACTOR,

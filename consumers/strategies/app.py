@@ -9,12 +9,15 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 
+from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.audit import audit
 from headwater.fleet.conditions import Condition
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Escalation, ProcessRole
+from headwater.fleet.slow_brokers import SlowBrokers
+from headwater.kafka.round_trips import round_trips_of
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 
@@ -75,6 +78,7 @@ def run(
     strategies = [*own, *user_strategies()]
     check_names(strategies)
     monitor = Monitor(config, ProcessRole.STRATEGIES)
+    monitor.conditions = partial(_slowness, config, monitor, SlowBrokers())
 
     def work(stop: threading.Event) -> None:
         service = RecoveryService(config, strategies, settings)
@@ -87,6 +91,14 @@ def run(
 
     with LocalAlarm(config, settings.notifiers, outage, partial(_audit_outage, config)).running():
         serve(config, ProcessRole.STRATEGIES, work, monitor, stop)
+
+
+def _slowness(config: Config, monitor: Monitor, brokers: SlowBrokers) -> list[Condition] | None:
+    if monitor.heartbeats is None or not monitor.reaches_kafka:
+        return None
+    slowest = round_trips_of(config).slowest()
+    found = brokers.observe(suspended_clock(), monitor.heartbeats.round_trip_s, slowest)
+    return None if monitor.problem() else found  # a condition would hide ServiceStalled
 
 
 def _audit_outage(config: Config, over: Escalation) -> None:

@@ -15,12 +15,12 @@ from typing import Any
 from headwater.fleet.latency import quantile_ms
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
+from headwater.fleet.slow_brokers import SLOW_BROKER_MS
 
 from .context import RecoveryContext, unanswered
 from .moving import ShedPolicy, heaviest, move_away, temporary_limits, throttle
 from .strategy import StrategyResult
 
-_SLOW_BROKER_MS = 100.0
 _CPU = 0.85
 _LAG_MS = 100.0
 _MEMORY = 0.9
@@ -80,7 +80,7 @@ def diagnose(
     """
     live = sorted((n for n in nodes if n.alive and n.kinds), key=lambda n: n.node_id)
     sort, _, name = component.partition(":")
-    slow_brokers = [n for n in live if _rtt(n) >= _SLOW_BROKER_MS]
+    slow_brokers = [n for n in live if _rtt(n) >= SLOW_BROKER_MS]
     if figure in ("commit_ms", "broker_rtt_ms") or 2 * len(slow_brokers) > max(1, len(live)):
         worst = max(map(_rtt, live), default=0.0)
         return DegradationDiagnosis(

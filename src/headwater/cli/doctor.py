@@ -19,7 +19,7 @@ from headwater.cli.exposure import exposures
 from headwater.cli.kafka_tools import KafkaTools
 from headwater.cli.options import json_option
 from headwater.cli.output import age, counted, echo, emit_json, record_json, say, size
-from headwater.cli.topics import ROLE
+from headwater.cli.topics import ROLE, fix_settings
 from headwater.clock import wall_ms
 from headwater.errors import (
     AuthenticationFailed,
@@ -100,8 +100,8 @@ def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
     Checks versions, Kafka and whether it is supported, access rights, topics and their settings,
     whether they are a copy or were recreated or truncated,
     hanging transactions, replication, the compactor and its lag, which services run, blocked
-    partitions, refused records, dead letters, the backup, failures that were not repaired, and
-    alerts. Exits with 1 if there is a problem; warnings do not count.
+    partitions, refused records, dead letters, the backup, failures that were not repaired,
+    alerts, and Kafka's round trip. Exits with 1 if there is a problem; warnings do not count.
     """
     silence_client_logs()
     config = load_config()
@@ -133,18 +133,6 @@ def _fix_topics(config: Config) -> None:
         fix_settings(config, find_problems(config))
     except HeadwaterError as error:
         say(str(error))  # the checks explain it
-
-
-def fix_settings(config: Config, problems: list[TopicProblem]) -> None:
-    """Correct the settings of topics, and say what was changed and what was refused."""
-    from headwater.kafka.topics import correct_settings
-
-    topics: dict[str, list[str]] = {}
-    for problem, refusal in correct_settings(config, problems).items():
-        outcome = "Set" if refusal is None else "The brokers refuse"
-        topics.setdefault(f"{outcome} {problem.setting}={problem.needed}", []).append(problem.topic)
-    for outcome, names in topics.items():
-        say(f"{outcome} for {', '.join(names)}.")
 
 
 def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
@@ -195,6 +183,24 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield _problem("data", cause, advice)
     except HeadwaterError as error:
         yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
+    yield from _round_trip(config)
+
+
+def _round_trip(config: Config) -> Iterator[CheckResult]:
+    """Of the requests that the other checks have made; it may explain why one timed out."""
+    from headwater.fleet.alerts import RULES
+    from headwater.fleet.slow_brokers import SLOW_BROKER_MS
+    from headwater.kafka.round_trips import round_trips_of
+
+    if (slowest := round_trips_of(config).slowest()) is None:
+        return
+    broker, ms = slowest.broker, round(slowest.seconds * 1000)
+    message, details = f"{ms} ms to the slowest broker, {broker}", {"broker": broker, "ms": ms}
+    if ms < SLOW_BROKER_MS:
+        yield _ok("round trip", message, **details)
+    else:
+        advice = RULES["BrokersSlow"].advice
+        yield _warning("round trip", f"Kafka is slow: {message}", advice, **details)
 
 
 def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:

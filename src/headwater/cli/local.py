@@ -248,7 +248,7 @@ def _create_topics(config: Config) -> int:
 
 def _add_missing_settings(config: Config) -> None:
     """Topics that an earlier release made lack some. What a topic sets itself is left as it is."""
-    from headwater.cli.doctor import fix_settings
+    from headwater.cli.topics import fix_settings
     from headwater.kafka.topics import find_problems
 
     try:

@@ -22,7 +22,9 @@ from headwater.cli.output import (
 if TYPE_CHECKING:
     from confluent_kafka.admin import NewTopic
 
+    from headwater.config import Config
     from headwater.kafka.access import AccessRight, Role
+    from headwater.kafka.topics import TopicProblem
 
 _REPLICATION = 3
 
@@ -197,3 +199,15 @@ def _print_rights(role: Role, principal: str, rights: list[AccessRight]) -> None
         for right in rights
     ]
     emit_table(["OPERATIONS", "ON", "NAMES"], rows)
+
+
+def fix_settings(config: Config, problems: list[TopicProblem]) -> None:
+    """Correct the settings of topics, and say what was changed and what was refused."""
+    from headwater.kafka.topics import correct_settings
+
+    topics: dict[str, list[str]] = {}
+    for problem, refusal in correct_settings(config, problems).items():
+        outcome = "Set" if refusal is None else "The brokers refuse"
+        topics.setdefault(f"{outcome} {problem.setting}={problem.needed}", []).append(problem.topic)
+    for outcome, names in topics.items():
+        say(f"{outcome} for {', '.join(names)}.")

@@ -59,6 +59,10 @@ RULES = {
         "No agent can change its state. Check the brokers, the network and the credentials.",
         "doctor", FailureType.NETWORK_PARTITION, Severity.CRITICAL,
     ),
+    "BrokersSlow": AlertRule(
+        "Agents are slow, and no node is at fault. Check the brokers' load, disks and network.",
+        "doctor", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
+    ),
     "CompactorLag": AlertRule(
         "Recoveries get slower, and the backup falls behind. Start a compactor, or one more.",
         "compact", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,

@@ -23,6 +23,7 @@ from headwater.config import Config
 from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.conditions import Condition
+from headwater.kafka.round_trips import round_trips_of
 
 log = logging.getLogger("headwater.monitoring")
 
@@ -170,6 +171,13 @@ class Monitor:
         yield gauge("kafka_reachable", "Whether Kafka acknowledges its heartbeats.", reaches)
         took_s = None if beats is None else beats.round_trip_s
         yield gauge("kafka_round_trip_seconds", "Duration of the last heartbeat.", took_s)
+        slowest = round_trips_of(self._config).slowest()
+        yield gauge(
+            "kafka_slowest_broker_seconds",
+            "Usual round trip of the slowest broker that answered in the last minute.",
+            None if slowest is None else {slowest.broker: slowest.seconds},
+            "broker",
+        )
 
     @contextmanager
     def serving(self) -> Iterator[None]:

@@ -199,6 +199,18 @@ def test_delays_of_300_ms_are_not_a_failure() -> None:
     assert world.failed_at["a"] - killed_s < 2.0
 
 
+@pytest.mark.parametrize("latency_s", [0.1, 0.3, 2.0])
+def test_a_slow_kafka_is_no_failure_and_hides_none(latency_s: float) -> None:
+    world = SimulatedPartition("a", "b", "c")
+    world.run(10.0)
+    world.latency_s = latency_s
+    world.run(60.0)
+    assert world.failed_at == {}
+    world.dead.add("a")
+    world.run(15.0)
+    assert world.failed_at.keys() == {"a"}
+
+
 @pytest.mark.parametrize("outage_s", [0.2, 0.5, 0.9, 1.6, 12.6])
 def test_a_brokers_failover_is_not_a_failure(outage_s: float) -> None:
     """The partition's nodes are silent, and so is the canary. The nodes find the new leader up to
