@@ -133,6 +133,8 @@ class Heartbeats:
         self._share = 1.0
         """The share of an interval between the last heartbeat and the next one."""
         self._acknowledged_s = -math.inf
+        self._renewed_after_s = 0.0
+        """How old the lease was when it was last renewed."""
         self._warnings = Throttle(_WARN_EVERY_S)
         self._stop = threading.Event()
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal's handler
@@ -270,6 +272,7 @@ class Heartbeats:
                     why = error.str() + quota_clause()
                     log.warning("heartbeat not acknowledged: %s%s", why, more)
                 return
+            self._renewed_after_s = self._age_s()
             self.clock.acknowledged(sent_s, sent_wall_s)
             self._acknowledged_s = max(self._acknowledged_s, sent_s)
             self.round_trip_s = self.clock.now() - sent_s
@@ -293,6 +296,10 @@ class Heartbeats:
         except BaseException:
             self._waiting.remove(sent_s)
             raise
+
+    def _age_s(self) -> float:
+        """The time since the newest acknowledged heartbeat was sent; 0 before the first."""
+        return 0.0 if self.round_trip_s is None else self.clock.now() - self._acknowledged_s
 
     def _send_last(self) -> None:
         self._sequence += 1
@@ -355,6 +362,14 @@ class Lease(Heartbeats):
         """
         slowest_s = self.clock.now() - min(tuple(self._waiting), default=math.inf)
         return max(slowest_s, self.round_trip_s or 0.0) > self.lease_ms / 1000 * _STRAIN
+
+    @property
+    def late_s(self) -> float:
+        """How long after it was due the last heartbeat was acknowledged, or the next is overdue. It
+        includes the delays of this process and those of the brokers.
+        """
+        interval_s = self.config.timing.heartbeat.total_seconds()
+        return max(0.0, max(self._renewed_after_s, self._age_s()) - interval_s)
 
     def stop(self, *, in_order: bool = True) -> None:
         """As :meth:`Heartbeats.stop`; also ends claims that are in flight."""

@@ -179,6 +179,7 @@ class AgentSlot:
         "_waits",
         "abandoned",
         "active_s",
+        "admit",
         "agent_id",
         "backing_off",
         "claiming",
@@ -192,6 +193,7 @@ class AgentSlot:
         "gone",
         "has_blocked",
         "held",
+        "is_admitted",
         "kind",
         "last_error",
         "lease_holds",
@@ -228,6 +230,9 @@ class AgentSlot:
         self.noted: RouteStatus | None = None
         """The status that the agent's log has for its kind, as far as this node knows."""
         self.lease_holds: Callable[[], bool] = lambda: True
+        self.admit: Callable[[AgentSlot], bool] = lambda _: True
+        self.is_admitted = False
+        """Whether its next step has had its turn, after ``admit`` refused it."""
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
         self.waiting = False
@@ -372,6 +377,9 @@ class AgentSlot:
             self.backing_off, self._waits = False, None
             if run.place is not None and needs_place(run.cycle) and not run.place.take():
                 return NEVER
+            if not (self.is_admitted or self.admit(self)):
+                return NEVER
+            self.is_admitted = False
             self.step_started_s = now_s
             self.step_started_at = wall_ms()
             self.stepping = True  # last: other threads read it without the lock

@@ -129,7 +129,13 @@ class TaskPool(DueTasks):
 
     def submit(self, task: Task) -> None:
         """Run a task soon. After a retryable error it runs again, half a second later."""
-        self._schedule(0.0, _RETRIES, task)
+        self._schedule(suspended_clock(), _RETRIES, task)
+
+    @property
+    def delay_s(self) -> float:
+        """For how long the next task has waited for a thread."""
+        with self.lock:
+            return max(0.0, suspended_clock() - self._due[0][0]) if self._due else 0.0
 
     def run_all(self, tasks: list[Task], timeout_s: float) -> bool:
         """Run tasks in parallel, each once; whether all ended in time."""
@@ -145,7 +151,7 @@ class TaskPool(DueTasks):
             return run
 
         for task in tasks:
-            self._schedule(0.0, 0, counted(task))
+            self._schedule(suspended_clock(), 0, counted(task))
         deadline = suspended_clock() + timeout_s
         return all(ended.acquire(timeout=max(0.0, deadline - suspended_clock())) for _ in tasks)
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -54,9 +53,6 @@ from headwater.text import Content, clean_text, error_text
 log = logging.getLogger("headwater.node")
 
 RECLAIM_TIMEOUT_S = 100.0
-_CHECK_LOAD_EVERY = 25
-_LONGEST_WAIT_S = 0.3
-_POLL_S = 0.01
 _LONGEST_REASON = 600
 _MOST_BLOCKS = 3
 _STOP_GRACE_S = 5.0
@@ -114,6 +110,7 @@ class AgentHost:
         self.on_stolen: Callable[[str, int], None] = lambda *_: None
         self.lease_holds: Callable[[], bool] = lambda: True
         self.strained: Callable[[], bool] = lambda: False
+        self.admit: Callable[[AgentSlot], bool] = lambda _: True
         self.routes = RouteChecks(client, self.kinds_by_name, tasks)
         self._heartbeats = heartbeats
         self._tasks = tasks
@@ -192,7 +189,7 @@ class AgentHost:
                     known.append(slot)
                     continue
                 slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind)
-                slot.step_interval_s = self.step_interval_s
+                slot.step_interval_s, slot.admit = self.step_interval_s, self.admit
                 slot.held, slot.lease_holds = int(routed_first), self.lease_holds
                 slot.set_mode(
                     paused=agent_id in paused,
@@ -259,7 +256,7 @@ class AgentHost:
                 objection=objection,
                 owner=owner,
             )
-            for number, each in enumerate(opened, 1):
+            for each in opened:
                 slot = left.pop(each.agent_id)
                 if each.session is None:
                     assert each.error is not None
@@ -275,8 +272,6 @@ class AgentHost:
                     if slot.paused and not again:
                         self.outbox.agent_still_paused(slot)
                     yield self._start(slot, each.session, reason)
-                if number % _CHECK_LOAD_EVERY == 0:
-                    self._back_off_under_load()
         except HeadwaterError as error:
             log.warning("claiming %d agents failed: %s", len(left), error)
             for slot in left.values():
@@ -340,14 +335,6 @@ class AgentHost:
             return error
         self.routes.remove_if_void(slot.agent_id)
         return AgentNotFound(f"agent {slot.agent_id!r} was deleted, or is no longer started")
-
-    def _back_off_under_load(self) -> None:
-        """Wait for a moment if heartbeats are slow: starting many agents at once could cost the
-        node its lease, and with it all of them.
-        """
-        deadline_s = suspended_clock() + _LONGEST_WAIT_S
-        while self.strained() and suspended_clock() < deadline_s:
-            time.sleep(_POLL_S)
 
     def _start(self, slot: AgentSlot, session: Session, reason: str) -> ClaimResult:
         handle = AsyncSession(session) if slot.kind.is_async else session

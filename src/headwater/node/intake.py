@@ -11,7 +11,7 @@ import logging
 import math
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
@@ -98,12 +98,18 @@ class _AgentLetters:
 
 class SourceIntake:
     """Reads one source of a kind while the node is running. Any thread may read its public
-    attributes and :meth:`conditions`.
+    attributes and :meth:`conditions`. ``admit`` returns how many of so many agents to serve now.
     """
 
     def __init__(
-        self, host: AgentHost, fleet: FleetFollower, kind: AgentKind, source: Source
+        self,
+        host: AgentHost,
+        fleet: FleetFollower,
+        kind: AgentKind,
+        source: Source,
+        admit: Callable[[int], int],
     ) -> None:
+        self._admit = admit
         self.kind, self.source = kind, source
         self.lags: dict[int, int] = {}
         self.delivered = self.skipped = self.dead_letters = 0
@@ -242,6 +248,7 @@ class SourceIntake:
                 return error
 
         due = list(self._due_agents())
+        del due[self._admit(len(due)) :]
         outcomes = list((self._threads.map if len(due) > 1 else map)(attempt, due))
         for agent_id, outcome in zip(due, outcomes, strict=True):
             if outcome is not None:

@@ -5,6 +5,7 @@ them.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 from collections import Counter
@@ -24,6 +25,7 @@ from headwater.fleet.records import Command
 from headwater.kafka.topics import connect_fleet
 from headwater.loops import LoopThreads
 from headwater.node import SHUTDOWN_S
+from headwater.node.admission import Admission
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue
@@ -123,7 +125,8 @@ class Node:
             name: kind.state_version for name, kind in self.host.kinds_by_name.items()
         }
         self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
-        self.reclaimer = Reclaimer(self.host)
+        self.admission = Admission(self.host, self.lease, self._backlog_s)
+        self.reclaimer = Reclaimer(self.host, self.admission.claims)
         self.orphans = OrphanClaimer(
             self.host,
             self.fleet,
@@ -138,20 +141,25 @@ class Node:
         )
         self.host.replicas = self.replicas.take
         self.host.on_lost = self.orphans.claim_lost
-        self.host.lease_holds = self.guard.holds
+        self.host.lease_holds, self.host.admit = self.guard.holds, self.admission.step
         self.host.strained = lambda: self.lease.strained
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
         self.meter = ResourceMeter(settings.data_dir)
         executor = self._executor()
         self.commands = CommandQueue(config.node_id, self.outbox, executor)
-        self._starts = PendingStarts(self.host, self.fleet, executor.room)
+        self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
-        ticks = (self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
+        ticks = (
+            self.admission.tick,
+            self.commands.flush,
+            self.outbox.poll,
+            on_alive or (lambda: None),
+        )
         restart = None if on_alive is None else self._restart
         self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
-        self.watchdog.is_needed = lambda: self.commands.is_busy
+        self.watchdog.is_needed = lambda: self.commands.is_busy or self.admission.rate < math.inf
         self.commands.on_open = self.watchdog.wake
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
@@ -162,8 +170,14 @@ class Node:
     @cached_property
     def intakes(self) -> list[SourceIntake]:
         """One for each source of each kind."""
-        host, kinds = self.host, self.host.kinds.values()
-        return [SourceIntake(host, self.fleet, k, source) for k in kinds for source in k.sources]
+        return [
+            SourceIntake(self.host, self.fleet, kind, source, self.admission.deliveries)
+            for kind in self.host.kinds.values()
+            for source in kind.sources
+        ]
+
+    def _backlog_s(self) -> float:
+        return max(self.host.async_steps.loop.delay_s, self.tasks.delay_s)
 
     def _follow_routes(self, stop: threading.Event) -> None:
         self.fleet.on_outdated = self.host.publish_route
@@ -240,6 +254,7 @@ class Node:
             "lease_left_s": round(self.guard.remaining_s, 3),
             "control_late_s": round(self.watchdog.delay_s, 3),
             "loop_late_s": round(host.async_steps.loop.delay_s, 3),
+            "steps_held_back": self.admission.waiting,
             "loops_replaced": host.async_steps.replaced,
             "threads_lost": host.thread_steps.stuck + host.async_steps.threads.stuck,
             "replicas": len(self.replicas),

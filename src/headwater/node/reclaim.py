@@ -15,6 +15,7 @@ import logging
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
+from operator import attrgetter
 
 from headwater.clock import Clock, suspended_clock
 from headwater.errors import HeadwaterError
@@ -22,7 +23,7 @@ from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.fleet import FleetFollower
-from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost, ClaimResult
+from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost
 from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
@@ -37,10 +38,15 @@ _RETURNED_S = 0.5
 
 
 class Reclaimer:
-    """Claims the node's own agents again, after a failed step or an expired lease."""
+    """Claims the node's own agents again, after a failed step or an expired lease. ``admit``
+    returns how many of so many it may claim now.
+    """
 
-    def __init__(self, host: AgentHost) -> None:
+    def __init__(self, host: AgentHost, admit: Callable[[int], int]) -> None:
         self._host = host
+        self._admit = admit
+        self._lost: dict[str, str] = {}
+        """The agents that were not claimed again since the lease was restored, and why."""
         self._wake = threading.Event()
         self._fenced_ms: int | None = None
 
@@ -58,24 +64,29 @@ class Reclaimer:
         while not stop.is_set():
             self._wake.wait(max(_CHECK_SLOTS_S, _CHECK_EACH_S * len(self._host.slots)))
             self._wake.clear()
-            if self._host.fenced:
-                continue
-            now_s = suspended_clock()
-            slots = list(self._host.slots.values())
-            due = [s for s in slots if s.run is None and s.needs_claim(now_s)]
-            fenced_ms, self._fenced_ms = self._fenced_ms, None
-            results = list(self._host.reclaim(due)) if due else []
-            for each in results:
-                log.debug("agent %s: %s", each.agent_id, Content(each.error or "claimed again"))
-            if results:
-                claimed = sum(each.slot is not None for each in results)
-                log.info("claimed %d of %d agents again", claimed, len(results))
-            if fenced_ms is not None:
-                self._audit(results, fenced_ms)
+            if not self._host.fenced:
+                self.check()
 
-    def _audit(self, results: list[ClaimResult], fenced_ms: int) -> None:
-        slots = self._host.slots
-        lost = {each.agent_id: each.error for each in results if each.agent_id not in slots}
+    def check(self) -> None:
+        """Claim as many of the due agents as are admitted, those that have waited longest first."""
+        now_s, fenced_ms, slots = suspended_clock(), self._fenced_ms, self._host.slots
+        due = [s for s in list(slots.values()) if s.run is None and s.needs_claim(now_s)]
+        chosen = sorted(due, key=attrgetter("next_claim_s"))[: self._admit(len(due))]
+        results = list(self._host.reclaim(chosen)) if chosen else []
+        for each in results:
+            log.debug("agent %s: %s", each.agent_id, Content(each.error or "claimed again"))
+        if results:
+            claimed = sum(each.slot is not None for each in results)
+            log.info("claimed %d of %d agents again", claimed, len(results))
+        if fenced_ms is not None:
+            self._lost |= {r.agent_id: r.error for r in results if r.agent_id not in slots}
+            if len(chosen) == len(due):
+                self._audit(fenced_ms)
+
+    def _audit(self, fenced_ms: int) -> None:
+        slots, lost, self._lost = self._host.slots, self._lost, {}
+        if self._fenced_ms == fenced_ms:  # else the lease has expired again meanwhile
+            self._fenced_ms = None
         self._host.outbox.audit(
             "node.resumed",
             message=f"the lease holds again; the node has {len(slots)} agents and lost {len(lost)}",

@@ -19,7 +19,7 @@ from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
 
-_CHECK_S = 0.25
+_CHECK_S, _HELD_BACK_S = 0.25, 0.1
 _BATCH = 500
 _FIRST_CHOICE_S = 2.0
 """For this long, an agent is left to the node that the hash of its id selects."""
@@ -40,10 +40,18 @@ class _PendingStart:
 class PendingStarts:
     """Claims agents whose route names no node yet. Where several nodes try, the log accepts one.
 
-    ``room`` returns how many more agents the node accepts.
+    ``room`` returns how many more agents the node accepts, and ``admit`` how many of so many it
+    may claim now.
     """
 
-    def __init__(self, host: AgentHost, fleet: FleetFollower, room: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        host: AgentHost,
+        fleet: FleetFollower,
+        room: Callable[[], int],
+        admit: Callable[[int], int],
+    ) -> None:
+        self._admit = admit
         self._host = host
         self._fleet = fleet
         self._room = room
@@ -55,7 +63,10 @@ class PendingStarts:
             self._fleet.start_requested.wait(_CHECK_S)
             self._fleet.start_requested.clear()
             if self._fleet.heartbeats_read.is_set() and (chosen := self._choose()):
-                self._start(chosen)
+                if admitted := self._admit(len(chosen)):
+                    self._start(chosen[:admitted])
+                if admitted < len(chosen):
+                    stop.wait(_HELD_BACK_S)
                 self._fleet.start_requested.set()
 
     def _choose(self) -> list[_PendingStart]:

@@ -195,3 +195,22 @@ def test_an_outage_is_not_logged_for_each_heartbeat(lease, caplog):
         lease._beat()
         lease._producer._delivered.pop()(KafkaError(KafkaError._MSG_TIMED_OUT), None)
     assert caplog.text.count("heartbeat not acknowledged") == 1
+
+
+def test_a_heartbeat_is_late_by_the_delays_of_the_process_and_of_the_broker() -> None:
+    clock = FakeClock()
+    lease = Lease(Config(bootstrap_servers="127.0.0.1:1", profile="fast"), clock)
+    producer = lease._producer = FakeProducer()
+
+    def beat(after_s: float, took_s: float) -> float:
+        clock.now_s += after_s
+        lease._beat()
+        clock.now_s += took_s
+        producer.poll(0)
+        return round(lease.late_s, 3)
+
+    assert beat(60, 0.0) == 0  # the first one renews nothing
+    assert beat(0.3, 0.05) == 0.15
+    assert beat(0.15, 0.01) == 0.01
+    clock.now_s += 0.49
+    assert lease.late_s == pytest.approx(0.3)

@@ -198,27 +198,16 @@ def test_an_agent_with_undecided_effects_takes_no_step_until_it_is_released(
     assert slot.paused and slot.pause_reason == "did it?" and len(due) == 1
 
 
-def test_many_agents_start_in_batches_while_heartbeats_are_slow(host: AgentHost) -> None:
-    checked: list[int] = []
-
-    def strained() -> bool:
-        checked.append(sum(s.run is not None for s in host.slots.values()))
-        return len(checked) < 4
-
-    host.strained = strained
+def test_a_takeover_claims_all_agents_and_their_steps_ask_for_admission(host: AgentHost) -> None:
+    asked: list[AgentSlot] = []
+    host.admit = lambda slot: bool(asked.append(slot))
     kind = next(iter(host.kinds.values()))
     agents = {f"a{number}": kind for number in range(60)}
     assert sum(result.slot is not None for result in host.claim(agents, 1.0)) == 60
-    assert checked[:4] == [25, 25, 25, 25]
-    assert checked[4] == 50
-
-
-def test_brokers_that_stay_slow_only_delay_claims(host: AgentHost) -> None:
-    host.strained = lambda: True
-    kind = next(iter(host.kinds.values()))
-    began_s = time.monotonic()
-    assert len(list(host.claim({f"a{number}": kind for number in range(50)}, 1.0))) == 50
-    assert time.monotonic() - began_s > 0.5
+    slot = host.slots["a7"]
+    assert slot.run is not None
+    slot.begin_step(slot.run)
+    assert asked == [slot] and not slot.stepping
 
 
 def test_an_agent_claimed_without_a_lease_starts_when_the_lease_holds(host: AgentHost) -> None:

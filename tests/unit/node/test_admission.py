@@ -1,0 +1,221 @@
+"""How much work a node begins while its heartbeats are late, and after its lease has expired."""
+
+import math
+import threading
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+from headwater.config import Config
+from headwater.fleet.records import Route
+from headwater.node.admission import Admission
+from headwater.node.agent_slot import NEVER, AgentSlot
+from headwater.node.background import TaskPool
+from headwater.node.hosted import kind_of
+from headwater.node.reclaim import Reclaimer
+from headwater.node.starting import PendingStarts
+from tests.unit.node.test_agent_slot import ManualClock, Worker, start_run
+
+TICK_S, BEAT_S, LEASE_S = 0.02, 0.2, 0.6
+KIND = kind_of(Worker)
+
+
+class Stage:
+    """A node under a manual clock. Its agents want a step in each tick, and steps take no time."""
+
+    def __init__(self, agents=0):
+        self.clock, self.backlog_s, self.steps = ManualClock(), 0.0, []
+        self.lease = SimpleNamespace(
+            clock=SimpleNamespace(now=self.clock),
+            config=Config(bootstrap_servers="nowhere:9092", profile="fast"),
+            lease_ms=LEASE_S * 1000,
+            late_s=0.01,
+            round_trip_s=0.01,
+        )
+        self.host = SimpleNamespace(slots={}, fenced=False, schedule=self.schedule)
+        self.admission = Admission(self.host, self.lease, lambda: self.backlog_s)
+        for number in range(agents):
+            slot = self.host.slots[f"a{number}"] = AgentSlot(f"a{number}", KIND, self.clock)
+            slot.admit = self.admission.step
+            start_run(slot)
+
+    def schedule(self, slot):
+        if slot.run is not None and slot.begin_step(slot.run) == 0:
+            self.steps.append(slot.agent_id)
+            slot.end_step(slot.run, 0.0)
+
+    def run(self, seconds, each_tick=None):
+        """The agents that took a step, in order."""
+        self.steps = []
+        for _ in range(round(seconds / TICK_S)):
+            self.clock.now_s += TICK_S
+            self.admission.tick()
+            (each_tick or self.want_steps)()
+        return self.steps
+
+    def want_steps(self):
+        for slot in self.host.slots.values():
+            self.schedule(slot)
+
+    def total(self, admit, seconds):
+        """What a caller gets that always wants a thousand."""
+        taken = []
+        self.run(seconds, lambda: taken.append(admit(1000)))
+        return sum(taken)
+
+    def lose_lease(self):
+        self.host.fenced = True
+        self.run(1, list)
+        self.host.fenced = False
+
+
+def test_a_healthy_node_is_not_limited():
+    stage = Stage(200)
+    stage.lease.late_s = 0.1
+    assert len(stage.run(1)) == 200 * 50
+    admission = stage.admission
+    assert admission.starts(5000) == admission.claims(5000) == admission.deliveries(5000) == 5000
+
+
+@pytest.mark.parametrize("capacity", [60, 400, 3000])
+def test_an_overloaded_node_keeps_its_lease_and_most_of_its_capacity(capacity):
+    """Steps and heartbeats share one queue, which serves ``capacity`` steps a second."""
+    stage, done, queued_s, worst_s = Stage(100), 0, 0.0, 0.0
+    stage.lose_lease()
+    for _ in range(round(30 / TICK_S)):
+        done += (begun := len(stage.run(TICK_S)))
+        queued_s = max(0.0, queued_s + begun / capacity - TICK_S)
+        stage.lease.late_s, worst_s = 0.01 + queued_s, max(worst_s, queued_s)
+    assert worst_s < LEASE_S - BEAT_S
+    assert done > 0.7 * capacity * 30
+
+
+def test_the_first_late_heartbeat_limits_steps_at_once():
+    stage = Stage(100)
+    stage.run(1)
+    stage.lease.late_s = 0.2
+    assert len(stage.run(TICK_S * 9)) < 100 * 9 * 0.8
+    assert stage.admission.waiting
+
+
+@pytest.mark.parametrize(("agents", "seconds"), [(40, 2.2), (900, 30.2)])
+def test_every_agent_gets_its_turn_however_late_heartbeats_are(agents, seconds):
+    stage = Stage(agents)
+    stage.lease.late_s = 5.0
+    stage.run(3)
+    steps = Counter(stage.run(seconds))
+    assert len(steps) == agents
+    assert max(steps.values()) <= 2
+
+
+def test_a_late_heartbeat_of_an_idle_node_does_not_lead_to_the_lowest_limit():
+    stage = Stage()
+    stage.lease.late_s = 0.3
+    stage.run(2)
+    assert stage.admission.rate == 100
+
+
+def test_a_broker_that_is_always_slow_limits_nothing():
+    stage = Stage(50)
+    stage.run(1)
+    stage.lease.late_s = stage.lease.round_trip_s = 0.2
+    stage.run(10)
+    assert len(stage.run(1)) == 50 * 50
+
+
+def test_after_an_expired_lease_the_limit_rises_from_the_lowest_until_it_ends():
+    stage = Stage(100)
+    stage.run(1)
+    stage.lose_lease()
+    counts = [len(stage.run(2 * BEAT_S)) for _ in range(4)]
+    assert 0 < counts[0] < 20 < counts[1] < counts[2] < counts[3]
+    stage.run(1)
+    assert (stage.admission.rate, stage.admission.waiting) == (math.inf, 0)
+
+
+def test_a_turn_is_good_for_one_step():
+    stage = Stage(1)
+    (slot,) = stage.host.slots.values()
+    slot.admit, slot.is_admitted = lambda _: False, True
+    stage.schedule(slot)
+    assert (stage.steps, slot.begin_step(slot.run)) == (["a0"], NEVER)
+
+
+def test_a_backlog_holds_back_new_agents_and_nothing_else():
+    stage = Stage(10)
+    stage.backlog_s = 2.0
+    assert 45 <= stage.total(stage.admission.starts, 10) <= 55
+    assert stage.admission.claims(1000) == 1000
+    assert len(stage.run(1)) == 10 * 50
+    stage.backlog_s = 0.0
+    assert stage.admission.starts(1000) == 1000
+
+
+def test_steps_that_wait_come_before_new_agents():
+    stage = Stage(100)
+    stage.lease.late_s = 0.3
+    stage.run(3)
+    assert (stage.admission.starts(1000), stage.admission.claims(1000)) == (5, 20)
+    assert stage.admission.deliveries(1000) == 20
+
+
+def test_a_task_that_waits_for_a_thread_is_a_backlog():
+    pool, begun, end = TaskPool(1), threading.Event(), threading.Event()
+    pool.submit(lambda: (begun.set(), end.wait()))
+    assert begun.wait(30)
+    assert pool.delay_s == 0
+    pool.submit(list)
+    assert 0 < pool.delay_s < 600
+    end.set()
+    pool.stop()
+
+
+def test_agents_are_claimed_again_in_growing_portions_and_audited_once():
+    stage, portions, audits = Stage(300), [], []
+
+    def reclaim(slots):
+        portions.append(len(slots))
+        for slot in slots:
+            start_run(slot)
+            if slot.agent_id == "a3":
+                del stage.host.slots["a3"]
+            yield SimpleNamespace(agent_id=slot.agent_id, slot=slot, error="another has it")
+
+    stage.host.reclaim = reclaim
+    stage.host.outbox = SimpleNamespace(audit=lambda _, **detail: audits.append(detail))
+    for slot in stage.host.slots.values():
+        slot.abandon()
+    stage.lose_lease()
+    reclaimer = Reclaimer(stage.host, stage.admission.claims)
+    reclaimer.lease_restored(1000)
+    stage.run(3, reclaimer.check)
+    assert portions[0] == 20 and max(portions) > 40
+    assert sum(portions) == 300 and len(portions) < 10
+    assert [(each["agents"], each["lost"]) for each in audits] == [(299, {"a3": "another has it"})]
+
+
+def test_only_admitted_agents_are_started_and_the_oldest_first():
+    routes = [Route(agent_id=f"a{number}", kind=KIND.name, node_id="") for number in range(10)]
+    stop, ready, claimed = threading.Event(), threading.Event(), []
+    ready.set()
+
+    def claim(kinds, *_, **__):
+        claimed.extend(kinds)
+        stop.set()
+        return []
+
+    client = SimpleNamespace(
+        node_id="n",
+        config=Config(bootstrap_servers="nowhere:9092"),
+        _recovery=SimpleNamespace(glance=lambda _: None),
+    )
+    host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
+    fleet = SimpleNamespace(
+        start_requested=threading.Event(),
+        heartbeats_read=ready,
+        pending_routes=lambda: routes,
+        peer_statuses=list,
+    )
+    PendingStarts(host, fleet, lambda: 100, lambda _: 3).run(stop)
+    assert claimed == ["a0", "a1", "a2"]
