@@ -30,6 +30,7 @@ from headwater.fleet.records import (
     StepState,
 )
 from headwater.fleet.sizes import pieces
+from headwater.kafka.round_trips import round_trips_of
 
 from .fleet_view import FleetView
 from .journal import CLEARED, MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded
@@ -46,6 +47,8 @@ shorter.
 
 _LOOK_S = 0.02
 _EXPIRES_S = 60.0
+_NODE_TRIPS = 16
+"""About so many requests in a row bring a node a command, claim an agent, and report it."""
 
 
 class HandedOver(Exception):
@@ -129,6 +132,10 @@ class RecoveryContext:
     def lease_s(self) -> float:
         """The longest lease in the fleet."""
         return self.fleet.lease_s
+
+    def patience_s(self, least_s: float) -> float:
+        """How long to allow for a node's work that takes ``least_s`` at most with fast brokers."""
+        return round_trips_of(self.config).patience_s(least_s, _NODE_TRIPS)
 
     @property
     def cleared(self) -> bool:
@@ -323,14 +330,21 @@ class RecoveryContext:
         timeout_s: float,
         enough: Callable[[], bool] = lambda: False,
     ) -> AgentReplies:
-        """Send commands, and wait for all final replies or until ``enough()``."""
+        """Send commands, and wait for all final replies or until ``enough()``. The wait is longer
+        if brokers are slow, and is repeated while nodes reply for further agents.
+        """
+
+        def is_over() -> bool:
+            return enough() or all(self.final(each) for each in commands)
+
         self.send(*commands)
-        self.wait_for(
-            lambda: enough() or all(self.final(each) for each in commands),
-            timeout_s,
-        )
-        replies = {each.command_id: self.fleet.replies(each.command_id) for each in commands}
-        return AgentReplies(commands, replies)
+        count = 0
+        while True:
+            has_ended = self.wait_for(is_over, self.patience_s(timeout_s))
+            replies = {each.command_id: self.fleet.replies(each.command_id) for each in commands}
+            before, count = count, sum(len(r) for r in replies.values() if r and not r[-1].final)
+            if has_ended or count <= before:
+                return AgentReplies(commands, replies)
 
     def final(self, command: Command) -> bool:
         """Whether a command has its final reply."""

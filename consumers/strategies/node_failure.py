@@ -155,7 +155,7 @@ class NodeFailureStrategy:
                 lambda: (
                     all(map(mover.elsewhere, own)) or context.fleet.process(node_id) is not process
                 ),
-                self._patience_s,
+                context.patience_s(self._patience_s),
             )
             mover.find_moved(simple)
             simple = [agent for agent in simple if not mover.has_moved(agent)]
@@ -227,7 +227,7 @@ class NodeFailureStrategy:
         successor = partial(_successor, context, node_id, incarnation_of(context.failure))
 
         def ask(_: dict[str, Any]) -> dict[str, Any]:
-            context.wait_for(lambda: successor() is not None, _RESTART_S)
+            context.wait_for(lambda: successor() is not None, context.patience_s(_RESTART_S))
             process = successor()
             since = context.fleet.strikes(context.failure.first_symptom_at).items()
             return {

@@ -97,10 +97,12 @@ class TimeoutStrategy:
         self, context: RecoveryContext, agent: str, place: str, before: Mapping[str, Any]
     ) -> StrategyResult:
         deadline_s = float(before.get("deadline_ms", 0)) / 1000
-        wait_s = min(_LONGEST_S, max(_LEAST_S, deadline_s + 3 * context.lease_s))
+        wait_s = min(
+            _LONGEST_S, max(context.patience_s(_LEAST_S), deadline_s + 3 * context.lease_s)
+        )
         context.wait_for(lambda: self._over(context, agent, before), wait_s)
         over = self._over(context, agent, before)
-        error = "" if over else f"it completed no step in {wait_s:g} s"
+        error = "" if over else f"it completed no step in {wait_s:.0f} s"
         return StrategyResult(
             success=over,
             message=f"{agent} {'resumed on' if over else 'was restarted on'} {place}",

@@ -143,6 +143,7 @@ class CallThreads:
         self.clients = ElasticThreads(_THREADS, "headwater-call")
         self.sessions = ElasticThreads(_THREADS, "headwater-session")
         self.watches = ElasticThreads(_WATCH_THREADS, "headwater-watch")
+        self.new_work = asyncio.Semaphore(_THREADS)
 
 
 _cancelled: ContextVar[threading.Event | None] = ContextVar("headwater_cancelled", default=None)
@@ -188,6 +189,14 @@ async def in_thread(
     ``undo`` is called, on a thread, with the result of a call that ended before it was stopped.
     """
     return await _run(_of_loop(CallThreads).clients, call, args, options, undo)
+
+
+async def in_thread_last(call: Callable[..., T], *args: Any, **options: Any) -> T:
+    """Like :func:`in_thread`, for calls that add work. However many of them wait, other calls get a
+    thread first.
+    """
+    async with _of_loop(CallThreads).new_work:
+        return await in_thread(call, *args, **options)
 
 
 async def in_session_thread(

@@ -32,6 +32,7 @@ from headwater.kafka.errors import to_headwater
 from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import EARLIEST, LATEST, offset_of, told_offsets
 from headwater.kafka.reader import MISSING, OUT_OF_RANGE
+from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
 from headwater.recovery.chains import SnapshotCache
@@ -52,7 +53,8 @@ log = logging.getLogger("headwater.compactor")
 
 # More records would leave the processor's cache before they are admitted.
 _AT_ONCE = 400
-_FULL_S = 0.5
+_FULL_S, _COMMIT_TRIPS = 0.5, 6
+_QUIET_TRIPS = 4
 _FULL_LOOK_S = 0.002
 _REPORT_S = 30.0
 _LAG_S, _RESTING_LAG_S = 1.0, 3.0
@@ -330,7 +332,8 @@ class Compactor:
 
     def _switch_consumers(self, now: float) -> None:
         """While there is nothing to read, the watch fetches in place of the group's consumer."""
-        ends = self._idle_ends() if now - self._active_s > QUIET_S else {}
+        quiet_s = round_trips_of(self._config).patience_s(QUIET_S, _QUIET_TRIPS)
+        ends = self._idle_ends() if now - self._active_s > quiet_s else {}
         if ends != self._watch.ends:
             self._watch.watch(ends)
             if self._is_idle:
@@ -352,8 +355,9 @@ class Compactor:
         """Whether to wait for the partition's commit instead of pausing it, because a pause
         discards all records that were fetched ahead.
         """
+        commit_s = round_trips_of(self._config).patience_s(_FULL_S, _COMMIT_TRIPS)
         return partition.is_full and (
-            now - self._full_since.setdefault(partition.number, now) < _FULL_S
+            now - self._full_since.setdefault(partition.number, now) < commit_s
         )
 
     def _place(self, number: int, offset: int = 0) -> TopicPartition:

@@ -20,7 +20,7 @@ from confluent_kafka import Message
 
 from headwater.client import Client
 from headwater.client.settling import settle_life
-from headwater.clock import back_off
+from headwater.clock import back_off, jittered
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of, route_without_node
@@ -30,6 +30,7 @@ from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka import clients
 from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.chain import partition_of
 from headwater.log.lists import OWING, LifeStage, stage_prefix
 from headwater.log.lives import Duty, LifeEntry
@@ -41,8 +42,10 @@ from .retiring import SpareRoutes
 log = logging.getLogger("headwater.reconciler")
 
 GRACE_S = 1.0
-"""For so long after its last change, an agent is left to the caller."""
-_LONGEST_GRACE_S = 10.0
+"""For so long after its last change, an agent is left to the caller; longer if brokers are slow."""
+_GRACE_TRIPS = 8
+"""The most requests in a row that a caller makes between two records of an act."""
+_MOST_GRACES = 10
 _TICK_S = 0.25
 _ROUTES_S = 3.0
 """How often ``routes`` is read while no entry changes."""
@@ -108,6 +111,7 @@ class Reconciler:
         self._pool = ThreadPoolExecutor(_WORKERS, "reconciler")
         self._client: Client | None = None
         self._read_s = self._used_s = 0.0
+        self._grace_s = GRACE_S
         self._errors = Throttle(_REPORT_S)
         self._stop, self._nudged = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="reconciler", daemon=True)
@@ -188,6 +192,7 @@ class Reconciler:
         return f"{what}: {error}"
 
     def _round(self, now_s: float) -> None:
+        self._grace_s = round_trips_of(self._config).patience_s(GRACE_S, _GRACE_TRIPS)
         self._follow_ledgers(now_s)
         self._collect(now_s)
         if not self._ledgers:
@@ -215,10 +220,10 @@ class Reconciler:
     def _suspect(self, agent_id: str, partition: int, now_s: float) -> None:
         self._spare.discard(agent_id)
         suspect = self._suspects.setdefault(agent_id, _Suspect(partition, now_s, now_s))
-        if now_s < suspect.since_s + _LONGEST_GRACE_S:
-            suspect.due_s, suspect.until = now_s + GRACE_S, None
+        if now_s < suspect.since_s + _MOST_GRACES * self._grace_s:
+            suspect.due_s, suspect.until = now_s + self._grace_s, None
         else:
-            suspect.due_s = min(suspect.due_s, now_s + GRACE_S)
+            suspect.due_s = min(suspect.due_s, now_s + self._grace_s)
 
     def _may_have_news(self, now_s: float) -> bool:
         """Whether to read ``routes``. Asking for its ends is cheaper."""
@@ -250,7 +255,8 @@ class Reconciler:
         if self._unchecked is None and not any(each.is_doubted for each in self._cursors):
             self._unchecked = {number: set() for number in self._ledgers}
             for agent_id in self._recorded.agents():
-                self._suspect(agent_id, number := self._partition_of(agent_id), now_s - GRACE_S)
+                number = self._partition_of(agent_id)
+                self._suspect(agent_id, number, now_s - self._grace_s)
                 self._unchecked.setdefault(number, set()).add(agent_id)
         for number, position in list(self._unlisted.items()):
             if (ledger := self._ledgers.get(number)) and ledger.committed_offset >= position:
@@ -352,7 +358,8 @@ class Reconciler:
             self._client = Client(own, follow_index=True)
         self._used_s = now_s
         # An owner with many children takes a while; a dead one's lease has ended by then.
-        is_early = now_s < self._suspects[agent_id].since_s + self._config.timing.lease_ms / 1000
+        owner_s = self._config.timing.lease_ms / 1000 + self._grace_s - GRACE_S
+        is_early = now_s < self._suspects[agent_id].since_s + owner_s
         patient = is_early and life.owed == (Duty.SPAWN,)
         job = self._client, agent_id, ledger, life, self._recorded.of(agent_id), patient
         self._working[agent_id] = self._pool.submit(self._settle, *job)
@@ -384,7 +391,8 @@ class Reconciler:
                 if suspect.attempts >= _IMPORT_ATTEMPTS:
                     self._checked(agent_id, suspect.partition)
                 suspect.until = None
-                suspect.due_s = now_s + back_off(suspect.attempts, GRACE_S, _LONGEST_BACK_OFF_S)
+                pause_s = back_off(suspect.attempts, self._grace_s, _LONGEST_BACK_OFF_S)
+                suspect.due_s = now_s + (jittered(pause_s) if text else pause_s)
 
     def _disconnect(self) -> None:
         client, self._client = self._client, None

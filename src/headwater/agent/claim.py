@@ -39,6 +39,9 @@ log = logging.getLogger("headwater.claim")
 
 ClaimPolicy = Literal["wait", "refuse", "steal"]
 
+CLAIM_TRIPS = 8
+"""About so many requests in a row read an agent, probe its owner's lease and claim it."""
+
 _NONCE_BYTES = INCARNATION_BYTES
 _CLOCK_DRIFT = 1.01
 """A clock may run this much faster than another one and a lease still be respected."""

@@ -44,7 +44,7 @@ from headwater.shared import LAST_WRITER_WINS, AsyncSharedState, Custom, Resolut
 from headwater.state.compare import Difference
 from headwater.state.inbox import Message
 from headwater.state.life import KindLike, LabelsLike
-from headwater.threads import in_session_thread, in_thread, retire_threads, stepped
+from headwater.threads import in_session_thread, in_thread, in_thread_last, retire_threads, stepped
 
 log = logging.getLogger("headwater.client")
 
@@ -228,7 +228,9 @@ class AsyncClient:
         labels: LabelsLike | None = None,
     ) -> bool:
         """Have a node run an agent; see :meth:`Client.start`."""
-        return await in_thread(self._client.start, agent_id, kind=kind, task=task, labels=labels)
+        return await in_thread_last(
+            self._client.start, agent_id, kind=kind, task=task, labels=labels
+        )
 
     async def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
         """Have the step of waiting agents called; see :meth:`Client.wake`."""

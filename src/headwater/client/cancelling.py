@@ -132,8 +132,9 @@ class Cancellation:
         name, seen, deadline_s = found.agent_id, found.version, time.monotonic() + self._timeout_s
         while self._is_open(found):
             self._announce()
+            wait_s = min(deadline_s - time.monotonic(), patience_s(self._context.config, found))
             try:
-                session = self._take(found, min(deadline_s - time.monotonic(), patience_s(found)))
+                session = self._take(found, wait_s)
             except AgentOwned:  # it may have moved, or another process has cancelled it
                 if time.monotonic() >= deadline_s:
                     raise

@@ -26,6 +26,7 @@ from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentCancelled, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
 from headwater.fleet.records import RouteStatus
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.inboxes import InboxReceipt, Letter, SourcePosition
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered, Recovery
@@ -50,7 +51,7 @@ from headwater.tracing import continuing
 
 log = logging.getLogger("headwater.client")
 
-_RELEASE_S = 1.0
+_RELEASE_S, _RELEASE_TRIPS = 1.0, 4
 """How long a sender waits for the owner of a finished agent, which normally releases it at once."""
 _STEP_S = 0.1
 
@@ -184,7 +185,7 @@ class Deliveries:
         dead owner, and raises :class:`AgentOwned` if a live one keeps the agent.
         """
         with suppress(AgentNotFound), closing(self._watch(agent_id, None)) as watch:
-            self._reopen(watch, kind, patience_s(watch.found))
+            self._reopen(watch, kind, patience_s(self._context().config, watch.found))
 
     def _watch(self, agent_id: str, until: int | None) -> _AgentWatch:
         recovery = self._context().recovery
@@ -195,7 +196,9 @@ class Deliveries:
         """Under a claim, so that the new route outranks the last owner's, which may be late.
         Returns whether a claim was needed.
         """
-        context, deadline_s = self._context(), time.monotonic() + _RELEASE_S
+        context = self._context()
+        release_s = round_trips_of(context.config).patience_s(_RELEASE_S, _RELEASE_TRIPS)
+        deadline_s = time.monotonic() + release_s
         while is_asked_again(context, watch.agent_id, watch.agent.document, watch.next_offset):
             is_late = time.monotonic() >= deadline_s
             if watch.head.owned and not is_late:

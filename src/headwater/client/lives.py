@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from headwater.agent.claim import ask_for_release, same_session
+from headwater.agent.claim import CLAIM_TRIPS, ask_for_release, same_session
 from headwater.agent.context import Context
 from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
@@ -23,6 +23,7 @@ from headwater.agent.traces import TRACE
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.children import Children, ParentVersion
 from headwater.client.selecting import resting
+from headwater.config import Config
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
 from headwater.errors import (
@@ -43,6 +44,7 @@ from headwater.fleet.deriving import (
 )
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.log.lives import Duty
@@ -210,7 +212,7 @@ class AgentLives:
     def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
         context, who = self._context(), same_session(found)
         if found.head.owned:  # by a program, which may have died
-            return own(context, who, "wait", patience_s(found))
+            return own(context, who, "wait", patience_s(context.config, found))
         return UnclaimedSession(context, who, found)
 
     def retry(self, found: Recovered, spawn: Spawn) -> bool:
@@ -229,7 +231,8 @@ class AgentLives:
         return True
 
     def _claim(self, found: Recovered) -> Session:
-        return own(self._context(), same_session(found), "wait", patience_s(found), found.version)
+        context, who = self._context(), same_session(found)
+        return own(context, who, "wait", patience_s(context.config, found), found.version)
 
     def _resume(self, session: Session) -> None:
         context, name = self._context(), session.agent_id
@@ -400,7 +403,7 @@ class AgentLives:
         while True:
             found = context.recovery.recover(agent_id)
             seen = found.version if seen is None else seen
-            left_s = min(deadline_s - time.monotonic(), patience_s(found))
+            left_s = min(deadline_s - time.monotonic(), patience_s(context.config, found))
             try:
                 return own(context, same_session(found), "steal", left_s, seen)
             except AgentOwned:
@@ -414,9 +417,10 @@ def done_reason(document: Document) -> str:
     return "" if outcome is None or outcome.error is None else FAILED_REASON
 
 
-def patience_s(found: Recovered) -> float:
+def patience_s(config: Config, found: Recovered) -> float:
     """Long enough to see the lease of a dead owner expire."""
-    return _ASK_AGAIN_S + (found.head.lease_ms / 500 if found.head.owned else 0.0)
+    ask_s = round_trips_of(config).patience_s(_ASK_AGAIN_S, CLAIM_TRIPS)
+    return ask_s + (found.head.lease_ms / 500 if found.head.owned else 0.0)
 
 
 def present_route(route: Route | None, document: Document) -> Route | None:

@@ -18,6 +18,7 @@ from headwater.client.lives import present_route
 from headwater.client.selecting import resting
 from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.fold import PATCHING, Agent, advance
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered
@@ -29,6 +30,8 @@ from headwater.threads import check_cancelled, in_thread, waker
 
 _FIRST_ROUTE_S, _ROUTE_S = 0.25, 1.0
 """When and how often the route is checked: a quarantine is not in an agent's chain."""
+_LIFE_TRIPS, _ROUTE_TRIPS = 12, 3
+"""The requests in a row of a short life, which needs no check; and of one check."""
 _PACE_S, _UNPACED = 0.01, 16
 """The changes of a busy agent, one that has made so many, are read together."""
 
@@ -45,9 +48,9 @@ class ResultWatch(FollowedAgent):
         self._context = context
         self._check = check
         self._timeout_s = math.inf if timeout is None else timeout.total_seconds()
-        self._began_s = time.monotonic()
-        self._deadline_s = self._began_s + self._timeout_s
-        self._route_s = min(self._deadline_s, self._began_s + _FIRST_ROUTE_S)
+        self._round_trips = round_trips_of(context.config)
+        self._deadline_s = self._route_s = time.monotonic() + self._timeout_s
+        self._first_route_s = math.inf
         self._records = 0
         self._has_state = False
         self._done: Done | None = None
@@ -106,8 +109,11 @@ class ResultWatch(FollowedAgent):
         self._check()
         now_s = time.monotonic()
         self._is_late = now_s >= self._deadline_s
+        if self._first_route_s == math.inf:  # from now: the call may have waited for a thread
+            self._first_route_s = now_s + self._round_trips.patience_s(_FIRST_ROUTE_S, _LIFE_TRIPS)
+            self._route_s = min(self._deadline_s, self._first_route_s)
         if is_route_due := now_s >= self._route_s:
-            self._route_s = min(self._deadline_s, now_s + _ROUTE_S)
+            self._route_s = min(self._deadline_s, now_s + self._route_interval_s())
             self._forget_state()
         try:
             if not (self.is_loaded or is_route_due):
@@ -126,6 +132,9 @@ class ResultWatch(FollowedAgent):
             if time.monotonic() >= self._deadline_s:
                 raise
         return self._done
+
+    def _route_interval_s(self) -> float:
+        return self._round_trips.patience_s(_ROUTE_S, _ROUTE_TRIPS)
 
     def _wants_more(self) -> bool:
         return self._done is None
@@ -149,7 +158,7 @@ class ResultWatch(FollowedAgent):
             return True  # in the second case, the error names its present wait
         if not is_route_due:
             return False
-        max_age_s = 0.0 if self._is_late else _ROUTE_S
+        max_age_s = 0.0 if self._is_late else self._route_interval_s()
         route = self._context.directory.route(self._agent_id, max_age_s)
         if route is not None and route.status is RouteStatus.RUNNING and not route.given_up:
             self._route = route
@@ -184,7 +193,7 @@ class ResultWatch(FollowedAgent):
         if self._done is None:
             self.adopt(found)
             self._has_state = True
-            if time.monotonic() >= self._began_s + _FIRST_ROUTE_S:
+            if time.monotonic() >= self._first_route_s:
                 self._forget_state()
 
     def _is_asked_again(self, document: Document, until: int) -> bool:

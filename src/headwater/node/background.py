@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from headwater.clock import suspended_clock
+from headwater.clock import back_off, jittered, suspended_clock
 from headwater.errors import RetryableError
 
 log = logging.getLogger("headwater.node")
 
 Task = Callable[[], object]
 
-_RETRY_S = 0.5
+_RETRY_S, _LONGEST_RETRY_S = 0.5, 4.0
 _RETRIES = 120
 _MOST_SPARE = 2000
 
@@ -128,7 +128,7 @@ class TaskPool(DueTasks):
         super().__init__(limit, "headwater-tasks")
 
     def submit(self, task: Task) -> None:
-        """Run a task soon. After a retryable error it runs again, half a second later."""
+        """Run a task soon. After a retryable error it runs again, after a back-off."""
         self._schedule(suspended_clock(), _RETRIES, task)
 
     @property
@@ -163,7 +163,8 @@ class TaskPool(DueTasks):
             task()
         except RetryableError as error:
             if retries > 0:
-                self._schedule(suspended_clock() + _RETRY_S, retries - 1, task)
+                pause_s = jittered(back_off(_RETRIES - retries + 1, _RETRY_S, _LONGEST_RETRY_S))
+                self._schedule(suspended_clock() + pause_s, retries - 1, task)
             log.warning("background task failed%s: %s",
                         ", will be retried" if retries > 0 else "", error)  # fmt: skip
         except BaseException:  # the thread has other tasks to run

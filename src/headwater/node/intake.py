@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 
-from headwater.clock import back_off, suspended_clock, wall_ms
+from headwater.clock import back_off, jittered, suspended_clock, wall_ms
 from headwater.errors import HeadwaterError, InboxFull
 from headwater.fleet.components import source_component
 from headwater.fleet.conditions import Condition
@@ -75,7 +75,7 @@ class _Stall:
         now_s = suspended_clock()
         self.problem, self.failures = problem, self.failures + 1
         self.since_s = min(self.since_s, now_s)
-        self.retry_s = now_s + back_off(self.failures, 2 * _FIRST_WAIT_S, longest_s)
+        self.retry_s = now_s + jittered(back_off(self.failures, 2 * _FIRST_WAIT_S, longest_s))
         if detail and now_s - self.logged_s >= _LOG_S:
             self.logged_s = now_s
             if error is None:

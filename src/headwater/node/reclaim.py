@@ -17,9 +17,11 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from operator import attrgetter
 
+from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import Clock, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import NodeMode, Route, RouteStatus
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.fleet import FleetFollower
@@ -177,7 +179,8 @@ class OrphanClaimer:
 
     def claim_returned(self, routes: Iterable[Route]) -> None:
         """Claim agents that a program had stolen."""
-        self._claim(routes, "a program released it", timeout_s=_RETURNED_S)
+        timeout_s = round_trips_of(self._host.client.config).patience_s(_RETURNED_S, CLAIM_TRIPS)
+        self._claim(routes, "a program released it", timeout_s=timeout_s)
 
     def _is_orphaned(self, agent_id: str) -> bool:
         try:

@@ -7,11 +7,14 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 
-from headwater.clock import back_off, suspended_clock
+from headwater.agent.claim import CLAIM_TRIPS
+from headwater.clock import back_off, jittered, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.placement import starting_node
 from headwater.fleet.records import NodeMode, Route, RouteStatus
+from headwater.kafka.round_trips import round_trips_of
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.recovery import Recovered
@@ -24,7 +27,7 @@ _BATCH = 500
 _FIRST_CHOICE_S = 2.0
 """For this long, an agent is left to the node that the hash of its id selects."""
 _CLAIM_S = 0.5
-_LONGEST_BACK_OFF_S = 10.0
+_RETRY_S, _LONGEST_BACK_OFF_S = 2.0, 10.0
 _UNCLAIMED_S = 5.0
 """A program that has not claimed an agent so long after its release has given up."""
 
@@ -35,6 +38,10 @@ class _PendingStart:
     seen_s: float
     retry_s: float = 0.0
     attempts: int = 0
+
+
+def _patience_s(host: AgentHost, least_s: float) -> float:
+    return round_trips_of(host.client.config).patience_s(least_s, CLAIM_TRIPS)
 
 
 class PendingStarts:
@@ -82,17 +89,17 @@ class PendingStarts:
                 )
         if not self._known or (room := min(self._room(), _BATCH)) <= 0:
             return []
-        peers = self._fleet.peer_statuses()
-        return [
-            each
-            for agent_id, each in self._known.items()
-            if now_s >= each.retry_s
-            and (
-                now_s - each.seen_s >= _FIRST_CHOICE_S
-                or each.route.needed_version  # heartbeats do not say which nodes know it
-                or starting_node(agent_id, each.route.kind, me, peers) == me
-            )
-        ][:room]
+        peers, left_s = self._fleet.peer_statuses(), _patience_s(self._host, _FIRST_CHOICE_S)
+        due = {name: each for name, each in self._known.items() if now_s >= each.retry_s}
+        own = (
+            agent_id
+            for agent_id, each in due.items()
+            if each.route.needed_version  # heartbeats do not say which nodes know it
+            or starting_node(agent_id, each.route.kind, me, peers) == me
+        )
+        chosen = [due.pop(agent_id) for agent_id in list(islice(own, room))]
+        # Last, or nodes that are all behind would compete for the same agents.
+        return (chosen + [each for each in due.values() if now_s - each.seen_s >= left_s])[:room]
 
     def _start(self, chosen: list[_PendingStart]) -> None:
         host = self._host
@@ -104,16 +111,20 @@ class PendingStarts:
         paused = {r.agent_id: r.reason for r in routes if r.status is RouteStatus.PAUSED}
         why = "it was started"
         young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
+        # Only a repeated attempt waits for longer: the steps of all others wait with it.
+        timeout_s = _patience_s(host, _CLAIM_S) if any(e.attempts for e in chosen) else _CLAIM_S
         for result in host.claim(
-            kinds, _CLAIM_S, paused=paused, reason=why, routed_first=True, young=young
+            kinds, timeout_s, paused=paused, reason=why, routed_first=True, young=young
         ):
             if result.error:
                 log.info(
                     "agent %s was not started here: %s", result.agent_id, Content(result.error)
                 )
+        # The routes that were just written must be read first. One jitter keeps the batch together.
+        now_s, first_s, share = suspended_clock(), _patience_s(host, _RETRY_S), jittered(1.0)
         for each in chosen:
             each.attempts += 1
-            each.retry_s = suspended_clock() + back_off(each.attempts, 1.0, _LONGEST_BACK_OFF_S)
+            each.retry_s = now_s + share * back_off(each.attempts, first_s, _LONGEST_BACK_OFF_S)
 
     def _glance(self, agent_ids: Iterable[str]) -> dict[str, Recovered]:
         """The agents that the follower has, without any claim. If it has missed one, the log
@@ -178,7 +189,8 @@ class StolenAgents:
         if head.owned:
             free = now_s - self._fleet.heartbeats.last_s(head.incarnation) > head.lease_ms / 1000
         else:
-            free = head.epoch > theft.epoch or now_s - theft.since_s > _UNCLAIMED_S
+            has_given_up = now_s - theft.since_s > _patience_s(self._host, _UNCLAIMED_S)
+            free = head.epoch > theft.epoch or has_given_up
         if not free:
             self._stolen[agent_id] = theft
         return route if free else None

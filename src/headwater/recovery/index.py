@@ -13,7 +13,7 @@ from itertools import islice
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
-from headwater.clock import back_off, suspended_clock
+from headwater.clock import back_off, jittered, suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
@@ -252,8 +252,9 @@ class PolledIndex:
         """:meth:`lookup` for a caller that has the events from ``position`` on: an earlier read
         will do, if the compactor had come that far.
         """
+        asked_s = suspended_clock()  # the wait for another caller's read does not make that old
         with self._lock:
-            tail, age_s = self._tail, suspended_clock() - self._read_s
+            tail, age_s = self._tail, asked_s - self._read_s
             is_enough = tail is not None and tail.index.next_offset >= position
             if age_s > (_KNOWN_S if is_enough else _BEHIND_S):
                 tail = self._read()
@@ -403,7 +404,7 @@ class IndexFollower:
                 self._failure = error
                 self._ready.set()
             failures = failures + 1 if time.monotonic() - began_s < _LONGEST_PAUSE_S else 1
-            self._stop.wait(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S))
+            self._stop.wait(jittered(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)))
 
     def _follow(self, consumer: AssignedConsumer) -> None:
         """Begin anew. Until the ends are reached, lookups use what was read before."""
