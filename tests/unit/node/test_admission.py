@@ -56,7 +56,8 @@ class Stage:
 
     def want_steps(self):
         for slot in self.host.slots.values():
-            self.schedule(slot)
+            if slot not in self.admission._queue:
+                self.schedule(slot)
 
     def total(self, admit, seconds):
         """What a caller gets that always wants a thousand."""
