@@ -1,7 +1,7 @@
 """Admission control: an overloaded node begins less work, before it loses its lease.
 
-Late heartbeats limit the rate of steps, claims and deliveries. A backlog of begun work holds new
-agents back. No limit is ever zero (docs/decisions/0106).
+Late heartbeats, or a late watchdog, limit the rate of steps, claims and deliveries. A backlog of
+begun work holds new agents back. No limit is ever zero (docs/decisions/0106).
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ log = logging.getLogger("headwater.node")
 _CALM, _LATE = 1 / 8, 1 / 3
 """Shares of the time by which a heartbeat may be later than usual before the lease expires."""
 _USUAL_BEATS = 30
-_LEAST_RATE, _FIRST_RATE, _MOST_RATE = 20.0, 100.0, 10_000.0
+_LEAST_RATE, _FIRST_RATE, _MOST_RATE = 10.0, 100.0, 10_000.0
 """Per second: the lowest limit, the lowest first one, and the one at which limiting ends."""
-_CAUTIOUS_GROWTH = 1.125
+_KEPT = 0.7
+_CALM_BEATS = 8
+"""A limit grows ever faster, and doubles with each heartbeat after so many calm ones."""
 _LONGEST_TURN_S = 30.0
 """A node with many agents has a higher lowest limit, so that no step waits for longer."""
 _BEHIND_S = 1.0
@@ -73,7 +75,9 @@ class Admission:
         self._claims, self._starts, self._deliveries = (TokenBucket(_BURST_S) for _ in range(3))
         self._round_trips: deque[float] = deque(maxlen=_USUAL_BEATS)
         self._since_s, self._begun, self._late_s = self._clock(), 0, 0.0
-        """Since the rate was last set: the steps that began, and the latest heartbeat."""
+        """Since the rate was last set: the steps that began, and the longest delay."""
+        self._calm = 0
+        self._resume_rate, self._is_fenced = _FIRST_RATE, False
         self._warnings = Throttle(_WARN_EVERY_S)
 
     @property
@@ -107,8 +111,9 @@ class Admission:
         with self._lock:
             return bucket.take(wanted, rate, self._clock())
 
-    def tick(self) -> None:
-        """Adjust the rate, and schedule the steps whose turn has come."""
+    def tick(self, late_s: float) -> None:
+        """Adjust the rate, and schedule the steps whose turn has come; ``late_s`` too late."""
+        self._late_s = max(self._late_s, self._lease.late_s, late_s)
         self._adjust(self._clock())
         with self._lock:
             if self._host.fenced:
@@ -122,22 +127,39 @@ class Admission:
 
     def _adjust(self, now_s: float) -> None:
         """Once for each heartbeat; but the first limit is set at once."""
-        self._late_s = max(self._late_s, self._lease.late_s)
+        was_fenced, self._is_fenced = self._is_fenced, self._host.fenced
         strain, passed_s = self._strain(), now_s - self._since_s
-        is_first = self.rate == math.inf and strain > _LATE
-        if passed_s < self._interval_s and not (is_first or self._host.fenced):
+        if self._is_fenced:
+            self._resume_rate /= 1 if was_fenced else 2
+            rate = self._resume_rate
+            self._calm = _CALM_BEATS // 2 if rate >= _FIRST_RATE / 2 else 0
+        elif passed_s >= self._interval_s or (self.rate == math.inf and strain > _LATE):
+            rate = self._next_rate(self._begun / max(passed_s, self._interval_s), strain)
+        else:
             return
-        rate = next_rate(self.rate, self._begun / max(passed_s, self._interval_s), strain)
-        least = max(_LEAST_RATE, len(self._host.slots) / _LONGEST_TURN_S)
-        self.rate = least if self._host.fenced else max(least, rate)
-        if self._queue and self._warnings.allow() is not None:
+        self.rate = max(rate, _LEAST_RATE, len(self._host.slots) / _LONGEST_TURN_S)
+        if self.rate == math.inf:
+            self._resume_rate = _FIRST_RATE
+        elif self._queue and self._warnings.allow() is not None:
             log.warning(
-                "heartbeats were late; the node begins at most %.0f steps a second, and %d wait",
+                "the node is overloaded; it begins at most %.0f steps a second, and %d wait",
                 self.rate, len(self._queue),
             )  # fmt: skip
         if passed_s >= self._interval_s and self._lease.round_trip_s is not None:
             self._round_trips.append(self._lease.round_trip_s)
         self._since_s, self._begun, self._late_s = now_s, 0, 0.0
+
+    def _next_rate(self, used: float, strain: float) -> float:
+        """The next limit, after ``used`` steps a second have begun."""
+        if strain <= _LATE:
+            self._calm = min(self._calm + 1, _CALM_BEATS) if strain <= _CALM else 2
+            grown = self.rate * (1 + (self._calm / _CALM_BEATS) ** 2)
+            return math.inf if grown >= _MOST_RATE else grown
+        if self.rate == math.inf or used < _LEAST_RATE / 2:
+            # Steps may not be the cause, and a takeover that follows must not find a low limit.
+            return min(self.rate, max(used * _KEPT, _FIRST_RATE))
+        self._calm = 0
+        return min(self.rate, used) * _KEPT
 
     def _strain(self) -> float:
         """0 for heartbeats as fast as the fastest recent one, and 1 where the lease expires. Less
@@ -146,14 +168,3 @@ class Admission:
         usual_s = min(self._round_trips, default=0.0)
         spare_s = self._lease.lease_ms / 1000 - self._interval_s - usual_s
         return (self._late_s - usual_s) / spare_s if spare_s > 0 else 1.0
-
-
-def next_rate(rate: float, used: float, strain: float) -> float:
-    """The limit that follows ``rate``, under which ``used`` steps a second began."""
-    if strain <= _LATE:
-        grown = rate * (2 if strain <= _CALM else _CAUTIOUS_GROWTH)
-        return math.inf if grown >= _MOST_RATE else grown
-    if used >= rate / 2:
-        return rate / 2
-    # Steps may not be the cause, and a takeover that follows must not find the lowest limit.
-    return min(rate, max(used / 2, _FIRST_RATE))

@@ -152,7 +152,7 @@ class Node:
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
         ticks = (
-            self.admission.tick,
+            self._admit,
             self.commands.flush,
             self.outbox.poll,
             on_alive or (lambda: None),
@@ -175,6 +175,9 @@ class Node:
             for kind in self.host.kinds.values()
             for source in kind.sources
         ]
+
+    def _admit(self) -> None:
+        self.admission.tick(self.watchdog.late_s)
 
     def _backlog_s(self) -> float:
         return max(self.host.async_steps.loop.delay_s, self.tasks.delay_s)

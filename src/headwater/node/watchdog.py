@@ -62,6 +62,8 @@ class NodeWatchdog:
         self._is_stepping = False
         deadlines_s = (kind.deadline_s for kind in host.kinds.values())
         self._idle_tick_s = max(_TICK_S, min(_IDLE_TICK_S, lease.lease_ms / 6000, *deadlines_s))
+        self.late_s = 0.0
+        """How late the present check began."""
         self._rest_s = 0.0
         """By how much the present pause is longer than a tick."""
         self._ran_s = self._checked_starts_s = self._checked_steps_s = suspended_clock()
@@ -131,6 +133,7 @@ class NodeWatchdog:
         """Extend all deadlines if the process was suspended, or got no processor time."""
         now_s = suspended_clock()
         delay_s, self._ran_s = now_s - self._ran_s, now_s
+        self.late_s = max(0.0, delay_s - self._rest_s - _TICK_S)
         if delay_s - self._rest_s > _SUSPENDED_S:
             level = logging.WARNING if delay_s > self._max_delay_s else logging.DEBUG
             log.log(level, "the process did not run for %.2f s; deadlines are extended", delay_s)

@@ -26,6 +26,7 @@ class Stage:
 
     def __init__(self, agents=0):
         self.clock, self.backlog_s, self.steps = ManualClock(), 0.0, []
+        self.process_late_s = 0.0
         self.lease = SimpleNamespace(
             clock=SimpleNamespace(now=self.clock),
             config=Config(bootstrap_servers="nowhere:9092", profile="fast"),
@@ -50,7 +51,7 @@ class Stage:
         self.steps = []
         for _ in range(round(seconds / TICK_S)):
             self.clock.now_s += TICK_S
-            self.admission.tick()
+            self.admission.tick(self.process_late_s)
             (each_tick or self.want_steps)()
         return self.steps
 
@@ -92,19 +93,20 @@ def test_an_overloaded_node_keeps_its_lease_and_most_of_its_capacity(capacity):
     assert done > 0.7 * capacity * 30
 
 
-def test_the_first_late_heartbeat_limits_steps_at_once():
+@pytest.mark.parametrize(("heartbeat_s", "process_s"), [(0.2, 0.0), (0.01, 0.2)])
+def test_a_late_heartbeat_or_process_limits_steps_at_once(heartbeat_s, process_s):
     stage = Stage(100)
     stage.run(1)
-    stage.lease.late_s = 0.2
+    stage.lease.late_s, stage.process_late_s = heartbeat_s, process_s
     assert len(stage.run(TICK_S * 9)) < 100 * 9 * 0.8
     assert stage.admission.waiting
 
 
-@pytest.mark.parametrize(("agents", "seconds"), [(40, 2.2), (900, 30.2)])
+@pytest.mark.parametrize(("agents", "seconds"), [(40, 5), (900, 30.2)])
 def test_every_agent_gets_its_turn_however_late_heartbeats_are(agents, seconds):
     stage = Stage(agents)
     stage.lease.late_s = 5.0
-    stage.run(3)
+    stage.run(5)
     steps = Counter(stage.run(seconds))
     assert len(steps) == agents
     assert max(steps.values()) <= 2
@@ -125,14 +127,23 @@ def test_a_broker_that_is_always_slow_limits_nothing():
     assert len(stage.run(1)) == 50 * 50
 
 
-def test_after_an_expired_lease_the_limit_rises_from_the_lowest_until_it_ends():
+def test_after_an_expired_lease_the_limit_rises_from_a_low_one_until_it_ends():
     stage = Stage(100)
     stage.run(1)
     stage.lose_lease()
     counts = [len(stage.run(2 * BEAT_S)) for _ in range(4)]
-    assert 0 < counts[0] < 20 < counts[1] < counts[2] < counts[3]
+    assert 0 < counts[0] < 40 < counts[1] < counts[2] < counts[3]
     stage.run(1)
     assert (stage.admission.rate, stage.admission.waiting) == (math.inf, 0)
+
+
+def test_each_further_loss_of_the_lease_halves_the_rate_until_the_node_has_recovered():
+    stage, rates = Stage(), []
+    for calm_s in (0.4, 0.4, 0.4, 10, 0):
+        stage.lose_lease()
+        rates.append(stage.admission.rate)
+        stage.run(calm_s)
+    assert rates == [50, 25, 12.5, 10, 50]
 
 
 def test_a_turn_is_good_for_one_step():
@@ -156,9 +167,9 @@ def test_a_backlog_holds_back_new_agents_and_nothing_else():
 def test_steps_that_wait_come_before_new_agents():
     stage = Stage(100)
     stage.lease.late_s = 0.3
-    stage.run(3)
-    assert (stage.admission.starts(1000), stage.admission.claims(1000)) == (5, 20)
-    assert stage.admission.deliveries(1000) == 20
+    stage.run(5)
+    assert (stage.admission.starts(1000), stage.admission.claims(1000)) == (5, 10)
+    assert stage.admission.deliveries(1000) == 10
 
 
 def test_a_task_that_waits_for_a_thread_is_a_backlog():
@@ -191,7 +202,7 @@ def test_agents_are_claimed_again_in_growing_portions_and_audited_once():
     reclaimer = Reclaimer(stage.host, stage.admission.claims)
     reclaimer.lease_restored(1000)
     stage.run(3, reclaimer.check)
-    assert portions[0] == 20 and max(portions) > 40
+    assert portions[0] == 50
     assert sum(portions) == 300 and len(portions) < 10
     assert [(each["agents"], each["lost"]) for each in audits] == [(299, {"a3": "another has it"})]
 
