@@ -151,15 +151,7 @@ class Node:
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
-        ticks = (
-            self._admit,
-            self.commands.flush,
-            self.outbox.poll,
-            on_alive or (lambda: None),
-        )
-        restart = None if on_alive is None else self._restart
-        self.watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
-        self.watchdog.is_needed = lambda: self.commands.is_busy or self.admission.rate < math.inf
+        self.watchdog = self._make_watchdog(on_alive)
         self.commands.on_open = self.watchdog.wake
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
@@ -175,6 +167,13 @@ class Node:
             for kind in self.host.kinds.values()
             for source in kind.sources
         ]
+
+    def _make_watchdog(self, on_alive: Callable[[], None] | None) -> NodeWatchdog:
+        ticks = (self._admit, self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
+        restart = None if on_alive is None else self._restart
+        watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
+        watchdog.is_needed = lambda: self.commands.is_busy or self.admission.rate < math.inf
+        return watchdog
 
     def _admit(self) -> None:
         self.admission.tick(self.watchdog.late_s)
