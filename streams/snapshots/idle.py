@@ -40,7 +40,7 @@ class EventWatch:
         if self._consumer is None:
             self._consumer = AssignedConsumer(self._config, _TUNING, f"watching {self._topic}")
             # A topic that is assigned before it was asked for is looked up only a second later.
-            clients.LeaderSearch(self._consumer.client).ask(self._topic)
+            clients.leader_search(self._config, self._consumer.client).ask(self._topic)
         self._consumer.assign([TopicPartition(self._topic, n, end) for n, end in ends.items()])
         self.ends, self._unconfirmed = ends, set(ends)
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, Message, TopicPartition
+from confluent_kafka.admin import ClusterMetadata
 
 from headwater.agent.claim import Claimant, Claimer
 from headwater.agent.context import Context
@@ -39,6 +40,7 @@ from headwater.log.records import StateChange, parse
 from headwater.recovery import Recovered
 from headwater.recovery.follower import Replica
 from headwater.state.types import Types
+from tests.support.metadata import cluster_metadata
 
 AGENT = "a"
 WHO = Claimant(agent_id=AGENT, session_id="s", request_id=None)
@@ -127,8 +129,9 @@ class MemoryProducer:
         self.poll()
         return len(self)
 
-    def list_topics(self, *_: object, **__: object) -> None:
+    def list_topics(self, topic: str, **_: object) -> ClusterMetadata:
         """There is one leader."""
+        return cluster_metadata(topic)
 
     def __len__(self) -> int:
         return len(self._due)
@@ -162,8 +165,9 @@ class MemoryConsumer:
         self._next += 1
         return self._log.records[self._next - 1]
 
-    def list_topics(self, *_: object, **__: object) -> None:
+    def list_topics(self, topic: str, **_: object) -> ClusterMetadata:
         """There is one leader."""
+        return cluster_metadata(topic)
 
     def get_watermark_offsets(self, *_: object, **__: object) -> tuple[int, int]:
         """The ends of the log."""

@@ -152,6 +152,7 @@ class Heartbeats:
             throttle_cb=self.throttling,
             **properties,
         )
+        self._search = clients.leader_search(config, self._producer)
 
     def begin(self) -> None:
         """Start the heartbeats if they are not running."""
@@ -216,7 +217,6 @@ class Heartbeats:
     def _run(self) -> None:
         interval_s = self.config.timing.heartbeat.total_seconds()
         last_s = -math.inf
-        search = clients.LeaderSearch(self._producer)
         while not self._stop.is_set():
             try:
                 if self.clock.now() >= self._due_s(last_s, interval_s) and self.may_beat():
@@ -226,7 +226,8 @@ class Heartbeats:
                     self._beat()
                 left_s = self._due_s(last_s, interval_s) - self.clock.now()
                 self._pause(max(0.005, left_s))
-                search.waited(self._topic, self.clock.now() - min(self._waiting, default=math.inf))
+                waited_s = self.clock.now() - min(self._waiting, default=math.inf)
+                self._search.waited(self._topic, waited_s)
             except BaseException:
                 # No error may end this thread: the process would lose its agents.
                 log.exception("a heartbeat failed; trying again")
@@ -276,6 +277,7 @@ class Heartbeats:
             self.clock.acknowledged(sent_s, sent_wall_s)
             self._acknowledged_s = max(self._acknowledged_s, sent_s)
             self.round_trip_s = self.clock.now() - sent_s
+            self._search.answered(self.round_trip_s)
             self._first.set()
 
         self._waiting.append(sent_s)
@@ -322,7 +324,7 @@ class Lease(Heartbeats):
         self._claims = clients.LastingProducer(
             config, client_id=self._client_id, linger_ms=_LINGER_MS
         )
-        self._search = clients.LeaderSearch(self._claims)
+        self._claims_search = clients.leader_search(config, self._claims)
 
     def start(self) -> int:
         """Start the heartbeats if they are not running, and wait until the lease holds.
@@ -386,7 +388,7 @@ class Lease(Heartbeats):
 
     def doubt_leaders(self) -> None:
         """Partitions may have new leaders: look them up before claims are sent."""
-        self._search.ask(self.config.topic("events"))
+        self._claims_search.ask(self.config.topic("events"))
 
     def send_claim(self, partition: int, key: bytes, value: bytes) -> int:
         """Write a claim and return its offset once it is acknowledged."""
@@ -422,7 +424,8 @@ class Lease(Heartbeats):
             check_cancelled()
             if not self._claims.flush(0.01):
                 break  # all were reported; an exception from a signal can take a report's place
-            self._search.waited(topic, self.clock.now() - began_s)
+            self._claims_search.waited(topic, self.clock.now() - began_s)
+        self._claims_search.answered(self.clock.now() - began_s)
         for report in reports:
             if not report.done:
                 report.fail(to_headwater(KafkaError(KafkaError._TIMED_OUT), doing))

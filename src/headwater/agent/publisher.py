@@ -50,7 +50,7 @@ class Publisher:
         self._producer = clients.LastingProducer(
             config, linger_ms=_LINGER_MS, throttle_cb=self._pacer.throttling
         )
-        self._search = clients.LeaderSearch(self._producer)
+        self._search = clients.leader_search(config, self._producer)
         self._busy = threading.Event()
         self._hurry = threading.Event()
         self._stop = threading.Event()
@@ -176,7 +176,7 @@ class Publisher:
         """
         started = time.monotonic()
         deadline = started + timeout_s
-        caller = object()
+        caller, now = object(), None
         try:
             self._waiting.add(caller)
             while not done():
@@ -190,6 +190,8 @@ class Publisher:
                     self._search.waited(self._topic, now - started)
         finally:
             self._waiting.discard(caller)
+            if now is not None:
+                self._search.answered(time.monotonic() - started)
         return True
 
     def _flush(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import logging
-import math
 import threading
 import time
 from collections import deque
@@ -22,17 +21,18 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 # and its producer appends to the caller's list of headers, which here is often a shared one.
 from confluent_kafka.cimpl import Consumer, Producer
 
-from headwater.clock import back_off
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.client_log import ClientLog
 from headwater.kafka.errors import is_refused_login, mapped, to_headwater
+from headwater.kafka.leaders import KnownLeaders, LeaderSearch
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
 from headwater.kafka.producer import CheckedProducer
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
 from headwater.kafka.quotas import Throttling
 from headwater.kafka.resent_ends import EndTxnLog
+from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
 from headwater.kafka.stranded import StrandedCheck
 
 T = TypeVar("T")
@@ -42,14 +42,6 @@ _client_log = ClientLog(log)
 atexit.register(_client_log.summarise)
 flush_log = _client_log.flush
 
-_SILENCE_S = 0.05
-# A controller needs up to a second to name a new leader, and each gap comes on top of that.
-_GAP_S, _PATIENT_GAP_S = 0.05, 0.5
-_PATIENT_S = 3.0
-_METADATA_S = 0.03
-# A client sends metadata requests to the broker that it used last. If that one is frozen, with its
-# connections open, the client learns of new leaders only after this timeout (default: a minute).
-_REQUEST_TIMEOUT_MS = 3000
 _LAST_REPORTS_S = 1.0
 # Connecting can hang, too. One attempt of 30 s, the default, would use up a whole read timeout.
 _CONNECT_TIMEOUT_MS = 10_000
@@ -116,7 +108,9 @@ def _properties(config: Config, kind: ClientKind, *layers: dict[str, Any]) -> di
         "client.id": f"headwater-{config.node_id}",
         "retry.backoff.ms": 10,
         "retry.backoff.max.ms": 200,
-        "socket.timeout.ms": _REQUEST_TIMEOUT_MS,
+        # A client sends metadata requests to the broker that it used last. If that one is frozen,
+        # the client learns of new leaders only after this timeout (default: a minute).
+        "socket.timeout.ms": round(REQUEST_TIMEOUT_S * 1000),
         "socket.connection.setup.timeout.ms": _CONNECT_TIMEOUT_MS,
         "reconnect.backoff.ms": 10,
         "reconnect.backoff.max.ms": 500,
@@ -301,42 +295,6 @@ class LastingProducer:
         return len(self.client)
 
 
-class LeaderSearch:
-    """Asks for leaders, for a client that has waited a while: one of them may have moved, and the
-    client by itself looks only after longer. Halves the time until the first acknowledgement after
-    a broker was killed.
-
-    However many wait, it asks once for all of them, and rarely once that has taken long: brokers
-    that are only slow must not get slower by being asked.
-    """
-
-    def __init__(self, client: LastingProducer | Consumer) -> None:
-        self._client = client
-        self._asked_s = -math.inf
-        self._unanswered = 0
-
-    def waited(self, topic: str, seconds: float) -> None:
-        """No answer for so long; called repeatedly during one wait."""
-        now_s = time.monotonic()
-        gap_s = _GAP_S if seconds < _PATIENT_S else _PATIENT_GAP_S
-        # A timed-out request stays in the broker's queue, ahead of the client's next write.
-        gap_s = max(gap_s, back_off(self._unanswered + 1, _GAP_S, _REQUEST_TIMEOUT_MS / 1000))
-        if seconds < _SILENCE_S or now_s - self._asked_s < gap_s:
-            return
-        self._asked_s = now_s
-        self.ask(topic)
-
-    def ask(self, topic: str) -> None:
-        """Ask now."""
-        try:
-            self._client.list_topics(topic, timeout=_METADATA_S)
-        except KafkaException as error:  # only asked to hasten the client's own retries
-            self._unanswered += 1
-            log.debug("no metadata: %s", error)
-        else:
-            self._unanswered = 0
-
-
 def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consumer:
     """A consumer that reads committed records, stores no offsets, and reports ends and gaps."""
     base = {
@@ -358,6 +316,11 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
         return cast("Consumer", _encrypted().consumer(config, partial(_create, properties=merged)))
 
 
+def leader_search(config: Config, client: LastingProducer | Consumer) -> LeaderSearch:
+    """The search for leaders of one client."""
+    return LeaderSearch(client, round_trips_of(config))
+
+
 def stranded_check(config: Config) -> StrandedCheck:
     """A check for one client that is used for long."""
     slow = {"reconnect_backoff_ms": 2000, "reconnect_backoff_max_ms": 2000}
@@ -368,6 +331,7 @@ class _ReportingAdmin(AdminClient):
     """An admin client with the latest errors of its connections, which ``poll`` collects."""
 
     errors: deque[KafkaError]
+    known_leaders: KnownLeaders
 
 
 def admin(config: Config, logger: Any = None, **properties: Any) -> AdminClient:
@@ -383,7 +347,7 @@ def admin(config: Config, logger: Any = None, **properties: Any) -> AdminClient:
     logger = _client_log if logger is None else logger
     with mapped("making an admin client"):
         client = _create(_ReportingAdmin, merged | {"error_cb": collect}, logger)
-    client.errors = errors
+    client.errors, client.known_leaders = errors, KnownLeaders(round_trips_of(config))
     return client
 
 

@@ -27,10 +27,12 @@ from headwater.errors import HeadwaterError, RetryableError, SessionClosed, Unde
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.guard import guard_of
+from headwater.kafka.leaders import LeaderSearch
 from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.outcomes import HEADER as TRANSACTION_HEADER
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.reader import OUT_OF_RANGE, read_batch
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.past import PAST_HEADER, CausalPast, decode_past
 from headwater.log.records import StateChange, parse
 
@@ -217,6 +219,7 @@ class Follower:
         self._config = config
         self._topic = config.topic("events")
         self._guard = guard_of(config)
+        self._round_trips = round_trips_of(config)
         self.lock = threading.Lock()
         self.numbers = itertools.count()
         self.ended: deque[tuple[_FollowedPartition, bytes, int]] = deque()
@@ -282,10 +285,23 @@ class Follower:
             partition.waiting.append((until, waiter))
         if time.monotonic() < partition.markers_until_s:
             waiter.acquire(timeout=_LATE_AFTER_TRANSACTION_S)
-        elif not waiter.acquire(timeout=min(timeout_s, _LATE_S)):
+        elif not self._arrives(partition, waiter, timeout_s):
             partition.is_prompt = False
             self.doubt_leaders()
         return partition.position >= until
+
+    def _arrives(
+        self, partition: _FollowedPartition, waiter: threading.Lock, timeout_s: float
+    ) -> bool:
+        """Wait while the partition's position moves, or a fetch may still be under way."""
+        deadline_s = time.monotonic() + timeout_s
+        while True:
+            before, left_s = partition.position, deadline_s - time.monotonic()
+            patience_s = self._round_trips.patience_s(_LATE_S, trips=2)
+            if waiter.acquire(timeout=max(0.0, min(left_s, patience_s))):
+                return True
+            if partition.position == before or left_s <= patience_s:
+                return False
 
     def recent_since(self, partition: int) -> int | None:
         """The offset from which :meth:`recent` has a partition's records; None if it has none."""
@@ -358,9 +374,10 @@ class Follower:
     def _follow(self, consumer: Consumer, tuning: dict[str, Any]) -> None:
         """Read until another consumer is needed, or none."""
         stranded = clients.stranded_check(self._config)
-        self._begin(consumer)
+        search = clients.leader_search(self._config, consumer)
+        self._begin(consumer, search)
         while tuning is self._tuning and self._is_needed():
-            if not self._step(consumer) and stranded.finds(consumer):
+            if not self._step(consumer, search) and stranded.finds(consumer):
                 return
 
     def _is_needed(self) -> bool:
@@ -383,22 +400,22 @@ class Follower:
                 buffer.parsed = None
                 partition.used_s = time.monotonic()
 
-    def _begin(self, consumer: Consumer) -> None:
+    def _begin(self, consumer: Consumer, search: LeaderSearch) -> None:
         with self.lock:
             self._has_news = True
             for partition in self._partitions.values():
                 partition.is_assigned = False
         # A topic that is assigned before it was ever asked for is looked up only a second later.
         with suppress(KafkaException):
-            consumer.list_topics(self._topic, timeout=_ASK_S)
+            search.known.look_up(consumer, self._topic, search.known.patience_s(_ASK_S))
 
-    def _step(self, consumer: Consumer) -> bool:
+    def _step(self, consumer: Consumer, search: LeaderSearch) -> bool:
         """Read once; whether anything came."""
         if self._guard.failure is not None:
             self._guard.check()
         if self._doubts_leaders:
             self._doubts_leaders = False
-            clients.LeaderSearch(consumer).ask(self._topic)
+            search.ask(self._topic)
         if self._has_news:
             self._assign(consumer)
         if time.monotonic() >= self._sweep_s:
@@ -406,7 +423,7 @@ class Follower:
         if messages := read_batch(consumer, _POLL_S, _DOING):
             for number, error in self._receive(messages):
                 if error.code() in OUT_OF_RANGE:
-                    self._reposition(consumer, number)
+                    self._reposition(consumer, search, number)
                 elif not is_retryable(error):
                     raise to_headwater(error, _DOING)
         return bool(messages)
@@ -492,17 +509,17 @@ class Follower:
         if self._recent_bytes > _RECENT_BYTES:
             self._sweep_s = -inf
 
-    def _reposition(self, consumer: Consumer, number: int) -> None:
+    def _reposition(self, consumer: Consumer, search: LeaderSearch, number: int) -> None:
         """The leader does not have the next record: it was deleted, or the log ends earlier."""
         partition = self._partitions.get(number)
         if partition is None or not partition.is_assigned:
             return
         self._guard.doubt()
         self._guard.check()
-        clients.LeaderSearch(consumer).ask(self._topic)
+        search.ask(self._topic)
         before, ends = partition.position, None
         with suppress(KafkaException):
-            ends = watermarks(consumer, self._place(partition), _ASK_S)
+            ends = watermarks(consumer, self._place(partition), search.known.patience_s(_ASK_S, 2))
         with mapped(_DOING):
             consumer.incremental_unassign([self._place(partition)])
         with self.lock:

@@ -25,14 +25,16 @@ from confluent_kafka import (
 )
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
-from headwater.clock import back_offs
+from headwater.clock import back_offs, jittered
 from headwater.errors import Unavailable
 from headwater.kafka.errors import is_retryable, mapped
+from headwater.kafka.leaders import KnownLeaders
+from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, RoundTrips
 
 EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _FIRST_S = 1.0
-_AGAIN_S = 0.05
+_AGAIN_S, _LONGEST_AGAIN_S = 0.05, 0.25
 
 _Answers = Mapping[TopicPartition, Future[Any]]
 _Ask = Callable[[list[TopicPartition], float], _Answers]
@@ -85,9 +87,10 @@ def told_offsets(
     *,
     committed: bool = False,
 ) -> dict[int, int]:
-    """The same of those partitions whose leaders tell in time. With ``committed``, the latest
-    offset is the last stable one.
+    """The same of those partitions whose leaders tell within ``timeout_s`` and their round trips.
+    With ``committed``, the latest offset is the last stable one.
     """
+    timeout_s = max(timeout_s, _leaders_of(admin).patience_s(timeout_s, trips=2))
     places = [TopicPartition(topic, p) for p in partitions]
     found, _ = _of_leaders(admin, _listing(admin, spec, committed=committed), places, timeout_s)
     return {partition: answer.offset for partition, answer in found.items()}
@@ -126,16 +129,19 @@ def _of_leaders(
 ) -> tuple[dict[int, Any], KafkaException | None]:
     """Each partition's answer; and an error that is final, or the last, where one is missing."""
     began = time.monotonic()
-    timeouts = back_offs(_FIRST_S, timeout_s)
+    known, pauses = _leaders_of(admin), back_offs(_AGAIN_S, _LONGEST_AGAIN_S)
+    timeouts = back_offs(known.patience_s(_FIRST_S), timeout_s)
     found: dict[int, Any] = {}
     left = {place.partition: place for place in places}
     failed: KafkaException | None = None
     while left:
         # Never below 0, which would be for ever.
-        attempt_s = max(_AGAIN_S, min(next(timeouts), began + timeout_s - time.monotonic()))
+        left_s = max(_AGAIN_S, began + timeout_s - time.monotonic())
         try:
-            _learn_leaders(admin, places[0].topic, attempt_s)
-            left_s = max(_AGAIN_S, min(attempt_s, began + timeout_s - time.monotonic()))
+            refusal = known.look_up(admin, places[0].topic, min(left_s, REQUEST_TIMEOUT_S)).error
+            if refusal is not None:
+                raise KafkaException(refusal)
+            left_s = max(_AGAIN_S, min(next(timeouts), began + timeout_s - time.monotonic()))
             answers = ask(list(left.values()), left_s)
         except KafkaException as error:
             answers, failed = {}, error
@@ -150,7 +156,7 @@ def _of_leaders(
             patience_s = min(timeout_s, _patience_s(failed.args[0]))
             if not left or time.monotonic() + _AGAIN_S >= began + patience_s:
                 break
-            time.sleep(_AGAIN_S)
+            time.sleep(jittered(next(pauses)))
     return found, failed if left else None
 
 
@@ -162,11 +168,9 @@ def _result(answer: Future[Any]) -> Any:
     return result
 
 
-def _learn_leaders(admin: AdminClient, topic: str, timeout_s: float) -> None:
-    """Replace what the client knows of a topic's leaders."""
-    error = admin.list_topics(topic, timeout=timeout_s).topics[topic].error
-    if error is not None:
-        raise KafkaException(error)
+def _leaders_of(admin: AdminClient) -> KnownLeaders:
+    """A client from ``clients.admin`` keeps them between calls."""
+    return getattr(admin, "known_leaders", None) or KnownLeaders(RoundTrips())
 
 
 def _patience_s(error: KafkaError) -> float:

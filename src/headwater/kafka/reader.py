@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import count, groupby
 from typing import Any, TypeVar, cast
 from weakref import WeakSet
 
@@ -25,14 +25,15 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-from headwater.clock import back_off
+from headwater.clock import back_off, jittered
 from headwater.config import Config
 from headwater.errors import RetryableError, TopicMismatch, Unavailable, Unprovable
-from headwater.kafka.clients import LeaderSearch, consumer, stranded_check
+from headwater.kafka.clients import consumer, leader_search, stranded_check
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.quotas import quota_clause
+from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
 from headwater.threads import check_cancelled
 
 log = logging.getLogger("headwater.reader")
@@ -41,10 +42,9 @@ T = TypeVar("T")
 
 BATCH = 2000
 _LOOK_S = 0.05
-_ASK_S = 0.5
-# A leader that answers does so within milliseconds; one that is gone is asked for so long first.
-_FIRST_ASK_S = 0.25
-_AGAIN_S = 0.02
+# A leader that is gone is asked for so long, plus some round trips, before another is sought.
+_FIRST_ASK_S = 0.35
+_AGAIN_S, _LONGEST_AGAIN_S = 0.02, 0.25
 _BUSY_S = 1.0
 # Between an agent's records of two transactions lie their markers, and a record of others.
 NEAR = 4
@@ -52,7 +52,10 @@ NEAR = 4
 _NEW_TOPIC_S = 15.0
 _USUAL_READERS, _MOST_READERS = 3, 16
 _STALLED_S = 0.2
-_SPARE_IDLE_S, _LAST_IDLE_S = 2.0, 10.0
+_READ_TRIPS = 8
+"""The requests of a short read by a new reader, connecting included."""
+# A new reader costs several connections, so those that steady work needs now and then are kept.
+_SPARE_IDLE_S, _USUAL_IDLE_S = 2.0, 60.0
 
 
 MISSING = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
@@ -83,17 +86,17 @@ class Reader:
         self._ends: SeenEnds = {}
         self._connect = partial(consumer, config, tuning)
         self._consumer: Consumer = self._connect()
+        self._new_search = partial(leader_search, config)
+        self._search = self._new_search(self._consumer)
         self._stranded = stranded_check(config)
         self._timeout_s = config.read_timeout.total_seconds()
         self._retries = math.inf if config.retries is None else config.retries
         self._positions: dict[int, int] = {}
         self._retried: set[int] = set()
         self._asked: set[str] = set()
-        self._moved: set[str] = set()
 
     def doubt_leaders(self) -> None:
         """Ask for the leaders of each topic before it is read again: they may have moved."""
-        self._moved |= self._asked
         self._asked.clear()
 
     def scan(
@@ -139,10 +142,7 @@ class Reader:
         failover that can be less than another leader gave. Raises what :meth:`scan` does.
         """
         where = f"reading {topic}{sorted(spans)}"
-        if topic not in self._asked:
-            self._asked.add(topic)
-            self._moved.discard(topic)
-            self._look_for_leaders(topic)
+        self._know_leaders(topic)
         left = dict(spans)
         for partition, (start, stop) in spans.items():
             if stop is not None and start >= stop:
@@ -177,20 +177,16 @@ class Reader:
         """
         left = dict(stops)
         began = heard = time.monotonic()
-        search = LeaderSearch(self._consumer)
         check_keys = getattr(self._consumer, "check_keys", None)  # with encryption
         while left:
             if check_keys is not None:
                 check_keys(topic, left)
             batches, ends = self._next(topic, where, most)
             now = time.monotonic()
-            if not batches and not ends:
-                search.waited(topic, now - heard)
-                self._check_stranded(where)
-                if now > heard + self._timeout_s:
-                    raise Unavailable(
-                        f"{where}: no answer in {self._timeout_s:g} s{quota_clause()}; try again"
-                    )
+            if batches:
+                self._search.answered(now - heard)
+            elif not ends:
+                self._on_silence(topic, where, now - heard)
             if None in left.values() and now > began + _BUSY_S:
                 # It grows as fast as it is read, and no fetch comes back empty.
                 left |= {p: self.range(topic, p)[1] for p in left if left[p] is None}
@@ -211,9 +207,18 @@ class Reader:
             if batches:  # not before: what others did with them is no silence
                 heard = time.monotonic()
 
+    def _on_silence(self, topic: str, where: str, seconds: float) -> None:
+        self._search.waited(topic, seconds)
+        self._check_stranded(where)
+        if seconds > self._timeout_s:
+            raise Unavailable(
+                f"{where}: no answer in {self._timeout_s:g} s{quota_clause()}; try again"
+            )
+
     def _check_stranded(self, where: str) -> None:
         if self._stranded.finds(self._consumer):
             old, self._consumer = self._consumer, self._connect()
+            self._search = self._new_search(self._consumer)
             self._asked.clear()
             old.close()
             raise Unavailable(f"{where}: the connection was lost, and is made anew; try again")
@@ -294,29 +299,28 @@ class Reader:
     def range(self, topic: str, partition: int) -> tuple[int, int]:
         """The earliest offset and the last stable one, as the partition's leader tells them."""
         asked = TopicPartition(topic, partition)
-        # A topic that is assigned before it was ever asked for is looked up only a second later.
-        self._asked.add(topic)
-        if topic in self._moved:
-            self._moved.remove(topic)
-            self._look_for_leaders(topic)
         first, end = self._ask_leader(
             f"asking for the ends of {topic}[{partition}]",
             asked,
             lambda timeout_s: watermarks(self._consumer, asked, timeout_s),
+            requests=2,
         )
         self._guard.saw_end(self._ends, topic, partition, end)
         return first, end
 
     def end(self, topic: str, partition: int) -> int:
-        """The second offset of :meth:`range`, usually by one request instead of two."""
-        if topic in self._asked:
-            asked = TopicPartition(topic, partition, OFFSET_END)
-            with suppress(KafkaException):
-                (found,) = self._consumer.offsets_for_times([asked], timeout=_FIRST_ASK_S)
-                if found.error is None and found.offset >= 0:
-                    self._guard.saw_end(self._ends, topic, partition, found.offset)
-                    return found.offset
-        return self.range(topic, partition)[1]
+        """The second offset of :meth:`range`, by one request instead of two."""
+        asked = TopicPartition(topic, partition, OFFSET_END)
+
+        def call(timeout_s: float) -> int:
+            (found,) = self._consumer.offsets_for_times([asked], timeout=timeout_s)
+            if found.error is not None or found.offset < 0:
+                raise KafkaException(found.error or KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
+            return found.offset
+
+        end = self._ask_leader(f"asking for the end of {topic}[{partition}]", asked, call)
+        self._guard.saw_end(self._ends, topic, partition, end)
+        return end
 
     def replicas(self, topic: str, partition: int) -> int | None:
         """How many brokers have a copy of a partition; None if no broker says."""
@@ -326,43 +330,74 @@ class Reader:
         return None
 
     def _ask_leader(
-        self, where: str, asked: TopicPartition, call: Callable[[float], T | None]
+        self,
+        where: str,
+        asked: TopicPartition,
+        call: Callable[[float], T | None],
+        requests: int = 1,
     ) -> T:
-        """What ``call`` returns, given a timeout; made again while no leader answers."""
+        """What ``call`` returns, given a timeout; made again while no leader answers.
+
+        Before that it asks for leaders. If the leader is only slow, the answer comes behind that
+        to the call, so no request is repeated while it is under way.
+        """
         deadline = time.monotonic() + self._timeout_s
-        attempt, patience_s = 1, _FIRST_ASK_S
-        while True:
-            cause = KafkaError(KafkaError._TIMED_OUT)
-            try:
-                found = call(patience_s)
-            except KafkaException as error:
-                cause = error.args[0]
-            else:
-                if found is not None:
-                    return found
+        self._know_leaders(asked.topic)
+        for attempt in count(1):
+            found = self._attempt(asked, call, requests, attempt, deadline)
+            if not isinstance(found, KafkaError):
+                return found
             self._check_stranded(where)
             left = deadline - time.monotonic()
-            missing = self._look_for_leaders(asked.topic, asked.partition)
-            fault = to_headwater(cause, where)
+            missing = self._look_for_leaders(asked.topic, asked.partition, left)
+            fault = to_headwater(found, where)
             if isinstance(fault, TopicMismatch) and not missing:
                 # The client does not tell a partition without a leader from one that is unknown.
                 fault = Unavailable(f"{where}: the partition has no leader; try again")
             new = isinstance(fault, TopicMismatch) and self._timeout_s - left < _NEW_TOPIC_S
             again = isinstance(fault, RetryableError) and attempt <= self._retries
-            if left <= 0 or not (new or again):
-                raise fault
-            time.sleep(_AGAIN_S)
-            attempt += 1
-            patience_s = back_off(attempt, _FIRST_ASK_S, left)
+            if time.monotonic() >= deadline or not (new or again):
+                break
+            time.sleep(jittered(back_off(attempt, _AGAIN_S, _LONGEST_AGAIN_S)))
+        raise fault
 
-    def _look_for_leaders(self, topic: str, partition: int = 0) -> bool:
+    def _attempt(
+        self,
+        asked: TopicPartition,
+        call: Callable[[float], T | None],
+        requests: int,
+        attempt: int,
+        deadline: float,
+    ) -> T | KafkaError:
+        known, began_s = self._search.known, time.monotonic()
+        leader = known.leader(asked.topic, asked.partition)
+        patience_s = known.patience_s(_FIRST_ASK_S, requests, leader)
+        patience_s = back_off(attempt, patience_s, max(_FIRST_ASK_S, deadline - began_s))
+        try:
+            found = call(patience_s)
+        except KafkaException as error:
+            cause: KafkaError = error.args[0]
+            return cause
+        if found is None:
+            return KafkaError(KafkaError._TIMED_OUT)
+        known.answered(leader, (time.monotonic() - began_s) / requests)
+        return found
+
+    def _know_leaders(self, topic: str) -> None:
+        # A topic that is assigned before it was ever asked for is looked up only a second later.
+        if topic not in self._asked:
+            self._asked.add(topic)
+            self._look_for_leaders(topic, 0, self._timeout_s)
+
+    def _look_for_leaders(self, topic: str, partition: int, left_s: float) -> bool:
         """Update what the client knows of leaders; whether a broker says that there is no such
         partition.
         """
         # The client asks the leader that it knows, however dead that is, and does not look for
         # another one by itself.
+        timeout_s = min(max(left_s, _FIRST_ASK_S), REQUEST_TIMEOUT_S)
         try:
-            found = self._consumer.list_topics(topic, timeout=_ASK_S).topics[topic]
+            found = self._search.known.look_up(self._consumer, topic, timeout_s)
         except KafkaException as error:
             log.debug("no metadata: %s", error)
             return False
@@ -539,9 +574,10 @@ class ReaderPool:
             with suppress(queue.Empty):
                 return turn.get(timeout=_STALLED_S)
             check_cancelled()
+            patience_s = round_trips_of(self._config).patience_s(_STALLED_S, _READ_TRIPS)
             with self._lock:
                 stalled_s = time.monotonic() - max(began_s, self._moved_s)
-                if stalled_s >= _STALLED_S and len(self._slots) < _MOST_READERS:
+                if stalled_s >= patience_s and len(self._slots) < _MOST_READERS:
                     return self._add()
             if time.monotonic() - began_s > timeout_s:
                 raise Unavailable(
@@ -585,7 +621,7 @@ class ReaderPool:
         with self._lock:
             if not self._idle or len(self._slots) <= self.kept:
                 return None
-            limit_s = _SPARE_IDLE_S if len(self._slots) > 1 else _LAST_IDLE_S
+            limit_s = _SPARE_IDLE_S if len(self._slots) > _USUAL_READERS else _USUAL_IDLE_S
             if time.monotonic() - self._idle[0].returned_s < limit_s:
                 return None
             self._slots.discard(slot := self._idle.popleft())

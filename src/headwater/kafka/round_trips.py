@@ -33,7 +33,7 @@ class Latency:
         self.noted_s = -math.inf
 
     def note(self, seconds: float) -> None:
-        """A wait took so long, or was given up after so long."""
+        """A wait took so long."""
         seconds = min(seconds, REQUEST_TIMEOUT_S)
         gain = 1.0 if self.noted_s == -math.inf else _RISE if seconds > self.usual_s else _FALL
         self.usual_s += gain * (seconds - self.usual_s)
@@ -67,6 +67,13 @@ class RoundTrips:
     def note(self, broker: int, seconds: float) -> None:
         """A broker has answered a request after so long."""
         (self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())).note(seconds)
+
+    def note_timeout(self, seconds: float) -> None:
+        """A request to some broker was given up after so long. That lengthens waits, but is no
+        round trip: the broker may be frozen.
+        """
+        for each in self._brokers.copy().values():
+            each.peak_s = max(each.peak_s, min(seconds, REQUEST_TIMEOUT_S))
 
     def patience_s(self, least_s: float, trips: float = 1, broker: int | None = None) -> float:
         """How long to wait for what takes ``trips`` requests in a row, and ``least_s`` at most if

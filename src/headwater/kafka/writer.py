@@ -27,6 +27,7 @@ _WAIT_S = 0.25
 _CONNECT_S = 0.05
 _PATIENCES_S = (0.05, 0.1, 0.2)
 _GLANCE_S = 0.01
+_CLIENT_RETRY_S = 0.5
 # What one request takes: the client's batches have up to 1,000,000 bytes.
 _REQUEST_BYTES = 950_000
 _RECORD_BYTES = 70
@@ -204,11 +205,12 @@ class TransactionalWriter(Writer):
 
         While the coordinator aborts, it asks the client to retry, which librdkafka does only after
         half a second. The same holds while it knows no broker. So let the client connect first, and
-        if it has to retry, replace it by a new one that asks at once.
+        if it has to retry, replace it by a new one that asks at once. Asking takes about
+        as many round trips as connecting, so a slow broker gets no more clients than a fast one.
         """
-        self._connect(self.producer, topic)
-        for patience_s in _PATIENCES_S:
-            if self._is_initialised(patience_s):
+        asking_s = 2 * self._connect(self.producer, topic)
+        for patience_s in _PATIENCES_S if asking_s < _CLIENT_RETRY_S else ():
+            if self._is_initialised(patience_s + asking_s):
                 return
             spare = self._make()
             self._connect(spare, topic)
@@ -229,14 +231,18 @@ class TransactionalWriter(Writer):
             return False
         return True
 
-    def _connect(self, producer: Producer, topic: str) -> None:
+    def _connect(self, producer: Producer, topic: str) -> float:
+        """Returns how long the brokers took."""
+        began_s = time.monotonic()
         try:
             producer.list_topics(topic, timeout=self._timeout_s)
         except KafkaException as error:
             if not is_retryable(error.args[0]):
                 raise to_headwater(error.args[0], f"{self._doing}: taking over") from error
             log.debug("%s: not connected yet: %s", self._doing, error)
+        took_s = time.monotonic() - began_s
         time.sleep(_CONNECT_S)
+        return took_s
 
     def begin(self) -> None:
         """Begin a transaction."""

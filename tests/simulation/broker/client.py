@@ -235,8 +235,8 @@ class Client:
     def list_topics(self, topic: str | None = None, timeout: float = -1) -> SimpleNamespace:
         """Ask any broker, and remember the leaders that it names."""
         self.check_open()
-        known, registered = self.ask(
-            self.any_node, lambda node: self._metadata(node, topic), timeout
+        origin, (known, registered) = self.ask(
+            self.any_node, lambda node: (node, self._metadata(node, topic)), timeout
         )
         self._take_note(registered)
         topics = {}
@@ -247,7 +247,10 @@ class Client:
             partitions = {p.number: _described(p, leader) for p, leader in leaders.items()}
             topics[name] = SimpleNamespace(topic=name, error=unknown, partitions=partitions)
         return SimpleNamespace(
-            topics=topics, brokers=dict.fromkeys(registered), cluster_id="simulated"
+            topics=topics,
+            brokers=dict.fromkeys(registered),
+            cluster_id="simulated",
+            orig_broker_id=origin,
         )
 
     def _metadata(

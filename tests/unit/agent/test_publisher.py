@@ -7,6 +7,7 @@ import pytest
 
 from headwater.agent import publisher as module
 from headwater.config import Config
+from tests.support.metadata import cluster_metadata
 
 LONG_S = 60
 
@@ -26,7 +27,8 @@ class SlowProducer:
             self.overlaps += 1
         return 0
 
-    poll = __len__ = list_topics = lambda *_, **__: 0
+    poll = __len__ = lambda *_, **__: 0
+    list_topics = staticmethod(cluster_metadata)
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from confluent_kafka import OFFSET_INVALID
 
 from headwater.kafka.offsets import LATEST, list_offsets, told_offsets
+from tests.support.metadata import cluster_metadata
 
 
 class Admin:
@@ -15,7 +16,7 @@ class Admin:
         self.offsets = list(offsets)
 
     def list_topics(self, topic, timeout):
-        return SimpleNamespace(topics={topic: SimpleNamespace(error=None)})
+        return cluster_metadata(topic)
 
     def list_offsets(self, places, **_):
         answers = {place: Future() for place in places}

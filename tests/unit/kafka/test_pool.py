@@ -81,7 +81,7 @@ def test_stalled_readers_are_added_to_up_to_a_limit(connected, monkeypatch):
 @pytest.mark.parametrize("kept", [0, 1])
 def test_idle_readers_are_closed(connected, monkeypatch, kept):
     monkeypatch.setattr(reader, "_SPARE_IDLE_S", 0.02)
-    monkeypatch.setattr(reader, "_LAST_IDLE_S", 0.02)
+    monkeypatch.setattr(reader, "_USUAL_IDLE_S", 0.02)
     with new_pool() as pool:
         pool.kept = kept
         with pool.lend(), pool.lend(), pool.lend():

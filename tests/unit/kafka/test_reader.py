@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from headwater import Config
 from headwater.errors import Unavailable
 from headwater.kafka import clients, reader
+from tests.support.metadata import cluster_metadata
 
 CONFIG = Config(bootstrap_servers="unused:9092")
 
@@ -41,8 +41,8 @@ class Leaderless:
         self._answer()
         return [TopicPartition(places[0].topic, places[0].partition, 5)]
 
-    def list_topics(self, topic: str, timeout: float) -> SimpleNamespace:
-        return SimpleNamespace(topics={topic: SimpleNamespace(partitions={0: None})})
+    def list_topics(self, topic: str, timeout: float) -> Any:
+        return cluster_metadata(topic)
 
 
 Ask = Callable[[reader.Reader], Any]
