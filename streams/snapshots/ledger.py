@@ -1,7 +1,8 @@
 """Admits the records of one events partition, and collects the changes for the next commit.
 
 Holds the heads of recent agents, not their states. :meth:`Ledger.take` is given the records, and
-:meth:`Ledger.harvest` returns what to commit. Its only I/O is to look older agents up.
+:meth:`Ledger.harvest` returns what to commit. Its only I/O is to look up older agents and
+checkpoints.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.text import Content, Throttle, suggested
 
 from .lives import LifeTable, life_in
+from .noted import NotedCheckpoints
 from .policy import OFF, Schedule, triggered
 from .rebuilding import UNREADABLE, facts_of
 from .recent import RecentIndex
@@ -115,6 +117,7 @@ class Ledger:
         self._position = position
         self._segment_bytes = segment_bytes
         self._agents: dict[bytes, Tracked] = {}
+        self._noted = NotedCheckpoints(committed.checkpoint_keys)
         self._pending = _Pending(position.next_offset)
         self._skips = committed.skips
         self._skipped = frozenset(skip.digest for skip in self._skips.values())
@@ -359,6 +362,7 @@ class Ledger:
         """The last harvest is committed. Forgets all but ``kept`` agents, if pages have them."""
         self.committed_offset = batch.position.next_offset
         self.lives.committed(batch.rows)
+        self._noted.trim(self._pending.agents)
         agents = self._agents
         for key in self.index.forget(kept, lambda key: key in agents and agents[key].dirty):
             agents.pop(key, None)
@@ -508,8 +512,10 @@ class Ledger:
         if isinstance(note, Forget):
             gone = mark(head, note.forget, CheckpointType.MANUAL.value, deleted=True, **made)
             agent.mark(gone)
-        else:
+        elif self._noted.add(agent, change, note.id):
             agent.mark(mark(head, note.id, note.type, **noted(note), **made))
+        else:
+            return
         self._pending.is_awaited = True
         self._set_dirty(agent)
 

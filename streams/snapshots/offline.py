@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import count
 
 from confluent_kafka import Message
@@ -13,6 +14,7 @@ from headwater.backup.moment import EventTail
 from headwater.backup.prove import Records
 from headwater.clock import wall_ms
 from headwater.config import MOST_STATE_BYTES
+from headwater.errors import CorruptData
 from headwater.kafka.offsets import offset_of
 from headwater.log.deletions import DELETION_KEYS
 from headwater.log.large import PART_BYTES
@@ -70,7 +72,13 @@ class _ArchiveStore:
         self._records = Records(archive)
 
     def take_over(self) -> Committed:
-        return committed_in(self._index)
+        return committed_in(self._index, self._checkpoint_keys)
+
+    def _checkpoint_keys(self) -> Iterator[bytes]:
+        for name in self._archive.chain(self._partition):
+            with suppress(CorruptData):  # a partial restore reports it, and leaves it out
+                items = self._archive.read(name).items
+                yield from (item.key for item in items if item.topic == CHECKPOINTS)
 
     def begin(self) -> None:
         self._offsets = count(self._archive.reach(self._partition).snapshots)

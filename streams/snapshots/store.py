@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -75,7 +75,8 @@ _RUNS = clients.SCANS | {
 class Committed:
     """The content of an index partition: position, the decisions to skip events by offset, and
     the ``records`` about agents that are not ``older``, by key; empty for a tombstone.
-    ``is_complete`` is as in `RootPointer`.
+    ``is_complete`` is as in `RootPointer`. ``checkpoint_keys`` reads the keys that the partition
+    of ``checkpoints`` has by then, with those of tombstones.
     """
 
     position: Position
@@ -83,9 +84,12 @@ class Committed:
     skips: dict[int, Skip] = field(default_factory=dict)
     older: OlderIndex | None = None
     is_complete: bool = False
+    checkpoint_keys: Callable[[], Iterable[bytes]] = tuple
 
 
-def committed_in(index: Mapping[bytes, bytes]) -> Committed:
+def committed_in(
+    index: Mapping[bytes, bytes], checkpoint_keys: Callable[[], Iterable[bytes]] = tuple
+) -> Committed:
     """Sort the newest values of an index partition."""
     position = index.get(POSITION_KEY)
     skips = [decode_skip(value) for key, value in index.items() if key.startswith(SKIP_KEY)]
@@ -93,6 +97,7 @@ def committed_in(index: Mapping[bytes, bytes]) -> Committed:
         position=decode_position(position) if position else Position(),
         records={key: value for key, value in index.items() if is_paged(key)},
         skips={skip.offset: skip for skip in skips},
+        checkpoint_keys=checkpoint_keys,
     )
 
 
@@ -182,8 +187,8 @@ class Readers:
         self.points = ReaderPool(config, clients.POINT_READS)
         self.runs = ReaderPool(config, _RUNS)
         self.scans = ReaderPool(config, clients.SCANS)
-        self._undecided = ReaderPool(config, clients.UNDECIDED)
-        self.check_position = PositionCheck(self.points, self._undecided)
+        self.undecided = ReaderPool(config, clients.UNDECIDED)
+        self.check_position = PositionCheck(self.points, self.undecided)
         self.last_events: dict[int, tuple[int, int]] = {}
         """Offset and timestamp of the last event that was read, by partition."""
 
@@ -196,7 +201,7 @@ class Readers:
         self.points.close()
         self.runs.close()
         self.scans.close()
-        self._undecided.close()
+        self.undecided.close()
 
 
 class _PagedIndex:
@@ -344,7 +349,14 @@ class KafkaStore:
         return self._committed(values | {decode_skip(each).key: each for each in root.skips})
 
     def _committed(self, values: Mapping[bytes, bytes]) -> Committed:
-        return replace(committed_in(values), older=self._older, is_complete=self._is_complete)
+        committed = committed_in(values, self._checkpoint_keys)
+        return replace(committed, older=self._older, is_complete=self._is_complete)
+
+    def _checkpoint_keys(self) -> Iterator[bytes]:
+        """Waits for open transactions, which hide the commits after them."""
+        _, end = self._readers.undecided.topic("checkpoints").range(self._partition)
+        for message in self._readers.scans.topic("checkpoints").scan(self._partition, None, end):
+            yield message.key() or b""
 
     def _rebuild(self, index: _Newest) -> Committed:
         log.info("index[%d]: building its pages from %d keys", self._partition, len(index.values))

@@ -131,7 +131,7 @@ class MemoryStore:
         self.commits: list[bytes] = []
         self.events: list[Message] = []
         self.fail_at: str | None = None
-        self.reads = 0
+        self.reads = self.checkpoint_scans = 0
         self.closed = 0
         self._offset = 0
         self._undone: list[Callable[[], None]] = []
@@ -145,7 +145,11 @@ class MemoryStore:
         """What was committed."""
         self._maybe_fail("take_over")
         self._undone.clear()
-        return committed_in(dict(self.index))
+        return committed_in(dict(self.index), self._checkpoint_keys)
+
+    def _checkpoint_keys(self):
+        self.checkpoint_scans += 1
+        return list(self.checkpoints)
 
     def begin(self) -> None:
         """Begin a transaction."""

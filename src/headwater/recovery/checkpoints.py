@@ -138,10 +138,12 @@ def _existing(head: Head) -> Head:
 
 @dataclass(slots=True)
 class _AgentCheckpoints:
-    """One agent's head and checkpoints, in the log's order. Checkpoints are decoded when needed."""
+    """One agent's head and checkpoints, in the log's order. Checkpoints are decoded when needed,
+    and None if retention has removed them.
+    """
 
     head: Head
-    checkpoints: dict[str, Checkpoint | bytes] = field(default_factory=dict)
+    checkpoints: dict[str, Checkpoint | bytes | None] = field(default_factory=dict)
     states: dict[str, bytes] = field(default_factory=dict)
     policy: bytes = b""
 
@@ -162,8 +164,7 @@ class _AgentCheckpoints:
                 self.states[checkpoint_id] = value
         else:
             self.checkpoints.pop(checkpoint_id, None)
-            if value is not None:
-                self.checkpoints[checkpoint_id] = value
+            self.checkpoints[checkpoint_id] = value
 
     def take_event(self, change: StateChange) -> None:
         """An event after the compactor's position."""
@@ -186,8 +187,8 @@ class _AgentCheckpoints:
             if known is not None:
                 self.checkpoints[note.forget] = msgspec.structs.replace(known, deleted=True)
         elif note.id not in self.checkpoints:
-            # A checkpoint from the topic is right as it is: the head known here may be newer than
-            # this event, because index entries can be ahead of the position.
+            # The first note of an id wins. It may be stored twice, or be read again with a newer
+            # head, because index entries can be ahead of the position.
             self.checkpoints[note.id] = mark(
                 self.head,
                 note.id,
@@ -208,7 +209,7 @@ def _read(recovery: Recovery, agent_id: str, until: int | None) -> _AgentCheckpo
         return held
 
     held = recovery.from_index(agent_id, read)
-    if not held.head.sequence and not held.checkpoints:
+    if not held.head.sequence and not any(held.checkpoints.values()):
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
     if (erasure := held.get(ERASED)) is not None:
         found = filter(None, map(held.get, held.checkpoints))

@@ -352,6 +352,7 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
     if (failure := replays.of(key).error) is not None:
         raise failure
     erasure = recovery.deletions.last(agent_id, erasing=True)
+    noted: set[str] = set()
     for step in replays.steps({key}, end):
         event, change, outcome, problem = step.event, step.change, step.outcome, step.problem
         if step.replay.error is not None:
@@ -372,18 +373,22 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
             version=step.replay.agent.head.version,
             sequence=step.replay.agent.head.sequence,
             size_bytes=len(event.value() or b""),
-            description=problem if change is None else _description(change),
+            description=problem if change is None else _description(change, noted),
         )
 
 
-def _description(change: StateChange) -> str:
+def _description(change: StateChange, noted: set[str]) -> str:
+    """``noted`` collects the ids of checkpoints: only the first note of an id makes one."""
     try:
         note = read_note(change)
     except UndecodableRecord as error:
         return str(error)
     if isinstance(note, Forget):
         return f"deletes checkpoint {note.forget!r} {note.reason}".rstrip()
+    if note is not None and note.id in noted:
+        return f"repeats the note of checkpoint {note.id!r}"
     if note is not None:
+        noted.add(note.id)
         return f"makes {note.type} checkpoint {note.id!r} {note.label}".rstrip()
     if (own := read_policy(change)) is not None:
         return f"sets the checkpoint policy to {own.decode(errors='replace') or 'the default'}"

@@ -9,6 +9,7 @@ from headwater.log.fold import Head, advance, genesis
 from headwater.log.notes import Forget, Note, encode_note
 from headwater.log.records import StateChange, parse
 from headwater.recovery.checkpoints import _AgentCheckpoints
+from headwater.recovery.replay import _description
 from tests.support.compaction import Author, messages
 
 
@@ -78,3 +79,19 @@ def test_a_tombstone_ends_a_checkpoint() -> None:
     assert held.get("x") is None
     record(held, made, "x")
     assert held.get("x") == made
+
+
+def test_a_repeated_note_does_not_undo_retention() -> None:
+    author, held = Author("a"), _AgentCheckpoints(genesis("a"))
+    record(held, None, "x")
+    for change in (*changes(author, author.say("1")), note(author, Note(id="x", type="manual"))):
+        held.take_event(change)
+    assert held.get("x") is None
+
+
+def test_the_history_names_a_repeated_note() -> None:
+    change, noted = note(Author("a"), Note(id="x", type="manual")), set()
+    assert [_description(change, noted) for _ in range(2)] == [
+        "makes manual checkpoint 'x'",
+        "repeats the note of checkpoint 'x'",
+    ]
