@@ -26,7 +26,7 @@ from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import LATEST, list_offsets, offset_of, told_offsets
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import OnDemandWriter, Writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.lives import LIFE_KEY, LifeEntry
@@ -250,26 +250,15 @@ class Pins:
 
     def __init__(self, config: Config) -> None:
         self._topic = config.topic("checkpoints")
-        self._config = config
-        self._writer: Writer | None = None
+        timeout_s, doing = config.send_timeout.total_seconds(), f"writing to {self._topic}"
+        self._writer = OnDemandWriter(lambda: Writer(clients.producer(config), timeout_s, doing))
         self._written = False
 
     def write(self, partition: int, pin: BackupPin | None) -> None:
         """Write the progress and wait for the acknowledgement. None ends the backup."""
         value = None if pin is None else encode_pin(pin)
         self._written = True
-        if self._writer is None:
-            timeout_s, doing = (
-                self._config.send_timeout.total_seconds(),
-                f"writing to {self._topic}",
-            )
-            self._writer = Writer(clients.producer(self._config), timeout_s, doing)
-        try:
-            self._writer.put(self._topic, partition, BACKUP_KEY, value)
-            self._writer.settle()
-        except HeadwaterError:  # after a fatal error, its producer refuses every record
-            self.close()
-            raise
+        self._writer.write(self._topic, partition, [(BACKUP_KEY, value)])
 
     def end_pass(self) -> None:
         """Disconnect if nothing was written since the last call."""
@@ -279,6 +268,4 @@ class Pins:
 
     def close(self) -> None:
         """Disconnect, until the next write."""
-        writer, self._writer = self._writer, None
-        if writer is not None:
-            writer.close()
+        self._writer.close()

@@ -205,14 +205,15 @@ class MemoryWriter:
         __: int,
         key: bytes,
         value: bytes,
-        written: Callable[[int], object] = int,
+        written: Callable[[int], object] | None = None,
         **___: Any,
     ) -> None:
         """Append a record."""
         record = self._log.append(key, value, [(HEADER, b"id")])
         record.counts = False
         self._written.append(record)
-        written(record.offset())
+        if written is not None:
+            written(record.offset())
 
     def settle(self) -> None:
         """Everything is written."""

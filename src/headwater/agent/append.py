@@ -15,7 +15,7 @@ from headwater.agent.pending import Delivery, Flight, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.clock import wall_ms
 from headwater.errors import AuthenticationFailed, InDoubt
-from headwater.kafka.errors import to_headwater
+from headwater.kafka.errors import NO_OFFSET, to_headwater
 from headwater.kafka.follower import Notify
 from headwater.log.chain import record_digest
 from headwater.log.fold import PATCHING, Admission, Head
@@ -80,6 +80,7 @@ class Appender(FollowedAgent):
         self._patience_s = patience_s
         self._encoder = AttemptEncoder(context.lease, who)
         self.sent: Pending | None = None
+        self._value = b""
         self._base = self.head, 0
         """The head that it extends, and where the records after that begin."""
         self._has_gap = False
@@ -97,23 +98,42 @@ class Appender(FollowedAgent):
         pending, value = self._encoder.extend(self.head, kind, patch, now_ms or wall_ms())
         pending.caller, pending.awaited = current_caller(), True
         self._base, self._has_gap = (self.head, self.next_offset), False
-        self._sent_s, self.sent = time.monotonic(), pending
+        self._sent_s, self._value, self.sent = time.monotonic(), value, pending
         try:
-            headers, report = context.causality.stamp(self.partition, pending)
-            key = self._agent_id.encode()
-            context.publisher.send(self.partition, key, value, report, True, headers)
+            self._send(pending)
         except NOT_SENT:
             self.sent = None
             raise
         return pending
+
+    def _send(self, pending: Pending) -> None:
+        headers, report = self._context.causality.stamp(self.partition, pending)
+        key = self._agent_id.encode()
+        self._context.publisher.send(self.partition, key, self._value, report, True, headers)
 
     def outcome(self) -> bool | None:
         """Read the log through the record: True if it is admitted, False if it is refused, None if
         the log no longer tells. Raises :class:`InDoubt` if it is not acknowledged.
         """
         assert self.sent is not None
-        admitted = self._read_back(self.sent, self.sent)
+        try:
+            admitted = self._read_back(self.sent, self.sent)
+        except InDoubt:
+            if self.sent.error is not NO_OFFSET:
+                raise
+            admitted = self._send_again(self.sent)
         self._round_trip_s = min(time.monotonic() - self._sent_s, 2 * self._round_trip_s + 0.001)
+        return admitted
+
+    def _send_again(self, sent: Pending) -> bool | None:
+        """Both copies extend the same head, so at most one of them counts."""
+        copy = Flight(self._context.lease, -1).add(sent.hash, sent.version)
+        try:
+            self._send(copy)
+        except NOT_SENT as error:
+            raise InDoubt(f"agent {self._agent_id!r}: a record was not acknowledged") from error
+        admitted = self._read_back(sent, copy)
+        sent.offset = copy.offset
         return admitted
 
     def resolve(self) -> bool | None:

@@ -14,6 +14,7 @@ from headwater.agent.notes import outside_record
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.guard import SeenEnds
 from headwater.kafka.quotas import quota_clause
 from headwater.log.records import READERS, Kind
@@ -59,6 +60,9 @@ class Barriers:
                 if barrier is None or barrier is too_early or barrier.lost:
                     barrier = self.renew(partition)
             if self._await(barrier, left_s) and barrier is not too_early:
+                if isinstance(barrier.error, UnprovenDelivery):
+                    too_early = barrier  # the next one will have an offset
+                    continue
                 if barrier.error is not None:
                     self._context.publisher.check_rights()
                     raise barrier.error

@@ -24,6 +24,7 @@ from headwater.errors import (
     UnsupportedValue,
 )
 from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.errors import UnprovenDelivery
 from headwater.log.notes import (
     MAX_NOTE_BYTES,
     MAX_REASON,
@@ -39,6 +40,7 @@ from headwater.log.records import Kind, encode_outside
 Metadata = Mapping[str, Any]
 
 _RETRY_S = 0.01
+_RESENDS = 2
 
 
 class Sent(DeliveryReport):
@@ -50,6 +52,13 @@ class Sent(DeliveryReport):
         what = "a part of a change" if isinstance(note, bytes) else "a note"
         super().__init__(f"{what} of agent {agent_id!r}")
         self.agent_id, self.note, self.queued = agent_id, note, False
+
+    @property
+    def may_be_resent(self) -> bool:
+        """Whether it lacks an offset, and a second copy would do no harm: a part counts only where
+        a change names it, and an id's first note wins. A policy could replace a newer one.
+        """
+        return isinstance(self.error, UnprovenDelivery) and not isinstance(self.note, PolicyNote)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +107,18 @@ def send_notes(context: Context, notes: Iterable[Sent], timeout_s: float) -> Non
 
     Each holds its outcome: an ``offset`` or an ``error``.
     """
-    flight = list(notes)
+    flight, deadline = list(notes), time.monotonic() + timeout_s
+    _send_once(context, flight, timeout_s)
+    for _ in range(_RESENDS):
+        flight = [sent for sent in flight if sent.may_be_resent]
+        if not flight or (left_s := deadline - time.monotonic()) <= 0:
+            return
+        for sent in flight:
+            sent.error, sent.done, sent.queued = None, False, False
+        _send_once(context, flight, left_s)
+
+
+def _send_once(context: Context, flight: list[Sent], timeout_s: float) -> None:
     for sent in flight:
         if isinstance(sent.note, bytes):  # a part of a change, which waits for its turn
             _queue(context, sent, block=True)

@@ -11,6 +11,7 @@ from enum import Enum
 from confluent_kafka import KafkaError, Message
 
 from headwater.agent.lease import Lease
+from headwater.kafka.errors import NO_OFFSET
 from headwater.kafka.offsets import offset_of
 from headwater.threads import Caller
 
@@ -77,6 +78,11 @@ class Pending:
     def reported_to(self, caller: Caller) -> bool:
         """Whether this one has."""
         return any(receipt.delivered and receipt.caller is caller for receipt in self.receipts)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether its report has an error, and not merely no offset."""
+        return self.delivery is Delivery.FAILED and self.error is not NO_OFFSET
 
     def wait_is_over(self) -> bool:
         """Whether it is settled, or waiting for its delivery report will not settle it."""

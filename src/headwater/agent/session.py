@@ -23,7 +23,7 @@ from headwater.agent.large import in_one_record
 from headwater.agent.ledger_writer import LedgerWriter, SessionEffects
 from headwater.agent.notes import Metadata, new_note
 from headwater.agent.ownlog import HeadFollower
-from headwater.agent.pending import Delivery, Flight, Pending
+from headwater.agent.pending import Flight, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.agent.restored import Restored as Restored
 from headwater.agent.unreported import OutcomeReport
@@ -422,10 +422,10 @@ class Session(WritingSession):
         """With the turn: raise unless the record counts. Another caller may have found that out."""
         if not (pending.settled or pending.dropped):
             self._check_blocked()
-            if pending.delivery is Delivery.FAILED or not pending.wait_is_over():
+            if pending.has_failed or not pending.wait_is_over():
                 raise in_doubt_error(self.agent_id, pending)
-            # The lease lapsed before its acknowledgement (a broker's failover can do that), or the
-            # doubt is about another record: the log knows whether this one counts.
+            # Its report has no offset, the lease lapsed before it (a broker's failover can do
+            # that), or the doubt is about another record: the log knows whether this one counts.
             self._settle_all()
         if level is STRONG and pending.flight is self._flight:
             self._check_blocked()

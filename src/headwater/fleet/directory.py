@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -22,9 +23,12 @@ from headwater.fleet.deriving import route_without_node as route_without_node
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.records import Command, Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
+from headwater.kafka import clients
 from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.identity import topic_id
 from headwater.kafka.offsets import offset_of
+from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet, connect_topics
 from headwater.log.chain import partition_of
@@ -35,6 +39,9 @@ _TOPIC = "routes"
 _STALE_S = 3600.0
 """A copy that is older is read from the beginning: brokers remove tombstones after a day."""
 _IDENTITY_S = 5.0
+
+_Write = tuple[Callable[[], DeliveryReport], bytes | None]
+"""What sends a record, and the life note in its header."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,18 +246,19 @@ class AgentDirectory:
             sender = self._sender_for("events", None)
             self._partitions = self._partitions or connect_topics(self._config)
             writer = NoteWriter(self._partitions, self._config.node_id)
-            sender.settle(*(writer.send(sender, agent_id, note) for note in notes))
+            send_note = partial(writer.send, sender, agent_id)
+            self._store(sender, "events", [(partial(send_note, n), encode_life(n)) for n in notes])
             crash_point("life.after_note")
         if records:
             sender = self._sender_for(_TOPIC, self._topic.identity())
             # A tombstone with a later time than its note would look like an act of its own.
             at = max((note.at for note in notes), default=0)
             send = partial(sender.send, _TOPIC, headers=None if notes else DERIVED_HEADERS)
+            sends = [
+                partial(send, key, each, at=0 if each else at) for key, each in records.items()
+            ]
             try:
-                sent = [
-                    send(key, record, at=0 if record else at) for key, record in records.items()
-                ]
-                sender.settle(*sent)
+                self._store(sender, _TOPIC, [(each, None) for each in sends])
             except HeadwaterError:
                 self._topic.doubt()
                 raise
@@ -261,12 +269,41 @@ class AgentDirectory:
 
     def command(self, command: Command) -> None:
         """Send a command to a node, and wait until it is stored."""
-        self._sender_for("commands", None).put("commands", command.node_id, command)
+        sender = self._sender_for("commands", None)
+        send = partial(sender.send, "commands", command.node_id, command)
+        self._store(sender, "commands", [(send, None)])
 
     def close(self) -> None:
         """Close the producer."""
         if self._sender is not None:
             self._sender.disconnect()
+
+    def _store(self, sender: Sender, topic: str, writes: Sequence[_Write]) -> None:
+        """Send records, and wait until they are stored. One that is reported without an offset is
+        looked up, and sent again only if its key has had no record since: that may be newer.
+        """
+        reports = [send() for send, _ in writes]
+        with suppress(UnprovenDelivery):
+            sender.settle(*reports)
+            return
+        for (send, note), sent in zip(writes, reports, strict=True):
+            try:
+                sender.settle(sent)
+            except UnprovenDelivery:
+                assert sent.message is not None
+                if not (found := self._records_since(topic, sent.message)):
+                    sender.settle(send())
+                elif not any(_is_copy(each, sent.message, note) for each in found):
+                    raise
+
+    def _records_since(self, name: str, sent: Message) -> list[Message]:
+        """The records of its key from its time on, also those behind an open transaction."""
+        partition = sent.partition() or 0
+        with closing(ReaderPool(self._config, clients.UNDECIDED)) as readers:
+            topic = readers.topic(name)
+            start = topic.first_after(partition, max(sent.timestamp()[1], 1) - 1)
+            later = () if start is None else topic.scan(partition, start)
+            return [each for each in later if each.key() == sent.key()]
 
     def _sender_for(self, topic: str, identity: str | None) -> Sender:
         with self._lock:
@@ -296,3 +333,9 @@ class AgentDirectory:
                     copy.read_s = now_s
                     break
         return copy
+
+
+def _is_copy(found: Message, sent: Message, note: bytes | None) -> bool:
+    """A delivery report has no headers, so the life ``note`` is given."""
+    is_equal = (found.timestamp(), found.value()) == (sent.timestamp(), sent.value())
+    return is_equal and dict(header_pairs(found)).get(LIFE_HEADER) == note

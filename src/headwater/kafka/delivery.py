@@ -11,7 +11,7 @@ from headwater.kafka.offsets import offset_of
 
 class DeliveryReport:
     """The producer's callback for one record. Once it is ``done``, it has an ``error``, which says
-    that it occurred in ``doing``, or else the ``message`` and its ``offset``.
+    that it occurred in ``doing``, or else an ``offset``. ``message`` is the reported record.
     """
 
     __slots__ = ("doing", "done", "error", "message", "offset")
@@ -25,10 +25,11 @@ class DeliveryReport:
 
     def __call__(self, error: KafkaError | None, message: Message) -> None:
         """Take the report."""
+        self.message = message
         if error is not None:
             self.fail(to_headwater(error, self.doing))
         else:
-            self.offset, self.message, self.done = offset_of(message), message, True
+            self.offset, self.done = offset_of(message), True
 
     def fail(self, error: HeadwaterError) -> None:
         """End with an error."""

@@ -22,8 +22,10 @@ from headwater.errors import (
 )
 from headwater.kafka.quotas import quota_clause
 
-NO_OFFSET = "the record was reported without an offset, and may not be stored"
-RESENT_END = "the end of its last transaction was sent twice, so this producer must be replaced"
+NO_OFFSET = KafkaError(
+    KafkaError._RETRY, "the record was reported without an offset, and may not be stored"
+)
+"""The error of such a report. librdkafka has no code for it, so it is known by its identity."""
 
 _FENCED = frozenset(
     {
@@ -148,7 +150,11 @@ _ADVICE: tuple[tuple[frozenset[int], type[HeadwaterError], str], ...] = (
 
 
 class UnprovenDelivery(Unavailable):
-    """It is not known whether a record was stored, or whether an earlier request has arrived."""
+    """A record was reported without an offset. It is in the log already, or will never be."""
+
+
+class ResentEnd(Unavailable):
+    """A producer must be replaced, because a copy of its last commit or abort may still arrive."""
 
 
 def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
@@ -159,7 +165,7 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """
     code = error.code()
     text = f"{doing}: {error.str()} [{error.name()}]"
-    if error.str() in (NO_OFFSET, RESENT_END):
+    if error is NO_OFFSET:
         return UnprovenDelivery(f"{text}; the call can be made again")
     if code in (*_LOGIN, KafkaError._SSL) and _INTERRUPTED_LOGIN.search(error.str()):
         return Unavailable(f"{text}; the call can be made again")

@@ -22,7 +22,7 @@ from confluent_kafka.cimpl import Producer
 
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError
-from headwater.kafka.errors import NO_OFFSET, RESENT_END
+from headwater.kafka.errors import NO_OFFSET, ResentEnd
 from headwater.kafka.headers import with_headers
 from headwater.kafka.resent_ends import EndTxnLog
 
@@ -57,7 +57,7 @@ class _ReportCheck:
         if offset is None or offset <= self.invented:
             self.invented = max(self.invented, 0 if offset is None else offset + 1)
             self.known_until_s = -math.inf
-            return KafkaError(KafkaError._RETRY, NO_OFFSET)
+            return NO_OFFSET
         if self.invented < 0:
             self.known_until_s = suspended_clock() + _IDLE_S
         return None
@@ -243,7 +243,10 @@ class CheckedProducer:
         self.client.begin_transaction()
         self.client.poll(0)  # takes the log lines
         if self._ends is not None and self._ends.was_unanswered:
-            raise KafkaException(KafkaError(KafkaError._RETRY, RESENT_END))
+            raise ResentEnd(
+                "the end of the last transaction was sent twice, so its producer begins no "
+                "other; the call can be made again"
+            )
 
     def poll(self, timeout: float = -1) -> int:
         """As that of librdkafka's producer."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -144,6 +144,43 @@ class Writer:
             producer.close()
         except KafkaException as error:  # a fenced one has nothing left to wait for
             log.debug("%s: closed after an error: %s", self._doing, error)
+
+
+class OnDemandWriter:
+    """A writer that ``make`` provides at the first write, and again after a failed one: its
+    producer may refuse every record by then, or still report on earlier ones. For one thread at a
+    time.
+    """
+
+    def __init__(self, make: Callable[[], Writer]) -> None:
+        self._make = make
+        self._writer: Writer | None = None
+
+    def connect(self) -> Writer:
+        """The present writer."""
+        if self._writer is None:
+            self._writer = self._make()
+        return self._writer
+
+    def write(
+        self, topic: str, partition: int, records: Iterable[tuple[bytes | None, bytes | None]]
+    ) -> tuple[int, ...]:
+        """Write keys and values, and return their offsets once all are acknowledged."""
+        writer, offsets = self.connect(), list[int]()
+        try:
+            for key, value in records:
+                writer.put(topic, partition, key, value, offsets.append)
+            writer.settle()
+        except BaseException:
+            self.close()
+            raise
+        return tuple(sorted(offsets))
+
+    def close(self) -> None:
+        """Disconnect, until the next write."""
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            writer.close()
 
 
 class TransactionalWriter(Writer):

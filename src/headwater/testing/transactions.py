@@ -58,7 +58,7 @@ class _MemoryWriter:
 
     def __init__(self, process: MemoryProcess) -> None:
         self._process, self._cluster = process, process.cluster
-        self._events: list[tuple[bytes, bytes, Callable[[int], object]]] = []
+        self._events: list[tuple[bytes, bytes, Callable[[int], object] | None]] = []
         self._outputs: list[tuple[str, SentRecord]] = []
 
     def put(
@@ -67,7 +67,7 @@ class _MemoryWriter:
         partition: int,
         key: Any,
         value: Any,
-        written: Callable[[int], object] = int,
+        written: Callable[[int], object] | None = None,
         *,
         headers: Any = None,
     ) -> None:
@@ -80,12 +80,15 @@ class _MemoryWriter:
             self._outputs.append((topic, record))
         elif key != _NAME.encode():  # the marker of a transaction that changes no agent
             self._events.append((key, value, written))
-            written(len(self._cluster.records))
+            if written is not None:
+                written(len(self._cluster.records))
 
     def commit(self) -> None:
         self._process.reach("before a transaction is committed")
         for key, value, written in self._events:
-            written(self._cluster.append(key, value))
+            offset = self._cluster.append(key, value)
+            if written is not None:
+                written(offset)
         for topic, record in self._outputs:
             self._cluster.sent.setdefault(topic, []).append(record)
         self._process.reach("after a transaction is committed")

@@ -11,18 +11,18 @@ import random
 import re
 import threading
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 
 import msgspec
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import ConfigError, HeadwaterError
+from headwater.errors import ConfigError
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import TopicSpec, check_topics, create_missing, partition_counts
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import OnDemandWriter, Writer
 from headwater.tiers.store import TierEntry, vanished
 
 _URL = re.compile(
@@ -63,7 +63,7 @@ class KafkaStore:
         self._chunks, self._manifests = map(self._config.topic, ("chunks", "manifests"))
         self._readers = ReaderPool(self._config, clients.SCANS_TO_THE_END)
         self._lock = threading.Lock()
-        self._writer: Writer | None = None
+        self._writer = OnDemandWriter(self._make_writer)
         self._partitions = 0
         """Of the chunks; 0 until the topics are known to exist."""
         self._lists: dict[str, tuple[_ChunkList, int]] = {}
@@ -77,9 +77,9 @@ class KafkaStore:
             (_chunk_key(save_id, n), sealed[at : at + _CHUNK_BYTES]) for n, at in enumerate(starts)
         )
         with self._lock:
-            self._connected()
+            self._writer.connect()
             partition = random.randrange(self._partitions)
-            offsets = self._write(self._chunks, partition, chunks)
+            offsets = self._writer.write(self._chunks, partition, chunks)
             self._publish(
                 key, msgspec.msgpack.encode(_ChunkList(save_id, partition, offsets, len(sealed)))
             )
@@ -115,7 +115,7 @@ class KafkaStore:
             for partition in range(self._partitions):
                 sizes = self._sizes(partition, until_ms)
                 orphans = [key for key, size in sizes.items() if size and key not in listed]
-                self._write(self._chunks, partition, ((key, None) for key in orphans))
+                self._writer.write(self._chunks, partition, ((key, None) for key in orphans))
                 removed += sum(sizes[key] for key in orphans)
         return removed
 
@@ -123,8 +123,7 @@ class KafkaStore:
         """Disconnect."""
         with self._lock:
             self._readers.close()
-            if self._writer is not None:
-                self._writer.close()
+            self._writer.close()
 
     def _sizes(self, partition: int, until_ms: int) -> dict[bytes, int]:
         """The size of each chunk; 0 if it is removed or newer."""
@@ -164,45 +163,30 @@ class KafkaStore:
 
     def _publish(self, key: str, manifest: bytes | None) -> None:
         replaced, _ = self._current().get(key, (_ChunkList(), 0))
-        self._write(self._manifests, 0, [(key.encode(), manifest)])
-        self._write(self._chunks, replaced.partition, ((each, None) for each in replaced.keys))
+        self._writer.write(self._manifests, 0, [(key.encode(), manifest)])
+        self._writer.write(
+            self._chunks, replaced.partition, ((each, None) for each in replaced.keys)
+        )
 
-    def _write(
-        self, topic: str, partition: int, records: Iterable[tuple[bytes, bytes | None]]
-    ) -> tuple[int, ...]:
-        writer, offsets = self._connected(), list[int]()
-        try:
-            for key, value in records:
-                writer.put(topic, partition, key, value, offsets.append)
-            writer.settle()
-        except HeadwaterError:  # after a fatal error, its producer refuses every record
-            self._writer = None
-            writer.close()
-            raise
-        return tuple(sorted(offsets))
-
-    def _connected(self) -> Writer:
-        if self._writer is None:
-            config = self._config
-            counts = {
-                "manifests": 1,
-                "chunks": self._partitions if self._exists() else config.partitions,
-            }
-            lag_ms = max(config.erase_step_ms, int(_SETTINGS["min.compaction.lag.ms"]))
-            settings = _SETTINGS | {"max.compaction.lag.ms": str(lag_ms)}
-            specs = tuple(
-                TopicSpec(
-                    name=name, partitions=count, settings=settings, checked=("cleanup.policy",)
-                )
-                for name, count in counts.items()
-            )
-            admin = clients.admin(config)
-            cluster = create_missing(admin, config, specs)
-            self._partitions = len(cluster.topics[self._chunks].partitions)
-            check_topics(admin, config, cluster, self._partitions, specs)
-            producer = clients.producer(config, linger_ms=0, queue_buffering_max_kbytes=64 << 10)
-            self._writer = Writer(producer, config.send_timeout.total_seconds())
-        return self._writer
+    def _make_writer(self) -> Writer:
+        """Creates the topics first."""
+        config = self._config
+        counts = {
+            "manifests": 1,
+            "chunks": self._partitions if self._exists() else config.partitions,
+        }
+        lag_ms = max(config.erase_step_ms, int(_SETTINGS["min.compaction.lag.ms"]))
+        settings = _SETTINGS | {"max.compaction.lag.ms": str(lag_ms)}
+        specs = tuple(
+            TopicSpec(name=name, partitions=count, settings=settings, checked=("cleanup.policy",))
+            for name, count in counts.items()
+        )
+        admin = clients.admin(config)
+        cluster = create_missing(admin, config, specs)
+        self._partitions = len(cluster.topics[self._chunks].partitions)
+        check_topics(admin, config, cluster, self._partitions, specs)
+        producer = clients.producer(config, linger_ms=0, queue_buffering_max_kbytes=64 << 10)
+        return Writer(producer, config.send_timeout.total_seconds())
 
 
 def _config_of(url: str, config: Config | None) -> Config:

@@ -278,3 +278,17 @@ def test_a_timeout_names_the_output_topics(process, monkeypatch):
     monkeypatch.setattr(MemoryWriter, "settle", time_out)
     with pytest.raises(Unavailable, match="exist: invoices"), process.transaction() as tx:
         tx.send("invoices", b"17")
+
+
+def test_a_writer_can_be_discarded_when_no_thread_starts_any_more(monkeypatch):
+    refused = []
+
+    def start(thread):
+        refused.append(thread.name)
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    named = transactions.NamedWriter("id", MemoryWriter(None))
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start)
+        transactions.TransactionWriters.discard(None, named)
+    assert refused == ["headwater-transaction"]

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from headwater.errors import Unavailable
-from headwater.kafka.writer import TransactionalWriter, Writer
+from headwater.kafka.writer import OnDemandWriter, TransactionalWriter, Writer
 
 
 class _Producer:
@@ -63,6 +63,23 @@ def test_a_writer_can_be_used_again_after_an_error() -> None:
     writer.put("checkpoints", 0, b"k", b"2", offsets.append)
     writer.settle()
     assert offsets == [7]
+
+
+def test_a_writer_on_demand_is_replaced_after_an_error_and_only_then():
+    producers, closed = [], []
+
+    def make():
+        producers.append(producer := _Failing())
+        producer.flushed = [0] * (len(producers) > 1)  # only the first one fails
+        producer.purge, producer.close = lambda: None, lambda: closed.append(producer)
+        return Writer(producer, 1.0)
+
+    writer = OnDemandWriter(make)
+    with pytest.raises(Unavailable):
+        writer.write("chunks", 0, [(b"k", b"1")])
+    assert closed == producers
+    assert [writer.write("chunks", 0, [(b"k", b"2")]) for _ in range(2)] == [(7,), (7,)]
+    assert (len(producers), len(closed)) == (2, 1)
 
 
 def test_closing_hides_only_the_warnings_of_the_producer():

@@ -5,13 +5,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from headwater.backup.archive import Archive, append
+from headwater.backup.format import CHECKPOINTS, INDEX
 from headwater.log import lives
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint
 from headwater.log.fold import genesis
 from headwater.log.notes import Forget, Note, PolicyNote, encode_note
 from headwater.log.records import Kind, encode_outside
 from headwater.log.snapshots import encode_entry
+from headwater.tiers import open_tier
 from streams.snapshots import noted
+from streams.snapshots.offline import _ArchiveStore
 from tests.support.compaction import Author
 from tests.support.rig import Rig
 
@@ -111,6 +115,13 @@ def test_ids_that_have_left_memory_are_still_known(rig, author, monkeypatch):
     commit(rig)
     assert kept(rig) == {"x": 1, "y": 1, "during-the-commit": 1}
     assert rig.store.checkpoint_scans == 2
+
+
+def test_a_restore_knows_the_checkpoints_of_its_backup(tmp_path):
+    with open_tier(str(tmp_path)) as tier:
+        append(Archive(tier), 0, [(INDEX, b"a", b"1"), (CHECKPOINTS, b"a\0x", None)])
+        committed = _ArchiveStore(Archive(tier), 0, {}, None).take_over()
+        assert list(committed.checkpoint_keys()) == [b"a\0x"]
 
 
 def test_resent_policies_end_with_the_last_one(rig):
