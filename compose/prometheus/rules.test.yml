@@ -33,6 +33,22 @@ tests:
       - {alertname: HeadwaterBrokersSlow, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_kafka_round_trip_seconds{instance="a"}', values: 0.01x50}
+      - {series: 'headwater_kafka_slowest_broker_seconds{instance="a",broker="2"}', values: 0.01x9 0.25x9 0.01x30}
+      - {series: 'headwater_kafka_slowest_broker_seconds{instance="b",broker="2"}', values: 0.01x9 0.25x9 0.01x30}
+      - {series: 'headwater_kafka_slowest_broker_seconds{instance="c",broker="1"}', values: 0.9x50}
+    alert_rule_test:
+      - {alertname: HeadwaterBrokersSlow, eval_time: 9m}
+      - alertname: HeadwaterBrokersSlow
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: Kafka is slow, with a round trip of 250ms.
+              runbook: docs/monitoring.md#brokersslow
+      - {alertname: HeadwaterBrokersSlow, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_compactor_lag_seconds{partition="3"}', values: 1x9 90x9 1x30}
     alert_rule_test:
       - {alertname: HeadwaterCompactorLag, eval_time: 9m}

@@ -11,7 +11,12 @@ groups:
           runbook: docs/monitoring.md#brokersunreachable
       - alert: HeadwaterBrokersSlow
         # Medians over the processes: one with a slow link or a busy CPU is not a slow Kafka.
-        expr: quantile(0.5, quantile_over_time(0.5, headwater_kafka_round_trip_seconds[1m])) >= 0.1
+        expr: >-
+          max(
+            quantile(0.5, quantile_over_time(0.5, headwater_kafka_round_trip_seconds[1m]))
+            or quantile by (broker) (0.5, headwater_kafka_slowest_broker_seconds)
+              and count by (broker) (headwater_kafka_slowest_broker_seconds) > 1
+          ) >= 0.1
         for: 2m
         labels: {severity: medium}
         annotations:
