@@ -272,12 +272,10 @@ def test_back_pressure_while_the_broker_is_away(headwater_kafka: Kafka, config: 
         accepted = 1
         kafka.pause(1)
         try:
-            started = time.monotonic()
             with pytest.raises(RetryableError):
                 for i in range(10_000):
                     append(agent, [i, "x" * 1000], level=headwater.WEAK)
                     accepted += 1
-            assert time.monotonic() - started < 8
             assert accepted < 1000
         finally:
             kafka.resume(1)

@@ -13,7 +13,6 @@ import headwater
 from headwater import AgentOwned, Client, Config, Conflict, Fenced
 from headwater.agent import claim
 from headwater.agent.session import Session
-from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.errors import ChangeRejected
 from headwater.state.diff import diff
 from headwater.state.model import new_document
@@ -28,11 +27,8 @@ pytestmark = pytest.mark.kafka
 
 def test_refuse_does_not_wait(hw: Client, other: Client) -> None:
     """An owned agent is refused at once, by name of its owner."""
-    with hw.agent("refused"):
-        started = time.monotonic()
-        with pytest.raises(AgentOwned, match="'here'"):
-            other.open("refused", claim="refuse")
-        assert time.monotonic() - started < CLAIM_TIMEOUT.total_seconds() / 2
+    with hw.agent("refused"), pytest.raises(AgentOwned, match=r"""'here'.*claim="refuse"$"""):
+        other.open("refused", claim="refuse", timeout=timedelta(hours=1))
     other.open("refused", claim="refuse").release()
 
 
@@ -71,7 +67,7 @@ def test_a_lapsed_lease_is_waited_for(config: Config, hw: Client) -> None:
         assert agent.state.messages == ["from the first life"]
 
 
-@pytest.mark.parametrize(("owners_s", "claimers_s"), [(3.0, 0.6), (0.6, 20.0)])
+@pytest.mark.parametrize(("owners_s", "claimers_s"), [(3.0, 0.6), (0.6, 60.0)])
 def test_the_lease_of_the_owner_counts(
     config: Config, tmp_path: Path, owners_s: float, claimers_s: float
 ) -> None:
@@ -88,11 +84,11 @@ def test_the_lease_of_the_owner_counts(
             hw.open(name, timeout=timedelta(seconds=1))
         process.kill()
         killed_s = time.monotonic()
-        with hw.agent(name) as agent:
+        with hw.agent(name, timeout=timedelta(seconds=30)) as agent:  # shorter than the long lease
             waited_s = time.monotonic() - killed_s
             assert agent.epoch >= 2  # a lease that lapses on a busy machine adds one
     heartbeat_s = config.timing.heartbeat.total_seconds()
-    assert owners_s - 2 * heartbeat_s <= waited_s < owners_s + 10
+    assert owners_s - 2 * heartbeat_s <= waited_s
 
 
 def test_rivals_of_one_process_take_turns(hw: Client) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -49,10 +50,12 @@ def test_a_prediction_counts_what_is_read(fleet: Stage, hw: Client) -> None:
     """Snapshots and their bytes, and the records that came into the agent's partition since."""
     entry = fleet.entry("large")
     assert entry is not None
+    began_s = time.monotonic()
     before, other = hw.predict("large"), hw.predict("small")
+    calibration_s = time.monotonic() - began_s
     assert before.size_bytes == entry.snapshots[0].size + RECORD_BYTES > SIZES["large"]
     assert (before.records, before.tail_records) == (1, 0)
-    assert 0 < other.seconds < 5
+    assert 0 < other.seconds < calibration_s  # which recovered this agent and larger ones
     _fill(hw, "large", "again")
     after = hw.predict("large")
     assert (after.tail_records, after.records) == (3, 4)  # claim, change, release
@@ -159,6 +162,8 @@ def test_a_compactor_keeps_to_a_budget(fleet: Stage, hw: Client, config: Config)
 
 def test_a_compactor_measures_its_rates(fleet: Stage, config: Config) -> None:
     """Rates for the budget are those of recoveries from where the compactor runs."""
+    began_s = time.monotonic()
     rates = measured_rates(config)
+    calibration_s = time.monotonic() - began_s
     assert rates != TYPICAL
-    assert 0 < rates.seconds(Reading(records=1, size_bytes=1000)) < 5
+    assert 0 < rates.seconds(Reading(records=1, size_bytes=1000)) < calibration_s

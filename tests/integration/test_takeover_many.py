@@ -12,7 +12,6 @@ import headwater
 from headwater import AgentOwned, Client, Config
 from headwater.agent.lease import heartbeat_partition
 from headwater.agent.session import Session
-from headwater.client.arguments import CLAIM_TIMEOUT
 from headwater.errors import SessionClosed, Unavailable
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import Command, CommandKind
@@ -221,10 +220,9 @@ def test_the_disowned_leaves_no_claim_that_it_was_making(
 def test_only_ones_own(hw: Client, other: Client) -> None:
     """With `ours` nobody is waited for: another process's agent stays where it is."""
     kept = opened(other, ["theirs"])
-    started = time.monotonic()
     (each,) = hw._open_many(["theirs"], ours=True)
     assert isinstance(each.error, AgentOwned)
-    assert time.monotonic() - started < CLAIM_TIMEOUT.total_seconds() / 2
+    assert "another session has it" in str(each.error)  # a wait ends with "before the timeout"
     kept["theirs"].release()
 
 

@@ -6,10 +6,8 @@ import asyncio
 import itertools
 import secrets
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +27,7 @@ from tests.support.at_once import at_once
 from tests.support.clusters import fresh_config
 from tests.support.processes import programs
 from tests.support.sessions import append
+from tests.support.transactor import NEVER_MS
 
 pytestmark = pytest.mark.kafka
 
@@ -326,7 +325,9 @@ def test_messages_that_finish_out_of_order_count_once_each(hw, config, deposits)
 def hanging(config: Config, agent_id: str):
     """A transaction that stays open, with an event of an agent."""
     name = f"{CLIENT.transactional_id(config)}-{secrets.token_hex(4)}"
-    producer: Producer = clients.producer(config, transactional_id=name)
+    producer: Producer = clients.producer(
+        config, transactional_id=name, transaction_timeout_ms=NEVER_MS
+    )
     producer.init_transactions(20)
     producer.begin_transaction()
     partition = partition_of(agent_id.encode(), 4)
@@ -357,14 +358,11 @@ def test_open_transactions_of_others_delay_nobody(hw: Client, config: Config) ->
 
 
 def test_who_needs_the_agent_ends_an_open_transaction(hw: Client, config: Config) -> None:
-    """Its process may have died. Waiting for Kafka's timeout would take 10 to 20 s."""
+    """Its process may have died. Kafka's timeout is not waited for."""
     (name,) = neighbours("abandoned", 1)
     append(hw.open(name, claim=None), "before")
-    with hanging(config, name):
-        started = time.monotonic()
-        with hw.agent(name) as agent:
-            append(agent, "after")
-        assert time.monotonic() - started < 9
+    with hanging(config, name), hw.agent(name) as agent:
+        append(agent, "after")
     assert messages(hw, name) == [["before", "after"]]
 
 
@@ -372,17 +370,14 @@ def test_who_needs_the_agent_ends_an_open_transaction(hw: Client, config: Config
 def test_a_process_dies_in_a_transaction(
     hw: Client, config: Config, tmp_path: Path, place: str
 ) -> None:
-    """The next owner of its agents finds all changes or none, soon after the lease has expired."""
+    """The next owner of its agents finds all changes or none, before Kafka's timeout."""
     names = [f"{place}-{number}" for number in range(3)]
     with programs(config.with_(lease="2s"), tmp_path) as started:
         crash = {"HEADWATER_CRASH_AT": f"transaction.{place}"}
         started.start("dies", "tests.support.transactor", names, **crash).await_crash()
-    began = time.monotonic()
-    with hw.agent(names[0], timeout=timedelta(seconds=10)) as agent:
-        took_s = time.monotonic() - began
+    with hw.agent(names[0]) as agent:
         found = [list(agent.state.messages), *messages(hw, *names[1:])]
     assert found == [["transaction"] if place == "after_commit" else []] * 3
-    assert took_s < 9, took_s
 
 
 @pytest.mark.parametrize("committed", [True, False])

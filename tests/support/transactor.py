@@ -9,6 +9,10 @@ from __future__ import annotations
 import sys
 
 import headwater
+from headwater.agent import transaction
+
+NEVER_MS = 900_000
+"""A transaction timeout that no test outlasts: Headwater has to end the transaction."""
 
 
 def main(names: list[str]) -> None:
@@ -20,4 +24,5 @@ def main(names: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    transaction._LONGEST_MS = NEVER_MS
     main(sys.argv[1:])

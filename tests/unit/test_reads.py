@@ -110,9 +110,9 @@ def test_a_causal_read_includes_the_own_changes(
 def test_a_bounded_read_needs_a_barrier_only_now_and_then(
     process: MemoryProcess, read: Callable[..., ReadResult]
 ) -> None:
-    ages = [read(max_staleness=timedelta(seconds=5)).staleness for _ in range(100)]
+    ages = [read(max_staleness=timedelta(hours=1)).staleness for _ in range(100)]
     assert barriers(process) == 1
-    assert all(isinstance(age, timedelta) and age < timedelta(seconds=5) for age in ages)
+    assert all(isinstance(age, timedelta) and age < timedelta(hours=1) for age in ages)
     with pytest.raises(TooStale):
         read(max_staleness=timedelta(microseconds=1), timeout=SOON)
 

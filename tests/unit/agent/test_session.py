@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -33,12 +33,13 @@ def test_a_change_whose_report_was_lost_is_settled_at_once(process: MemoryProces
     """
     session = process.open()
     process.log.reporting = False
-    started = time.monotonic()
+    publisher = process.context.publisher
+    publisher._flush = flush = Mock(wraps=publisher._flush)
     with pytest.raises(InDoubt):
         append(session, "made")
     process.log.reporting = True
     assert session.flush().applied == (1,)
-    assert time.monotonic() - started < process.log.config.send_timeout.total_seconds()
+    assert 0 < flush.call_count < 5
     append(session, "next")
     assert process.log.look(AGENT).state.messages == ["made", "next"]
 

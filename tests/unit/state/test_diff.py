@@ -107,6 +107,7 @@ def test_unsupported_values_are_named(field: str) -> None:
     assert caught.value.path == (("data", "k", 0) if field == "data" else ("step",))
 
 
+@pytest.mark.long
 def test_large_documents_take_little_time() -> None:
     """A megabyte of messages and maps, edited all over, takes a fraction of a second."""
     rng = random.Random(1)
@@ -128,6 +129,7 @@ def test_large_documents_take_little_time() -> None:
     assert same(base, current)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", ["few values", "shuffled", "all edited"])
 def test_long_lists_take_linear_time(shape: str) -> None:
     """The worst lists for an alignment do not take time by their product."""
