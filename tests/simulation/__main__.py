@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from tests.simulation import runner
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.runner import Finished
-from tests.simulation.scenario import ACTIVITIES, FAULTS, LIVES, SOURCES, Scenario, draw
+from tests.simulation.scenario import ACTIVITIES, FAULTS, LIVES, SOURCES, STEADY, Scenario, draw
 
 STORY_LINES = 60
-NAMES = (*{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES}, "cancellations")
+NAMES = (*{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY}, "cancellations")
 
 
 def arguments() -> argparse.Namespace:

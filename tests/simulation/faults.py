@@ -48,7 +48,7 @@ class Faults:
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,
             "outages": self._take_down, "isolations": self._isolate, "splits": self._split,
             "tiers": self._lose_tiers, "rules": self._deploy, "routes": self._delete_routes,
-            "keys": self._withhold_keys,
+            "keys": self._withhold_keys, "congestion": self._congest,
         }  # fmt: skip
         self._acts = [act for name, act in acts.items() if scenario.has(name)]
 
@@ -267,6 +267,24 @@ class Faults:
             for proc in self.sim.processes:
                 self.world.disturb(proc, 0.0)
             end(node)
+
+    def _congest(self, _: kernel.Process) -> None:
+        """One broker, or all, take from 20 to 500 ms for each request."""
+        everyone, rng = brokers.cluster.brokers, self.sim.rng
+        nodes = rng.choice([list(everyone), [rng.choice(list(everyone))]])
+        if nodes := [node for node in nodes if not everyone[node].service_s]:
+            seconds, service_s = rng.uniform(1, 15), 0.02 * 25 ** rng.random()
+            what = f"{nodes} take {1000 * service_s:.0f} ms for a request, for {seconds:.3f} s"
+            self.world.say("brokers", f"FAULT: {what}")
+            for proc in self.sim.processes:
+                self.world.disturb(proc, seconds)
+            for node in nodes:
+                everyone[node].service_s = service_s
+                self.sim.after(seconds, self._end, node, self._relieve)
+
+    @staticmethod
+    def _relieve(node: int) -> None:
+        brokers.cluster.brokers[node].service_s = 0.0
 
     def _fail_over(self, _: kernel.Process) -> None:
         seconds = min(self._length(), 10.0)

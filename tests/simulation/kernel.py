@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import builtins
 import heapq
+import itertools
 import random
 import sys
 import traceback
@@ -27,6 +28,7 @@ SWITCH_S = 2e-6
 FOREVER_S = 1e9
 BUSY_STATEMENTS = 5_000_000
 """A thread that runs so many without waiting once is taken for an endless loop."""
+_pids = itertools.count(100)
 
 
 class Deadlock(Exception):
@@ -56,6 +58,7 @@ class Process:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.pid = next(_pids)
         self.alive = True
         self.paused_until = 0.0
         self.cut_until = 0.0

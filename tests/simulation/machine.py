@@ -1,13 +1,15 @@
-"""What psutil says of a simulated process: it uses little, and always the same."""
+"""A simulated process's id, and what psutil says of it: it uses little, and always the same."""
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any
 
 from tests.simulation import kernel
 
 GIGABYTE = 1 << 30
+_real_getpid = os.getpid
 
 
 class Process:
@@ -29,10 +31,17 @@ class Process:
         return 50
 
 
+def getpid() -> int:
+    """In place of os.getpid, so that processes do not share what modules keep for each of them."""
+    thread = kernel.sim.current
+    return _real_getpid() if thread is None else thread.proc.pid
+
+
 def install() -> None:
     """Before the project is imported."""
     import psutil
 
+    os.getpid = getpid
     names: Any = psutil
     names.Process = Process
     names.virtual_memory = lambda: SimpleNamespace(total=GIGABYTE, available=GIGABYTE // 2)

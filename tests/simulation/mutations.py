@@ -2,57 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Mutation:
-    """Replaces text in one module as it is imported. ``seeds``: within how many it is found."""
-
-    name: str
-    module: str
-    replace: Mapping[str, str]
-    seeds: int = 0
-    only: tuple[str, ...] = ()
-    """The activities and faults that it takes."""
-    focus: str = ""
-    machine: str = ""
-    """The state machine of ``tests/property/test_api_model.py`` that finds it, too."""
-
-    def apply(self, source: str) -> str:
-        """The module's source with the defect. Each text must occur exactly once."""
-        for old, new in self.replace.items():
-            if source.count(old) != 1:
-                raise ValueError(
-                    f"mutation {self.name!r}: {self.module} holds {old!r} {source.count(old)} "
-                    "times, not once: write the mutation anew for the present code"
-                )
-            source = source.replace(old, new)
-        return source
-
+from tests.simulation.kafka_mutations import OF_KAFKA
+from tests.simulation.mutation import Mutation
 
 _ALL = (
-    Mutation(
-        name="report-without-offset-trusted",
-        module="headwater.kafka.producer",
-        replace={
-            'self._holds = "transactional.id" not in properties': "self._holds = False",
-            "        error = self.error_of(error, message)\n": (
-                "        message = Message(key=message.key(), value=message.value(),"
-                " partition=message.partition(), offset=message.offset() or 0)\n"
-            ),
-        },
-        seeds=30,
-        only=("newcomers", "unclaimed", "crowds", "kills"),
-    ),
-    Mutation(
-        name="end-taken-for-start",
-        module="headwater.kafka.offsets",
-        replace={"if found is None or not 0 < found[0] == found[1]:": "if True:"},
-        seeds=30,
-        only=("newcomers", "readers", "kills"),
-    ),
     Mutation(
         name="missing-key-is-damage",
         # A record whose key is missing counts as undecodable, and readers pass over it.
@@ -652,5 +605,5 @@ _OF_SCALE = (
     ),
 )
 
-MUTATIONS = {mutation.name: mutation for mutation in (*_ALL, *_OF_LIVES, *_OF_SCALE)}
+MUTATIONS = {mutation.name: mutation for mutation in (*OF_KAFKA, *_ALL, *_OF_LIVES, *_OF_SCALE)}
 """By name."""

@@ -80,8 +80,11 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.lives import LivesWorld
     from tests.simulation.reopening import ReopeningWorld
     from tests.simulation.sources import SourcesWorld
+    from tests.simulation.steady import SteadyWorld
     from tests.simulation.world import World
 
+    if scenario.has("steady"):
+        return asdict(SteadyWorld(scenario).run())
     if scenario.has("reopening"):
         return asdict(ReopeningWorld(scenario).run())
     if scenario.has("cancellations"):

@@ -1,4 +1,4 @@
-"""Tiers that cannot be reached, and the check that a repair waits for them."""
+"""Tiers that cannot be reached, the check that a repair waits for them, and a tier in Kafka."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from contextlib import suppress
 import headwater
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
-from headwater.errors import ConfigError, TerminalError, Unavailable, Unprovable
+from headwater.errors import ConfigError, HeadwaterError, TerminalError, Unavailable, Unprovable
 from headwater.recovery.layers import BACKUP
 from headwater.tiers import open_tier
+from headwater.tiers.kafka import KafkaStore
 from headwater.tiers.memory import MemoryStore
 from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.ledger import BrokenPromise
 
+ARCHIVE = "archive"
+"""The prefix of the topics of the tier in Kafka."""
 _CALLS = {name: getattr(MemoryStore, name) for name in ("put", "get", "remove", "scan")}
 
 
@@ -67,3 +70,19 @@ class TierOutages:
                 self.end()
                 if hw.recover(before.agent_id).state_hash != before.state_hash:
                     raise BrokenPromise(f"{before.agent_id} lost a state that its backup has")
+
+
+def run_archivist(world):
+    """Saves values through one store, which must work again once the faults have ended."""
+    store = KafkaStore(f"kafka://simulated:9092/{ARCHIVE}?partitions=1", world.config("archivist"))
+    while not world.closing:
+        with suppress(HeadwaterError):
+            store.put("value", b"%d" % world.count())
+        kernel.sim.sleep(0.2 * kernel.sim.rnd() if brokers.cluster.risks else 5)
+    try:
+        store.put("value", b"last")
+    except HeadwaterError as error:
+        raise BrokenPromise(f"a tier saves nothing though faults have ended: {error!r}") from error
+    if (found := store.get("value")) != b"last":
+        raise BrokenPromise(f"a tier has {found!r} in place of the value that was saved last")
+    store.close()

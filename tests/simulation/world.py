@@ -34,7 +34,7 @@ from headwater.kafka.access import CLIENT, OPERATOR, ROLES
 from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.tiers import open_tier
-from tests.simulation import family, fleet, kernel, keys, services
+from tests.simulation import family, fleet, kernel, keys, services, tiers
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.clients import AsyncClient, Client, tokens
 from tests.simulation.decisions import Decisions
@@ -59,6 +59,16 @@ MOST_DRIFT = 0.004
 """Of a clock, against the true time. Leases allow for 1 % between two processes."""
 TIMINGS_S = ((0.2, 0.6), (0.5, 2.0), (1.0, 3.0), (1.5, 5.0))
 """Heartbeats and leases of processes that have different ones."""
+RISKS = {
+    "newcomers": 0.3,
+    "resends": 0.1,
+    "duplicates": 0.03,
+    "archives": 0.05,
+    "sequences": 0.005,
+}
+"""Faults of single requests, and the share of requests that each strikes."""
+BROKER_THREADS = 16
+"""At 100 ms a request, a broker serves 160 a second."""
 RESTORED = "restored-"
 """How the prefixes of clusters begin that are restored from backups."""
 TICKETS = "tickets"
@@ -95,7 +105,8 @@ class World:
             brokers.Cluster(
                 latency_s=scenario.latency_s,
                 lost=0.02 if scenario.has("lost") else 0.0,
-                newcomers=0.3 if scenario.has("newcomers") else 0.0,
+                risks={name: risk for name, risk in RISKS.items() if scenario.has(name)},
+                threads=BROKER_THREADS * (scenario.has("congestion") or scenario.has("steady")),
                 slow_p=0.02 if scenario.has("slow") else 0.001,
                 slow_s=scenario.slow_s if scenario.has("slow") else 0.02,
             )
@@ -270,6 +281,8 @@ class World:
         for _ in range(2 * scenario.has("inputs")):
             self.start("teller", lambda _, name: self.deposits.run_teller(self.config(name)))
         self.limited.start(self)
+        if scenario.has("archives"):
+            self.sim.process("archivist", partial(tiers.run_archivist, self))
         if scenario.has("nodes"):
             self._populate_fleet()
         elif scenario.has("children"):
@@ -510,7 +523,9 @@ class World:
         for name, operation, resource, used in sorted(brokers.cluster.used):
             if self.keys and (operation, used) in first_key:
                 continue
-            if used.startswith((RESTORED, DEPOSITS)) or (name, used) == ("customer", TICKETS):
+            if used.startswith((RESTORED, DEPOSITS, tiers.ARCHIVE)):
+                continue
+            if (name, used) == ("customer", TICKETS):
                 continue
             # The judge looks at failures as an operator does.
             role = OPERATOR if name == "judge" else ROLES.get(name.partition("-")[0], CLIENT)

@@ -20,6 +20,7 @@ from confluent_kafka import (
 from confluent_kafka.admin import ConfigEntry
 
 from tests.simulation.broker.client import Client, failure
+from tests.simulation.broker.connection import OFFSETS, OTHER
 from tests.simulation.broker.partition import NO_LEADER, Partition
 
 _TIMEOUT_S = 60.0
@@ -125,14 +126,15 @@ class AdminClient(Client):
     # Offsets.
 
     def _of_leader(
-        self, place: TopicPartition, timeout: float, call: Callable[[Partition, int], Any]
-    ) -> Any:
+        self, place: TopicPartition, timeout: float, kind: str,
+        call: Callable[[Partition, int], Any],
+    ) -> Any:  # fmt: skip
         """What the leader returns that the client knows; it does not look for another one."""
         partitions = self.cluster.topics.get(place.topic, ())
         if place.partition >= len(partitions):
             raise failure(KafkaError._NOENT)
         partition = partitions[place.partition]
-        node = self.leaders.get(partition, NO_LEADER)
+        node = self._leaders.get(partition, NO_LEADER)
         if node == NO_LEADER:
             raise failure(KafkaError._NOENT)
 
@@ -141,18 +143,16 @@ class AdminClient(Client):
                 return KafkaError(KafkaError.NOT_LEADER_FOR_PARTITION, retriable=True)
             return call(partition, node)
 
-        found = self.ask(lambda: node, answer, timeout)
+        found = self.ask(lambda: node, answer, timeout, kind, (place.topic, place.partition))
         if isinstance(found, KafkaError):
             raise KafkaException(found)
         return found
 
     def _each(
-        self, places: Iterable[TopicPartition], timeout: float, call: Any
+        self, places: Iterable[TopicPartition], timeout: float, kind: str, call: Any
     ) -> dict[TopicPartition, Future[Any]]:
         def request(place: TopicPartition) -> Future[Any]:
-            return self._future(
-                lambda: self._of_leader(place, timeout, lambda p, node: call(place, p, node))
-            )
+            return self._future(lambda: self._of_leader(place, timeout, kind, partial(call, place)))
 
         return {place: request(place) for place in places}
 
@@ -171,7 +171,7 @@ class AdminClient(Client):
             offset = known[wanted] if wanted in known else partition.offset_since(wanted)
             return SimpleNamespace(offset=offset, timestamp=-1, leader_epoch=0)
 
-        return self._each(specs, request_timeout, look)
+        return self._each(specs, request_timeout, OFFSETS, look)
 
     def delete_records(
         self, places: Iterable[TopicPartition], request_timeout: float = _TIMEOUT_S, **_: Any
@@ -185,4 +185,4 @@ class AdminClient(Client):
             partition.delete_before(partition.high if place.offset < 0 else place.offset)
             return SimpleNamespace(low_watermark=partition.start)
 
-        return self._each(places, request_timeout, delete)
+        return self._each(places, request_timeout, OTHER, delete)

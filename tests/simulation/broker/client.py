@@ -10,6 +10,14 @@ from confluent_kafka import KafkaError, KafkaException
 
 from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.broker.connection import (
+    METADATA,
+    OTHER,
+    VERSIONS,
+    Connection,
+    Request,
+    RequestQueue,
+)
 from tests.simulation.broker.partition import NO_LEADER, Partition
 
 _PENDING, _LOST = object(), object()
@@ -17,6 +25,8 @@ _LOOK_AGAIN_S = 0.002
 _RETRANSMISSION_S = 0.2
 _LOOK_UP_S = 1.0
 _SEND_AGAIN_S = 0.5
+SCAN_S = 1.0
+"""Messages and requests that are too old are looked for so often."""
 _SETUP_S = 10.0
 """A new connection on which a broker does not answer is given up after this time."""
 
@@ -32,19 +42,6 @@ def deadline(timeout: float | None) -> float:
     return kernel.sim.now + (kernel.FOREVER_S if forever else timeout or 0.0)
 
 
-class Connection:
-    """To one broker. Requests arrive in the order in which they were sent, and so do responses."""
-
-    __slots__ = ("answered_at", "established", "number", "sent_at")
-
-    def __init__(self) -> None:
-        self.sent_at = self.answered_at = 0.0
-        self.established: bool | None = None
-        """None until the first request, True from the first response on."""
-        self.number = 0
-        """Counts connections: a response belongs to the one that its request came by."""
-
-
 class Client:
     """A client of the process that makes it."""
 
@@ -55,13 +52,13 @@ class Client:
         self.proc.clients.append(self)
         self.cluster.clients.append(self)
         self.closed = False
-        self.leaders: dict[Partition, int] = {}
+        self._leaders: dict[Partition, int] = {}
         """What it knows; a partition that it has not asked for is missing."""
         self.leaderless: dict[Partition, None] = {}
         self._connections = {node: Connection() for node in self.cluster.brokers}
         self._unknown: dict[Partition, None] = {}
         self._searching = False
-        self._asking: list[kernel.Thread] = []
+        self._search_request: Request | None = None
 
     def uses(self, operation: str, resource: str, name: str) -> None:
         """Note what the process needs a right for."""
@@ -72,6 +69,9 @@ class Client:
         if not self.closed:
             self.closed = True
             self.cluster.clients.remove(self)
+            for connection in self._connections.values():
+                if connection.queue is not None:
+                    connection.queue.close()
 
     def back_at(self) -> float:
         """When to look again whether its process runs and is connected: that may end early."""
@@ -80,16 +80,51 @@ class Client:
 
     # Requests and responses.
 
-    def send(self, node: int, handle: Callable[..., object], *args: Any) -> int:
+    def send(self, node: int, kind: str, handle: Callable[..., object], *args: Any) -> int:
         """Have a broker call ``handle``; the number of the connection, for :meth:`respond`."""
-        connection = self._connections[node]
-        sim = kernel.sim
-        connection.sent_at = at = max(connection.sent_at, sim.now + self.cluster.latency())
-        sim.at(at, self._arrive, node, connection.number, handle, args)
+        connection, sim = self._connections[node], kernel.sim
         if connection.established is None:
-            connection.established = False
-            sim.after(_SETUP_S, self._set_up, node, connection.number)
+            self._open(node)
+        self.cluster.requests[kind] += 1
+        connection.sent_at = at = max(connection.sent_at, sim.now + self.cluster.latency())
+        sim.at(at, self._arrive, node, connection.number, kind, handle, args)
         return connection.number
+
+    def _open(self, node: int) -> None:
+        connection = self._connections[node]
+        connection.established = False
+        kernel.sim.after(_SETUP_S, self._set_up, node, connection.number)
+        if self.cluster.brokers[node].threads:
+            connection.queue = RequestQueue(self.cluster.brokers[node])
+            number = self.send(node, VERSIONS, lambda: self.respond(node, number, lambda: None))
+
+    def request(
+        self, node: int, request: Request, handle: Callable[[], Any],
+        learn: Callable[[Any], object], timeout_s: float | None = None,
+    ) -> None:  # fmt: skip
+        """Have the client ``learn`` what ``handle`` returns at a broker. Without an answer in
+        ``timeout_s``, by default ``socket.timeout.ms``, it disconnects.
+        """
+        connection, sim = self._connections[node], kernel.sim
+
+        def answered(found: Any) -> None:
+            del connection.unanswered[request]
+            learn(found)
+
+        def check() -> None:
+            if not self.closed and request in connection.unanswered:
+                self.reset(node)
+
+        number = self.send(
+            node, request.kind, lambda: self.respond(node, number, answered, handle())
+        )
+        connection.unanswered[request] = None
+        if timeout_s is None:
+            timeout_s = self.conf.get("socket.timeout.ms", 60_000) / 1000
+        sim.after(timeout_s + SCAN_S * sim.rnd(), check)
+
+    def _unanswered(self) -> list[Request]:
+        return [each for to in self._connections.values() for each in to.unanswered]
 
     def send_until_received(self, handle: Callable[..., object], *args: Any) -> None:
         """Have some broker call ``handle`` once. It is sent again while no broker has got it."""
@@ -105,7 +140,7 @@ class Client:
             if received or self.closed:
                 return
             if self.proc.paused_until <= kernel.sim.now:
-                self.send(self.any_node(), receive)
+                self.send(self.any_node(), OTHER, receive)
             kernel.sim.after(_SEND_AGAIN_S, send)
 
         send()
@@ -116,24 +151,33 @@ class Client:
             self.reset(node)
 
     def _arrive(
-        self, node: int, number: int, handle: Callable[..., object], args: tuple[Any, ...]
-    ) -> None:
-        if number != self._connections[node].number:
+        self, node: int, number: int, kind: str, handle: Callable[..., object],
+        args: tuple[Any, ...],
+    ) -> None:  # fmt: skip
+        connection, sim = self._connections[node], kernel.sim
+        if number != connection.number:
             return
-        sim = kernel.sim
         if self.proc.cut_until > sim.now:  # TCP sends it again
             at = self.back_at() + _RETRANSMISSION_S * sim.rnd()
-            self._connections[node].sent_at = at = max(self._connections[node].sent_at, at)
-            sim.at(at, self._arrive, node, number, handle, args)
-            return
-        if self.cluster.brokers[node].up:
-            self.cluster.brokers[node].receive(handle, *args)
-        else:  # refused
+            connection.sent_at = at = max(connection.sent_at, at)
+            sim.at(at, self._arrive, node, number, kind, handle, args)
+        elif not self.cluster.brokers[node].up:  # refused
             self.connection_lost(node)
+        elif connection.queue is None:
+            self.cluster.brokers[node].receive(handle, *args)
+        else:
+            connection.queue.receive(kind, handle, args)
+            if connection.queue.waiting:
+                self.request_waits(node)
+
+    def request_waits(self, node: int) -> None:
+        """A request is behind another one. Overridden by those whose requests a broker holds."""
 
     def respond(self, node: int, number: int, call: Callable[..., object], *args: Any) -> None:
         """Called by a broker: have the client call something."""
         sim, connection = kernel.sim, self._connections[node]
+        if connection.queue is not None and number == connection.number:
+            connection.queue.answered()
         if self.cluster.lost and sim.rnd() < self.cluster.lost:
             self.connection_lost(node)
             return
@@ -164,29 +208,35 @@ class Client:
 
     def reset(self, node: int) -> None:
         """Connect anew. What was in flight may have arrived or not."""
-        self._connections[node].number += 1
-        self._connections[node].established = None
-        for thread in self._asking:
-            kernel.sim.wake(thread)
+        for request in self._connections[node].end():
+            if request.lost is not None:
+                request.lost()
         self.disconnected(node)
 
     def disconnected(self, node: int) -> None:
         """Overridden by those who have requests in flight."""
 
     def ask(
-        self, choose: Callable[[], int | None], handle: Callable[[int], Any], timeout: float | None
-    ) -> Any:
+        self, choose: Callable[[], int | None], handle: Callable[[int], Any], timeout: float | None,
+        kind: str = OTHER, subject: object = None, *, expires: bool = False,
+    ) -> Any:  # fmt: skip
         """What ``handle`` returns at the broker that ``choose`` names; another one is asked if the
-        connection breaks. Raises once that takes too long.
+        connection breaks. Raises once that takes too long; the request stays on its connection. If
+        it ``expires``, the call's timeout is also that of the request.
 
         As librdkafka's calls it is deaf to signals until it returns.
         """
         sim, end_s = kernel.sim, deadline(timeout)
+        if subject is not None and any(
+            each.is_abandoned and (each.kind, each.subject) == (kind, subject)
+            for each in self._unanswered()
+        ):
+            self.cluster.repeats.append(f"{self.proc.name}: {kind} for {subject}")
         answer = _LOST
         while answer is _LOST:
             node = choose()
             if node is not None:
-                answer = self._ask_once(node, handle, end_s)
+                answer = self._ask_once(node, Request(kind, subject), handle, end_s, expires)
             elif sim.now < end_s:
                 sim.block(min(_LOOK_AGAIN_S, end_s - sim.now), uninterruptible=True)
             if answer is _LOST and sim.now >= end_s:
@@ -196,23 +246,24 @@ class Client:
             raise failure(KafkaError._TIMED_OUT, "Local: Timed out")
         return answer
 
-    def _ask_once(self, node: int, handle: Callable[[int], Any], end_s: float) -> Any:
+    def _ask_once(
+        self, node: int, request: Request, handle: Callable[[int], Any], end_s: float, expires: bool
+    ) -> Any:
         sim = kernel.sim
         thread = sim.running()
         answer = [_PENDING]
 
         def receive(found: Any) -> None:
-            answer[0] = found
-            sim.wake(thread)
+            if not request.is_abandoned:
+                answer[0] = found
+                sim.wake(thread)
 
-        number = self.send(node, lambda: self.respond(node, number, receive, handle(node)))
-        self._expect_answer(node, number)
-        self._asking.append(thread)
+        request.lost = lambda: receive(_LOST)
+        timeout_s = end_s - sim.now if expires else None
+        self.request(node, request, lambda: handle(node), receive, timeout_s)
         while answer[0] is _PENDING and sim.now < end_s:
             sim.block(end_s - sim.now, uninterruptible=True)
-            if number != self._connections[node].number:
-                answer[0] = _LOST
-        self._asking.remove(thread)
+        request.is_abandoned = True
         return answer[0]
 
     # Leaders.
@@ -236,8 +287,9 @@ class Client:
         """Ask any broker, and remember the leaders that it names."""
         self.check_open()
         origin, (known, registered) = self.ask(
-            self.any_node, lambda node: (node, self._metadata(node, topic)), timeout
-        )
+            self.any_node, lambda node: (node, self._metadata(node, topic)), timeout,
+            METADATA, topic or "all topics",
+        )  # fmt: skip
         self._take_note(registered)
         topics = {}
         for name, leaders in known.items():
@@ -280,15 +332,15 @@ class Client:
 
     def _learn(self, partition: Partition, leader: int) -> None:
         if leader == NO_LEADER:
-            self.leaders.pop(partition, None)
+            self._leaders.pop(partition, None)
             self.leaderless[partition] = None
             if not self.waits_for_leader(partition):
                 self._unknown.pop(partition, None)
         else:
             self.leaderless.pop(partition, None)
             self._unknown.pop(partition, None)
-            if self.leaders.get(partition) != leader:
-                self.leaders[partition] = leader
+            if self._leaders.get(partition) != leader:
+                self._leaders[partition] = leader
                 self.leader_found(partition)
 
     def leader_found(self, partition: Partition) -> None:
@@ -300,14 +352,14 @@ class Client:
 
     def leader(self, partition: Partition) -> int | None:
         """The leader that the client knows; None while it looks for one."""
-        found = self.leaders.get(partition)
+        found = self._leaders.get(partition)
         if found is None and partition not in self._unknown:
             self.find_leader(partition)
         return found
 
     def find_leader(self, partition: Partition) -> None:
         """Ask until a broker names one."""
-        self.leaders.pop(partition, None)
+        self._leaders.pop(partition, None)
         self._unknown[partition] = None
         if not self._searching:
             self._searching = True
@@ -319,34 +371,24 @@ class Client:
             self._searching = False
             return
         node = self.any_node()
-        self._ask_for_leaders(node)
+        if self._search_request not in self._connections[node].unanswered:
+            self._ask_for_leaders(node)
         again_s = self.conf.get("topic.metadata.refresh.fast.interval.ms", 100) / 1000
         sim.after(again_s + self.cluster.latency(), self._search)
 
     def _ask_for_leaders(self, node: int) -> None:
-        def answer() -> None:
-            known = [(p, p.leader_known_to(node)) for p in self._unknown]
-            self.respond(node, number, learn, known, self.cluster.registered())
+        def answer() -> tuple[list[tuple[Partition, int | None]], list[int]]:
+            return [(p, p.leader_known_to(node)) for p in self._unknown], self.cluster.registered()
 
-        def learn(known: list[tuple[Partition, int | None]], registered: list[int]) -> None:
+        def learn(found: tuple[list[tuple[Partition, int | None]], list[int]]) -> None:
+            known, registered = found
             self._take_note(registered)
             for partition, leader in known:
                 if leader is not None:
                     self._learn(partition, leader)
 
-        number = self.send(node, answer)
-        self._expect_answer(node, number)
-
-    def _expect_answer(self, node: int, number: int) -> None:
-        """Close the connection if nothing comes back for ``socket.timeout.ms``."""
-        if not self.cluster.calm:
-            timeout_s = self.conf.get("socket.timeout.ms", 60_000) / 1000
-            kernel.sim.after(timeout_s, self._check_answer, node, number, kernel.sim.now)
-
-    def _check_answer(self, node: int, number: int, asked_at: float) -> None:
-        connection = self._connections[node]
-        if not self.closed and connection.number == number and connection.answered_at < asked_at:
-            self.reset(node)
+        self._search_request = Request(METADATA)
+        self.request(node, self._search_request, answer, learn)
 
     def partition(self, topic: str, number: int) -> Partition:
         """Raises what librdkafka does for one that does not exist."""

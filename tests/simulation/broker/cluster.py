@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import heapq
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -20,9 +22,16 @@ _CATCH_UP_S = 0.05
 
 
 class Broker:
-    """One broker. While it is frozen, requests wait in its sockets."""
+    """One broker. While it is frozen, requests wait in its sockets.
 
-    def __init__(self) -> None:
+    With ``threads`` it has a capacity: each request occupies one of them for about ``service_s``.
+    """
+
+    def __init__(self, threads: int = 0) -> None:
+        self.threads = threads
+        self.service_s = 0.0
+        self._free_at = [0.0] * threads
+        self._deaths = 0
         self.up = True
         self.frozen = False
         self.isolated = False
@@ -45,6 +54,17 @@ class Broker:
         elif self.up:
             handle(*args)
 
+    def serve(self, handle: Callable[..., object], *args: Any) -> None:
+        """A request whose turn has come waits for a thread, and takes its time."""
+        sim = kernel.sim
+        at = max(sim.now, self._free_at[0]) + self.service_s * (0.8 + 0.4 * sim.rnd())
+        heapq.heapreplace(self._free_at, at)
+        sim.at(at, self._served, self._deaths, handle, args)
+
+    def _served(self, deaths: int, handle: Callable[..., object], args: tuple[Any, ...]) -> None:
+        if deaths == self._deaths:
+            self.receive(handle, *args)
+
     def thaw(self) -> None:
         """Handle what came meanwhile."""
         self.frozen = False
@@ -56,6 +76,8 @@ class Broker:
         """Lose what was received."""
         self.up = self.frozen = self.isolated = False
         self._received.clear()
+        self._deaths += 1
+        self._free_at = [0.0] * self.threads
 
 
 class Cluster:
@@ -64,7 +86,8 @@ class Cluster:
     ``latency_s`` is a mean; a share ``slow_p`` of requests takes up to ``slow_s`` longer, and with
     a share ``lost`` of responses the connection breaks. Partitions move away from a broker that is
     silent for ``session_s``, and from a member of a group after ``member_session_s``. Transactions
-    that last too long are looked for every ``sweep_s``.
+    that last too long are looked for every ``sweep_s``. ``risks`` are the probabilities for
+    :meth:`strikes`. Without ``threads``, brokers serve all requests at once and side by side.
     """
 
     def __init__(
@@ -74,17 +97,18 @@ class Cluster:
         slow_s: float = 0.2,
         lost: float = 0.0,
         *,
-        newcomers: float = 0.0,
+        risks: Mapping[str, float] | None = None,
+        threads: int = 0,
         session_s: float = 0.4,
         member_session_s: float = 1.5,
         member_heartbeat_s: float = 0.3,
         sweep_s: float = 10.0,
     ) -> None:
         self.latency_s, self.slow_p, self.slow_s, self.lost = latency_s, slow_p, slow_s, lost
-        self.newcomers = newcomers
+        self.risks = dict(risks or {})
         self.session_s, self.sweep_s = session_s, sweep_s
         self.member_session_s, self.member_heartbeat_s = member_session_s, member_heartbeat_s
-        self.brokers = {node: Broker() for node in (1, 2, 3)}
+        self.brokers = {node: Broker(threads) for node in (1, 2, 3)}
         self.calm = True
         """Whether all brokers answer each other."""
         self.topics: dict[str, list[Partition]] = {}
@@ -95,6 +119,10 @@ class Cluster:
         self.clients: list[Client] = []
         self.used: set[tuple[str, str, str, str]] = set()
         """Every process, operation, kind of resource and name, for the check of access rights."""
+        self.requests: Counter[str] = Counter()
+        """How many were sent, by kind."""
+        self.repeats: list[str] = []
+        """Requests that a client sent while an equal one, which it had abandoned, was under way."""
         self._producer_ids = 0
         self.create(TRANSACTIONS, 1, {})
 
@@ -202,14 +230,16 @@ class Cluster:
         self.brokers[node].isolated = False
         self._regain(node)
 
-    def is_newcomer(self) -> bool:
-        """Whether a broker refuses the first of two requests, and is the leader for the second."""
-        return bool(self.newcomers) and kernel.sim.rnd() < self.newcomers
+    def strikes(self, fault: str) -> bool:
+        """Whether a fault of single requests strikes this one."""
+        return fault in self.risks and kernel.sim.rnd() < self.risks[fault]
 
     def restore(self) -> None:
         """End all faults."""
-        self.lost = self.slow_p = self.newcomers = 0.0
+        self.lost = self.slow_p = 0.0
+        self.risks.clear()
         for node, broker in self.brokers.items():
+            broker.service_s = 0.0
             if not broker.responsive:
                 broker.up, broker.isolated = True, False
                 self.resume(node)

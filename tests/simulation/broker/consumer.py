@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from confluent_kafka import (
@@ -18,6 +19,7 @@ from confluent_kafka import (
 
 from tests.simulation import kernel
 from tests.simulation.broker.client import Client, deadline, failure
+from tests.simulation.broker.connection import FETCH, OFFSETS, OTHER
 from tests.simulation.broker.group import Callback, Group, Member
 from tests.simulation.broker.partition import Partition
 
@@ -68,6 +70,8 @@ class Fetcher:
     """Fetches from one broker, one request after another. The broker holds a request until there is
     something to read, or for ``fetch.wait.max.ms``; what is assigned meanwhile waits for that.
     With ``fetch.min.bytes`` it always waits so long, as if there were too little to read.
+
+    Empty fetches are left out unless something depends on them, since they cost processor time.
     """
 
     __slots__ = ("_busy", "_client", "_held_s", "_more", "_node", "_request", "_serial", "_since")
@@ -84,8 +88,7 @@ class Fetcher:
         """Send a request, unless one is on its way."""
         if self._busy:
             self._more = True
-            if self._since:
-                self._return_soon()
+            self.return_soon()
             return
         wanted = self._client.wanted(self._node)
         if wanted:
@@ -93,7 +96,7 @@ class Fetcher:
             self._request = [(each, each.version, each.fetched) for each in wanted]
             self._since = 0.0
             self._serial += 1
-            self._client.send(self._node, self._arrive, self._serial)
+            self._client.send(self._node, FETCH, self._arrive, self._serial)
 
     def _arrive(self, serial: int) -> None:
         """At the broker."""
@@ -106,7 +109,8 @@ class Fetcher:
         for position, _, _ in self._request:
             position.partition.fetches[self] = None
         has_ends = any(each.end_reported != at for each, _, at in self._request)
-        if self._more or has_ends or (self._client.gathers and self._readable()):
+        is_awaited = self._more or has_ends or self._client.is_contended(self._node)
+        if is_awaited or (self._client.gathers and self._readable()):
             kernel.sim.after(self._held_s, self._expire, serial)
 
     def _readable(self) -> bool:
@@ -119,8 +123,10 @@ class Fetcher:
                 return True
         return False
 
-    def _return_soon(self) -> None:
-        """A partition was added: the request that waits has to return first."""
+    def return_soon(self) -> None:
+        """Something waits for the request that the broker holds, if there is one."""
+        if not self._since:
+            return
         waited = kernel.sim.now - self._since
         left = self._held_s - waited % self._held_s if self._held_s else 0.0
         kernel.sim.after(left, self._expire, self._serial)
@@ -137,7 +143,7 @@ class Fetcher:
         """A partition has changed."""
         broker = self._client.cluster.brokers[self._node]
         if not broker.frozen and self._readable():
-            (self._return_soon if self._client.gathers else self._respond)()
+            (self.return_soon if self._client.gathers else self._respond)()
 
     def _respond(self) -> None:
         """At the broker: answer with what is there."""
@@ -219,6 +225,14 @@ class Consumer(Client):
         """The number of the connection to a broker."""
         return self._connections[node].number
 
+    def is_contended(self, node: int) -> bool:
+        """Whether a fetch delays other requests to a broker."""
+        queue = self._connections[node].queue
+        return queue is not None and bool(queue.waiting or self.cluster.brokers[node].service_s)
+
+    def request_waits(self, node: int) -> None:
+        self._fetchers[node].return_soon()
+
     def wanted(self, node: int) -> list[Position]:
         """The positions that are to be fetched from a broker."""
         return [
@@ -246,7 +260,7 @@ class Consumer(Client):
     def disconnected(self, node: int) -> None:
         self._fetchers[node].reset()
         for partition in self._positions:
-            if self.leaders.get(partition) == node:
+            if self._leaders.get(partition) == node:
                 self.find_leader(partition)
 
     def fetched(
@@ -471,7 +485,8 @@ class Consumer(Client):
         """What the leader returns that the client knows."""
         if partition in self.leaderless:
             raise failure(KafkaError._UNKNOWN_PARTITION)
-        found = self.ask(lambda: self.leader(partition), call, timeout)
+        leader, subject = partial(self.leader, partition), (partition.topic, partition.number)
+        found = self.ask(leader, call, timeout, OFFSETS, subject, expires=True)
         if found is None:
             raise failure(KafkaError.NOT_LEADER_FOR_PARTITION, retriable=True)
         return found
@@ -483,10 +498,12 @@ class Consumer(Client):
         partition = self.partition(place.topic, place.partition)
         if cached:
             return self._watermarks.get(partition, (OFFSET_INVALID, OFFSET_INVALID))
+        if (node := self._leaders.get(partition)) is not None:  # each end has its own request
+            self.send(node, OFFSETS, lambda: None)
         view = self._ask_leader(partition, partition.view, timeout)
         end = view.last_stable_offset if self.reads_committed else view.high
         # The error of the request for the start is lost.
-        return end if self.cluster.is_newcomer() else view.start, end
+        return end if self.cluster.strikes("newcomers") else view.start, end
 
     @serial
     def offsets_for_times(
@@ -543,7 +560,7 @@ class Consumer(Client):
             groups[name] = Group(self.cluster)
         group, member, places = groups[name], self._member, offsets or []
         if asynchronous:
-            self.send(self.any_node(), group.commit, member, places)
+            self.send(self.any_node(), OTHER, group.commit, member, places)
             return None
         if error := self.ask(self.any_node, lambda _: group.commit(member, places), -1):
             raise failure(error)

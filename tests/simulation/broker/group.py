@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from confluent_kafka import KafkaError, TopicPartition
 
 from tests.simulation import kernel
+from tests.simulation.broker.connection import OTHER
 
 if TYPE_CHECKING:
     from tests.simulation.broker.cluster import Cluster
@@ -94,7 +95,7 @@ class Member:
         """Called by close(): what it has is revoked first."""
         if owned := self.group.owned(self):
             self._apply("revoke", [TopicPartition(*place) for place in owned])
-        self.consumer.send(self.consumer.any_node(), self.group.remove, self)
+        self.consumer.send(self.consumer.any_node(), OTHER, self.group.remove, self)
 
 
 class Group:

@@ -2,31 +2,33 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from tests.simulation import kernel
-from tests.simulation.broker.client import Client, deadline, failure
+from tests.simulation.broker.batches import Batch, Line, OnDelivery, Sent
+from tests.simulation.broker.client import SCAN_S, Client, deadline, failure
+from tests.simulation.broker.connection import OTHER, PRODUCE, Request
+from tests.simulation.broker.coordination import CoordinatorRequest
 from tests.simulation.broker.log import ABORTED, COMMITTED, Writer
 from tests.simulation.broker.partition import NOT_LEADER, OUT_OF_ORDER, Partition
-from tests.simulation.broker.transactions import BUSY, FENCED, Transaction
-
-OnDelivery = Callable[[KafkaError | None, Message], object]
+from tests.simulation.broker.transactions import BUSY, FENCED, NOT_BEGUN, Transaction
 
 _IN_FLIGHT = 5
 _FLUSH_STEP_S = 0.01
 _CHUNK_S = 0.2
 """A longer flush is made of calls of this length."""
-_SCAN_S = 1.0
-"""Messages and requests that are too old are looked for so often."""
 _ASK_AGAIN_S = 0.5
 """After this time a producer that got no id asks for one again."""
 _CONNECT_S = 0.01
 _REFUSAL_S = 0.1
 _ROUNDING_S = 1e-6
+_UNANSWERED_END = "EndTxn returned _TRANSPORT in state CommittingTransaction (may_retry=true)"
 _RETRIABLE = frozenset(
     {
         KafkaError.NOT_LEADER_FOR_PARTITION,
@@ -34,55 +36,6 @@ _RETRIABLE = frozenset(
         KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,
     }
 )
-
-
-class Sent:
-    """A message between produce() and its delivery report."""
-
-    __slots__ = ("at", "headers", "key", "on_delivery", "size", "timestamp_ms", "value")
-
-    def __init__(
-        self, value: bytes | None, key: bytes | None, on_delivery: OnDelivery | None,
-        timestamp_ms: int, headers: Any,
-    ) -> None:  # fmt: skip
-        self.value, self.key, self.on_delivery = value, key, on_delivery
-        self.timestamp_ms, self.headers = timestamp_ms, headers
-        self.at = kernel.sim.now
-        self.size = len(value or b"") + len(key or b"")
-
-
-class Batch:
-    """Messages that are sent together, and sent again together."""
-
-    __slots__ = ("messages", "node", "sequence")
-
-    def __init__(self, messages: list[Sent]) -> None:
-        self.messages = messages
-        self.sequence = -1
-        self.node = 0
-
-
-class Line:
-    """The messages of one partition, in their order: in flight, to be sent again, and queued."""
-
-    __slots__ = (
-        "gap", "in_flight", "partition", "queue", "registered", "retries", "sequence", "stored",
-        "wake_at",
-    )  # fmt: skip
-
-    def __init__(self, partition: Partition) -> None:
-        self.partition = partition
-        self.queue: deque[Sent] = deque()
-        self.retries: list[Batch] = []
-        self.in_flight: list[Batch] = []
-        self.sequence = 0
-        self.stored = -1
-        """The highest sequence number of an acknowledged batch."""
-        self.gap = False
-        """Whether messages were purged that had their sequence numbers."""
-        self.registered = False
-        """Whether the coordinator knows that the transaction writes here."""
-        self.wake_at = kernel.FOREVER_S
 
 
 class Producer(Client):
@@ -119,6 +72,10 @@ class Producer(Client):
         self._needs_epoch = False
         self._fatal: KafkaError | None = None
         self._fatal_raised = True
+        self._call: tuple[str, CoordinatorRequest] | None = None
+        """A call that has timed out, and its request. Only the same call may follow."""
+        self._logger = more.get("logger") if "eos" in get("debug", "") else None
+        self._log_lines: list[tuple[str, str]] = []
         if self._idempotent and "transactional.id" not in self.conf:
             # It asks for its id at once; while it is not connected yet, only later again.
             slow = kernel.sim.rnd() < 0.2
@@ -165,7 +122,7 @@ class Producer(Client):
         self._plan(line, 0.0 if self._flushing else self._linger_s)
         if not self._scanning:
             self._scanning = True
-            kernel.sim.after(self._timeout_s + _SCAN_S * kernel.sim.rnd(), self._scan)
+            kernel.sim.after(self._timeout_s + SCAN_S * kernel.sim.rnd(), self._scan)
 
     def _line(self, partition: Partition) -> Line:
         found = self._lines.get(partition)
@@ -203,7 +160,8 @@ class Producer(Client):
         if node is None or (line.retries and line.in_flight):
             return  # found, or answered, it comes back here
         if self._transaction is not None and not line.registered:
-            self._register(line)
+            if not line.registering:
+                self._register(line)
             return
         while len(line.in_flight) < _IN_FLIGHT and (batch := self._next_batch(line)):
             self._transmit(line, batch, node)
@@ -241,16 +199,48 @@ class Producer(Client):
         def reply(offset: int) -> None:
             self.respond(node, number, self._answered, line, batch, offset)
 
-        def refuse(*_: object) -> None:
+        def refuse() -> None:
             kernel.sim.after(_REFUSAL_S * kernel.sim.rnd(), reply, NOT_LEADER)
 
-        is_refused = batch.sequence == 0 and self.cluster.is_newcomer()
-        produce = refuse if is_refused else line.partition.produce
-        number = self.send(node, produce, node, batch.messages, writer, self._acks_all, reply)
+        def produce() -> None:
+            transaction, partition = self._transaction, line.partition
+            if transaction and writer and transaction.has_ended_for(writer.epoch, partition):
+                reply(NOT_BEGUN)
+            else:
+                partition.produce(node, batch.messages, writer, self._acks_all, reply)
+
+        def desynchronise() -> None:
+            self.respond(node, number, self._desynchronised, line, batch)
+
+        handle, fault = produce, "archives" if self.proc.name == "archivist" else "sequences"
+        if batch.sequence == 0 and self.cluster.strikes("newcomers"):
+            handle = refuse
+        elif batch.sequence > 0 and self._is_plain and self.cluster.strikes(fault):
+            handle = desynchronise
+        number = self.send(node, PRODUCE, handle)
+
+    @property
+    def _is_plain(self) -> bool:
+        return self._idempotent and self._transaction is None
+
+    def _desynchronised(self, line: Line, batch: Batch) -> None:
+        """A leader has lost records that it had acknowledged, and refuses the next ones."""
+        if batch in line.in_flight:
+            line.in_flight.remove(batch)
+            code = KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER
+            self._fail(KafkaError(code, "sequence desynchronization with broker", fatal=True))
+            self._report(line.partition, batch, KafkaError(code), -1001)
+            for each in self._lines.values():
+                self._purge_queue(each)
 
     def _answered(self, line: Line, batch: Batch, offset: int) -> None:
         """A response to a produce request: an offset, or an error."""
         if batch not in line.in_flight:
+            return
+        if offset >= 0 and self._is_plain and self.cluster.strikes("duplicates"):
+            # The response is lost, and the next epoch begins before the batch is sent again.
+            self._renewing = True
+            self.reset(batch.node)
             return
         line.in_flight.remove(batch)
         if offset >= 0:
@@ -276,6 +266,8 @@ class Producer(Client):
     def _retry(self, line: Line, batch: Batch) -> None:
         line.retries.append(batch)
         line.retries.sort(key=lambda each: each.sequence)
+        if self._fatal is not None:
+            self._purge_queue(line)
 
     def _continue(self, line: Line) -> None:
         """After a response. What is sent again waits until nothing else is in flight there, so that
@@ -366,7 +358,7 @@ class Producer(Client):
                 oldest = min(oldest, line.queue[0].at)
         self._scanning = bool(self._unreported)
         if self._scanning:
-            sim.at(max(sim.now, oldest + self._timeout_s) + _SCAN_S * sim.rnd(), self._scan)
+            sim.at(max(sim.now, oldest + self._timeout_s) + SCAN_S * sim.rnd(), self._scan)
 
     def _give_up(self, line: Line, before: float) -> None:
         late = KafkaError(KafkaError._MSG_TIMED_OUT, retriable=True)
@@ -390,7 +382,11 @@ class Producer(Client):
     def _report(
         self, partition: Partition, batch: Batch, error: KafkaError | None, offset: int
     ) -> None:
+        batch.reported_at = kernel.sim.now
         self._reports.append((partition, batch, error, offset))
+        self._wake_callers()
+
+    def _wake_callers(self, *_: object) -> None:
         waiting, self._waiting = self._waiting, []
         for thread in waiting:
             kernel.sim.wake(thread)
@@ -398,6 +394,9 @@ class Producer(Client):
     def _serve(self) -> int:
         """Call what waits for deliveries; raises what that raises, and a fatal error once."""
         served = 0
+        while self._logger is not None and self._log_lines:
+            facility, text = self._log_lines.pop(0)
+            self._logger.log(logging.DEBUG, "%s [%s] %s", facility, "producer", text)
         if not self._fatal_raised:
             self._fatal_raised = True
             raise KafkaException(self._fatal)
@@ -421,6 +420,7 @@ class Producer(Client):
             message = Message(
                 topic=partition.topic, partition=partition.number, key=sent.key,
                 value=sent.value, offset=offset if offset < 0 else offset + number,
+                latency=batch.reported_at - sent.at,
             )  # fmt: skip
             try:
                 sent.on_delivery(error, message)
@@ -506,19 +506,23 @@ class Producer(Client):
 
     def close(self, timeout: float | None = -1) -> bool:
         if not self.closed:
-            if self._state in ("in transaction", "broken") and self._fatal is None:
-                self.abort_transaction(timeout or -1)
-            elif self._fatal is None:
-                self.flush(timeout)
-            self.die()
+            try:
+                if self._state in ("in transaction", "broken") and self._fatal is None:
+                    self.abort_transaction(timeout or -1)
+                elif self._fatal is None:
+                    self.flush(timeout)
+            finally:
+                self.die()
         return True
 
     # Transactions.
 
     def _fence(self) -> None:
+        self._fail(KafkaError(KafkaError._FENCED, "fenced by a newer instance", fatal=True))
+
+    def _fail(self, error: KafkaError) -> None:
         if self._fatal is None:
-            self._fatal = KafkaError(KafkaError._FENCED, "fenced by a newer instance", fatal=True)
-            self._fatal_raised = False
+            self._fatal, self._fatal_raised = error, False
 
     def _expect(self, *states: str) -> None:
         self.check_open()
@@ -527,17 +531,40 @@ class Producer(Client):
         if self._state not in states:
             raise failure(KafkaError._STATE, f"the producer is {self._state}")
 
-    def _coordinate(self, call: Callable[[], int], end_s: float) -> int:
-        """Ask the coordinator until it is not busy; what it returns."""
-        choose = self.cluster.transaction_coordinator
-        while True:
-            try:
-                found: int = self.ask(choose, lambda _: call(), max(0.0, end_s - kernel.sim.now))
-            except KafkaException as error:
-                raise failure(error.args[0].code(), retriable=True) from error
-            if found != BUSY:
-                return found
-            kernel.sim.sleep(self._backoff_s)
+    def _coordinate(
+        self, name: str, handle: Callable[[], int], end_s: float,
+        begin: Callable[[Callable[[], int]], CoordinatorRequest] | None = None,
+    ) -> int:  # fmt: skip
+        """What ``handle`` returns at the coordinator. A call that has timed out is resumed."""
+        if self._call is None:
+            self._call = name, (begin or self._ask_coordinator)(handle)
+        resumed, request = self._call
+        if resumed != name:
+            raise failure(KafkaError._CONFLICT, f"{resumed} is in progress", retriable=True)
+        while request.result is None and kernel.sim.now < end_s:
+            self._wait(end_s - kernel.sim.now)
+        if request.result is not None:
+            self._call = None
+        kernel.sim.raise_pending()
+        if request.result is None:
+            raise failure(KafkaError._TIMED_OUT, retriable=True)
+        return request.result
+
+    def _ask_coordinator(self, handle: Callable[[], int]) -> CoordinatorRequest:
+        request = CoordinatorRequest(self, handle, self._backoff_s, self._wake_callers)
+        request.send()
+        return request
+
+    def _ask_to_end(self, handle: Callable[[], int]) -> CoordinatorRequest:
+        """Only the debug log shows that this request is sent twice."""
+        note = partial(self._log_lines.append, ("ENDTXN", _UNANSWERED_END))
+        request = CoordinatorRequest(self, handle, self._backoff_s, self._wake_callers, note)
+        if self._transaction is not None and self.cluster.strikes("resends"):
+            self._transaction.delayed_end = handle
+            request.resend()
+        else:
+            request.send()
+        return request
 
     def init_transactions(self, timeout: float = -1) -> None:
         self._expect("new", "asking")
@@ -549,32 +576,17 @@ class Producer(Client):
             self._pid = self._transaction.pid
             # Before it is connected it asks in vain.
             slow = kernel.sim.rnd() < 0.1
-            kernel.sim.after(_ASK_AGAIN_S if slow else 0.0, self._ask_for_epoch)
+            ask = CoordinatorRequest(self, self._transaction.initialise, _ASK_AGAIN_S, self._got)
+            kernel.sim.after(_ASK_AGAIN_S if slow else 0.0, ask.send)
         while not self._has_id and kernel.sim.now < end_s:
             self._wait(end_s - kernel.sim.now)
         if not self._has_id:
             raise failure(KafkaError._TIMED_OUT, "Failed to initialize", retriable=True)
         self._state = "ready"
 
-    def _ask_for_epoch(self) -> None:
-        """Goes on after a call of init_transactions has timed out, too."""
-        if self.closed or self._has_id:
-            return
-        node, transaction = self.cluster.transaction_coordinator(), self._transaction
-        kernel.sim.after(_ASK_AGAIN_S, self._ask_for_epoch)
-        if node is None or transaction is None:
-            return
-
-        def learn(epoch: int) -> None:
-            if epoch >= 0 and not self._has_id:
-                self._epoch, self._has_id = epoch, True
-                waiting, self._waiting = self._waiting, []
-                for thread in waiting:
-                    kernel.sim.wake(thread)
-
-        number = self.send(
-            node, lambda: self.respond(node, number, learn, transaction.initialise())
-        )
+    def _got(self, epoch: int) -> None:
+        self._epoch, self._has_id = epoch, True
+        self._wake_callers()
 
     def begin_transaction(self) -> None:
         self._expect("ready")
@@ -588,11 +600,8 @@ class Producer(Client):
             return
         limit_s = self.conf.get("transaction.timeout.ms", 60_000) / 1000
 
-        def answer() -> None:
-            found = transaction.add(self._epoch, line.partition, limit_s)
-            self.respond(node, number, learn, found)
-
         def learn(found: int) -> None:
+            line.registering = False
             if found == FENCED:
                 self._fence()
                 self._report_all(self._fatal)
@@ -602,7 +611,9 @@ class Producer(Client):
                 line.registered = True
                 self._send(line)
 
-        number = self.send(node, answer)
+        line.registering = True
+        add = partial(transaction.add, self._epoch, line.partition, limit_s)
+        self.request(node, Request(OTHER, lost=partial(learn, BUSY)), add, learn)
 
     def _report_all(self, error: KafkaError | None) -> None:
         for line in self._lines.values():
@@ -622,7 +633,7 @@ class Producer(Client):
                 return -int(KafkaError.ILLEGAL_GENERATION)
             return transaction.add_offsets(self._epoch, member.group, places, limit_s)
 
-        found = self._coordinate(answer, deadline(timeout))
+        found = self._coordinate("send_offsets", answer, deadline(timeout))
         if found == FENCED:
             self._fence()
             raise KafkaException(self._fatal)
@@ -653,15 +664,16 @@ class Producer(Client):
         transaction = self._transaction
         assert transaction is not None
         if any(line.registered for line in self._lines.values()):
-            found = self._coordinate(lambda: transaction.end(self._epoch, state), end_s)
-            if found == FENCED:
+            name = "commit" if state == COMMITTED else "abort"
+            end = partial(transaction.end, self._epoch, state)
+            if self._coordinate(name, end, end_s, self._ask_to_end) == FENCED:
                 self._fence()
                 raise KafkaException(self._fatal)
-        if self._needs_epoch:
-            self._epoch = self._coordinate(transaction.initialise, end_s)
         for line in self._lines.values():
             line.registered = False
-            if self._needs_epoch:
+        if self._needs_epoch:
+            self._epoch = self._coordinate("abort", transaction.initialise, end_s)
+            for line in self._lines.values():
                 line.sequence, line.stored, line.gap = 0, -1, False
         self._needs_epoch = False
         self._state = "ready"

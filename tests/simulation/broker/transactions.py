@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from confluent_kafka import KafkaError, TopicPartition
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 
 BUSY = -int(KafkaError.CONCURRENT_TRANSACTIONS)
 FENCED = -int(KafkaError.INVALID_PRODUCER_EPOCH)
+NOT_BEGUN = -int(KafkaError.INVALID_TXN_STATE)
 _AGAIN_S = 0.02
 _LATE_P, _LATE_S = 0.05, 1.0
 """A share of the markers, and by how much they are late at most."""
@@ -37,6 +39,8 @@ class Transaction:
         self._unmarked = 0
         self._begun = 0
         self._groups: dict[Group, None] = {}
+        self.delayed_end: Callable[[], object] | None = None
+        """A commit or abort that was sent again. The original arrives in the next transaction."""
 
     def initialise(self) -> int:
         """Fence earlier producers; the new one's epoch, or an error code."""
@@ -71,7 +75,15 @@ class Transaction:
             self.ongoing = True
             self._begun += 1
             kernel.sim.after(timeout_s, self._expire, self._begun)
+            if self.delayed_end is not None:
+                delay_s = 10 * self._cluster.latency() * kernel.sim.rnd()
+                kernel.sim.after(delay_s, self.delayed_end)
+                self.delayed_end = None
         return 0
+
+    def has_ended_for(self, epoch: int, partition: Partition) -> bool:
+        """Whether a leader refuses records, because they would belong to no transaction."""
+        return epoch == self.epoch and partition not in self.partitions
 
     def end(self, epoch: int, state: int) -> int:
         """Commit or abort; 0 or an error code."""
