@@ -36,8 +36,10 @@ OF_KAFKA = (
     Mutation(
         name="failed-writer-kept",
         # After a fatal error, a tier saves nothing until its process restarts.
-        module="headwater.tiers.kafka",
-        replace={"            self._writer = None\n            writer.close()\n": ""},
+        module="headwater.kafka.writer",
+        replace={
+            "            self.close()\n            raise\n        return tuple": "            raise\n        return tuple"
+        },
         seeds=10,
         only=("archives",),
     ),

@@ -59,7 +59,7 @@ class StateReader(Recorder):
 
 def container_before_draft(container: Any, undo: Undo) -> Any:
     """A shallow copy of one container, with its own entries of ``undo`` applied."""
-    copy = container.copy()
+    copy = _copy_at_once(container)
     roll_back([(kind, copy, *rest) for kind, changed, *rest in undo if changed is container])
     return copy
 
@@ -75,7 +75,7 @@ def before_draft(part: Any, undo: Undo) -> Any:
         if kind is not dict and kind is not list and kind is not set:
             return value
         if id(value) not in copies:
-            copy = value.copy()  # in one step: another thread may be changing it
+            copy = _copy_at_once(value)
             copies[id(value)] = value, copy
             if kind is not set:
                 for key in copy if kind is dict else range(len(copy)):
@@ -85,3 +85,10 @@ def before_draft(part: Any, undo: Undo) -> Any:
     before = copied(part)
     roll_back(copied(undo))
     return before
+
+
+def _copy_at_once(container: Any) -> Any:
+    """Another thread may be changing it. ``copy()`` allocates in the middle of its work, which on
+    Python 3.11 can start a collection and let that thread run; the constructor allocates first.
+    """
+    return type(container)(container)

@@ -46,7 +46,7 @@ def hw(config, request):
 @contextmanager
 def stalled(hw):
     follower, is_held, go = hw._recovery.follower, threading.Event(), threading.Event()
-    follower._step = lambda _: is_held.set() or go.wait()
+    follower._step = lambda *_: is_held.set() or go.wait()
     try:
         assert is_held.wait(PATIENCE)
         yield
