@@ -176,14 +176,15 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield from _compactor(config, cluster)
         yield from _fleet(config, cluster)
         yield from (_warning(*each) for each in exposures(config, cluster))
+        ended = []
     except KeyUnavailable as error:
-        yield _problem("encryption", str(error), "nothing is damaged; see docs/encryption.md")
+        ended = [_problem("encryption", str(error), "nothing is damaged; see docs/encryption.md")]
     except TopicsReplaced as error:
         cause, _, advice = str(error).partition(". To recover, ")
-        yield _problem("data", cause, advice)
+        ended = [_problem("data", cause, advice)]
     except HeadwaterError as error:
-        yield _problem("settings", str(error), "fix it, then run `headwater doctor` again")
-    yield from _round_trip(config)
+        ended = [_problem("settings", str(error), "fix it, then run `headwater doctor` again")]
+    yield from (*_round_trip(config), *ended)  # what ended the checks is the last finding
 
 
 def _round_trip(config: Config) -> Iterator[CheckResult]:
