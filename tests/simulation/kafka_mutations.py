@@ -37,9 +37,7 @@ OF_KAFKA = (
         name="failed-writer-kept",
         # After a fatal error, a tier saves nothing until its process restarts.
         module="headwater.kafka.writer",
-        replace={
-            "            self.close()\n            raise\n        return tuple": "            raise\n        return tuple"
-        },
+        replace={"BaseException:\n            self.close()\n": "BaseException:\n"},
         seeds=10,
         only=("archives",),
     ),
