@@ -185,7 +185,10 @@ def test_a_filter_recovers_only_agents_whose_outcome_the_index_lacks(fleet, monk
         monkeypatch.setattr(status_module, "look_many", look_many)
         settles(listing, (EXPECTED, {"restored"}))
 
-    monkeypatch.setattr(IndexPartition, "life", lambda *_: status_module.LifeEntry())  # format 3
+    # An index of format 3 has neither lives nor lists.
+    monkeypatch.setattr(IndexPartition, "life", lambda *_: status_module.LifeEntry())
+    monkeypatch.setattr(fleet.hw._recovery, "lists", lambda _: None)
+    fleet.hw.checkpoint("broken")  # a record after the last commit, as each of its retries is
     settles(listing, (EXPECTED, EXPECTED.keys() - {"idle", "open", "reused"}))
 
 
