@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from types import FrameType
@@ -372,10 +373,19 @@ def _send(
         commands = _commands(control, kind, placement, arguments, routes, reason, seconds)
         control.send(*commands)
         if follows:
-            results = follow(config, control, commands, routes, seconds)
+            results = follow(config, control, commands, routes, seconds, partial(_wake, config))
         else:
             results = control.wait(commands, seconds).outcomes
     return print_results(results, as_json)
+
+
+def _wake(config: Config, agent_ids: list[str]) -> bool:
+    """Wake the agents that sleep, without waiting; whether any of the agents will get a node."""
+    from headwater.fleet.following import place_sleepers
+
+    routes = _routes(config, agent_ids).values()
+    place_sleepers(config, [route for route in routes if route.is_asleep], 0.0)
+    return any(route.needs_node for route in routes)
 
 
 def _commands(

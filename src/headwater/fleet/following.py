@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from msgspec.structs import replace
@@ -28,9 +28,13 @@ def follow(
     sent: Sequence[Command],
     routes: Mapping[str, Route],
     timeout_s: float,
+    wake: Callable[[list[str]], bool] = lambda _: False,
 ) -> list[CommandResult]:
     """Wait for the replies to commands that were ``sent`` by the agents' ``routes``, and send them
     again for agents that move meanwhile. Returns one result for each agent.
+
+    ``wake`` is given the agents that left their nodes first and have no route, as when they fell
+    asleep. It returns whether a node will claim any of them.
     """
     pursuit, deadline = CommandPursuit(sent, routes), time.monotonic() + timeout_s
     with closing(Routes(config)) as table:
@@ -39,7 +43,9 @@ def follow(
             for reply in control.read(_POLL_S):
                 pursuit.take(reply)
             table.read(0)
-            if pursuit.is_over(table) or time.monotonic() > deadline:
+            if time.monotonic() > deadline:
+                return pursuit.outcome()
+            if pursuit.is_over(table) and not ((left := pursuit.unrouted(table)) and wake(left)):
                 return pursuit.outcome()
             control.send(*pursuit.redirect(table))
 
@@ -82,6 +88,11 @@ class CommandPursuit:
             for command in self._commands
             if self._agents(command)
         )
+
+    def unrouted(self, table: RouteTable) -> list[str]:
+        """The agents that were not on their nodes, and have no route."""
+        absent = (each.agent_id for each in self.outcome() if each.detail.get("absent"))
+        return [name for name in absent if name and table.get(name) is None]
 
     def redirect(self, table: RouteTable) -> list[Command]:
         """New commands for the agents that were claimed again before theirs was executed."""

@@ -8,6 +8,7 @@ import pytest
 import headwater
 from headwater import LifeStatus
 from headwater.client.selecting import Selection
+from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import ProcessRole, RouteStatus
 from headwater.fleet.routes import read_routes
 from headwater.log.lists import LifeStage
@@ -120,6 +121,20 @@ def test_a_finished_agent_leaves_routes_and_answers_as_before(hw):
     finder = hw._statuses.finder
     soon(lambda: not finder.counts()[LifeStage.FAILED], "the deletion is committed")
     assert list(finder.sorted(Selection(stages=[LifeStage.FAILED]))) == []
+
+
+def test_a_command_reaches_an_agent_that_falls_asleep_before_it_arrives(hw, monkeypatch):
+    def send_late(*arguments):
+        falls_asleep(hw, "drowsy")
+        monkeypatch.undo()
+        CommandClient.send(*arguments)
+
+    hw.start("drowsy", kind=Echo)
+    falls_asleep(hw, "drowsy")
+    monkeypatch.setattr(CommandClient, "send", send_late)
+    assert [each["ok"] for each in command(hw.config, "pause", "drowsy", "--yes")] == [True]
+    soon(lambda: hw.status("drowsy") is LifeStatus.PAUSED, "it is paused")
+    hw.stop("drowsy")
 
 
 def test_a_sleeping_agent_is_paused_resumed_stopped_and_woken_by_kind(hw):
