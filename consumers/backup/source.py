@@ -21,7 +21,6 @@ from headwater.encryption.local import temporary_cipher
 from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
-from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import LATEST, list_offsets, offset_of, told_offsets
 from headwater.kafka.positions import PositionCheck
@@ -108,7 +107,7 @@ class Source:
 
     def routes_id(self) -> str | None:
         """The id of the topic of routes, which may be created again; None if it does not exist."""
-        return topic_id(self.config, "routes")
+        return self._readers.guard.topic_id("routes")
 
     def events(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """The committed events from ``start`` to before ``until``. Waits for open transactions."""

@@ -97,7 +97,7 @@ class Reconciler:
         patience = min(config.read_timeout, _READ_TIMEOUT)
         self._readers = ReaderPool(config.with_(read_timeout=patience), clients.SCANS)
         self._readers.kept = 1
-        self._topic = RoutesTopic(config)
+        self._topic = RoutesTopic(self._readers)
         self._cursors: list[RoutesCursor] = []
         self._recorded = RecordedRoutes()
         self._directory = AgentDirectory(config, self._readers, partitions)

@@ -26,7 +26,6 @@ from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
 from headwater.kafka import clients
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import UnprovenDelivery
-from headwater.kafka.identity import topic_id
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.reader import ReaderPool
@@ -81,17 +80,29 @@ class NoteWriter:
 class RoutesTopic:
     """Which topic of this name exists, as of some seconds ago. Thread-safe."""
 
-    def __init__(self, config: Config) -> None:
-        self.config = config
+    def __init__(self, readers: ReaderPool) -> None:
+        self._readers = readers
         self._known: tuple[str | None, float] = None, -math.inf
+        self._failure: tuple[str, float] = "", -math.inf
+        self._asking = threading.RLock()
 
     def identity(self) -> str | None:
-        """Its id; None if there is none now."""
-        found, asked_s = self._known
-        now_s = suspended_clock()
-        if found is None or now_s - asked_s > _IDENTITY_S:
-            self._known = (found := topic_id(self.config, _TOPIC)), now_s
-        return found
+        """Its id; None if there is none now. Concurrent callers share a request, and its error."""
+        called_s = suspended_clock()
+        with self._asking:
+            found, asked_s = self._known
+            if asked_s > called_s - (0.0 if found is None else _IDENTITY_S):
+                return found
+            problem, failed_s = self._failure
+            if failed_s > called_s:
+                raise Unavailable(problem)
+            now_s = suspended_clock()
+            try:
+                self._known = (found := self._readers.guard.topic_id(_TOPIC)), now_s
+            except Unavailable as error:
+                self._failure = str(error), suspended_clock()
+                raise
+            return found
 
     def doubt(self) -> None:
         """Ask again at the next call."""
@@ -157,7 +168,7 @@ class AgentDirectory:
         self._readers = readers
         self._partitions = partitions
         self._copies = [_PartitionCopy() for _ in range(partitions_of(_TOPIC))]
-        self._topic = RoutesTopic(config)
+        self._topic = RoutesTopic(readers)
         self._sender: Sender | None = None
         self._warm: set[tuple[str, str | None]] = set()
         self._lock = threading.Lock()

@@ -19,9 +19,9 @@ from confluent_kafka.admin import AdminClient
 
 from headwater.clock import suspended_clock
 from headwater.config import Config
-from headwater.errors import HeadwaterError, TopicsReplaced
+from headwater.errors import HeadwaterError, RetryableError, TopicsReplaced
 from headwater.kafka import clients
-from headwater.kafka.identity import AskedIds, ask_ids, told_ids
+from headwater.kafka.identity import AskedIds, ask_ids, told_id, told_ids, topic_id
 
 log = logging.getLogger("headwater.kafka")
 
@@ -79,6 +79,24 @@ class TopicGuard:
                     self._compare()
         if self.failure is not None:
             raise TopicsReplaced(self.failure)
+
+    def topic_id(self, name: str) -> str | None:
+        """As :func:`topic_id`, over the connection that stays between checks."""
+        topic = self._config.topic(name)
+        try:
+            with self._lock:
+                if self._admin is None and self._users:
+                    self._admin = clients.admin(self._config)
+                admin = self._admin
+            if admin is not None:
+                return told_id(ask_ids(admin, self._config, [topic])[topic], topic)
+        except RetryableError as error:
+            log.debug("%s", error)
+            with self._lock:
+                self._admin = self._asked = None  # it may be stranded, or its broker frozen
+        finally:
+            admin = None  # an error's traceback would keep its threads
+        return topic_id(self._config, name)
 
     def doubt(self) -> None:
         """A log seems to have lost records: check ids and positions before they are used again."""

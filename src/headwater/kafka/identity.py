@@ -37,7 +37,7 @@ def topic_id(config: Config, name: str) -> str | None:
 
 def id_by_full_name(admin: AdminClient, config: Config, topic: str) -> str | None:
     """The id of any topic; None if it does not exist."""
-    return _answer(_ask(admin, config, topic), topic)
+    return told_id(_ask(admin, config, topic), topic)
 
 
 def ask_ids(admin: AdminClient, config: Config, topics: Iterable[str]) -> AskedIds:
@@ -51,7 +51,7 @@ def told_ids(asked: AskedIds) -> dict[str, str | None]:
     ids: dict[str, str | None] = {}
     for topic, answer in asked.items():
         try:
-            found = _answer(answer, topic)
+            found = told_id(answer, topic)
         except TerminalError as error:  # they do not support the request, or do not allow it
             log.debug("%s", error)
             found = _NO_ID
@@ -66,7 +66,8 @@ def _ask(admin: AdminClient, config: Config, topic: str) -> Future[Any]:
     return described[topic]
 
 
-def _answer(asked: Future[Any], topic: str) -> str | None:
+def told_id(asked: Future[Any], topic: str) -> str | None:
+    """Wait for one id; None if the topic does not exist."""
     with mapped(f"asking for the id of {topic}"):
         try:
             return str(asked.result().topic_id)
@@ -102,7 +103,7 @@ class TopicWatch:
             if self._asked is None or not self._asked.done():
                 return False
             asked, self._asked = self._asked, None
-            found = _answer(asked, self._topic)
+            found = told_id(asked, self._topic)
         except HeadwaterError as error:
             log.debug("%s", error)
             self._admin = None  # it may be stranded
