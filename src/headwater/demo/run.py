@@ -6,10 +6,11 @@ import platform
 import secrets
 import tempfile
 import time
+import tomllib
 import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from importlib import metadata
@@ -309,7 +310,7 @@ def _details(
         "workers": settings.workers,
         "snapshots": sum(agent.snapshots for agent in recovered.values()),
         "versions": {
-            "headwater": _version("headwater"),
+            "headwater": _version(),
             "python": platform.python_version(),
             "kafka": VERSION if isinstance(kafka, LocalKafka) else None,
             "confluent_kafka": confluent_kafka.__version__,
@@ -322,8 +323,13 @@ def _details(
 _TOTALS = ("files", "verified", "size_bytes", "problems")
 
 
-def _version(name: str) -> str | None:
-    try:
-        return metadata.version(name)
-    except metadata.PackageNotFoundError:
-        return None
+def _version() -> str | None:
+    """`./dev demo` runs the checkout without installing it."""
+    with suppress(metadata.PackageNotFoundError):
+        return metadata.version("headwater")
+    with (
+        suppress(OSError, KeyError),
+        (Path(__file__).parents[3] / "pyproject.toml").open("rb") as file,
+    ):
+        return str(tomllib.load(file)["project"]["version"])
+    return None
