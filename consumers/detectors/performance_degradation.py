@@ -65,7 +65,7 @@ class MetricSeries:
     bad: int = 0
     good: int = 0
     unusual: int = 0
-    """Bad windows in a row, with those that Kafka explains."""
+    """Bad windows in a row, including the ones that a slow Kafka explains."""
     onset_ms: int = 0
 
     def limit(self) -> float:

@@ -126,6 +126,9 @@ _UNAVAILABLE = frozenset(
         KafkaError.FENCED_LEADER_EPOCH,
         KafkaError.UNKNOWN_LEADER_EPOCH,
         KafkaError.CONCURRENT_TRANSACTIONS,
+        # These end a producer or its transaction, and the next call gets a new one.
+        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,
+        KafkaError.UNKNOWN_PRODUCER_ID,
     }
 )
 

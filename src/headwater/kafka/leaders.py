@@ -26,7 +26,7 @@ _CONNECTING_TRIPS = 4
 _SILENCE_S = 0.05
 # A controller needs up to a second to name a new leader, and each gap comes on top of that.
 _GAP_SHARE, _LONGEST_GAP_S = 1 / 8, 0.5
-_ANSWER_S = 0.25
+_ANSWER_S, _LONGEST_ANSWER_S = 0.25, 1.0
 
 
 class KnownLeaders:
@@ -48,7 +48,7 @@ class KnownLeaders:
         return min(self.round_trips.patience_s(least_s, trips, broker), REQUEST_TIMEOUT_S)
 
     def answered(self, broker: int | None, seconds: float) -> None:
-        """A broker has answered a request of this client after so long."""
+        """A broker has answered a request of this client after ``seconds``."""
         if broker is None or broker < 0:  # a bootstrap server has no id
             return
         is_first = broker not in self._connected
@@ -61,7 +61,7 @@ class KnownLeaders:
         try:
             cluster = client.list_topics(topic, timeout=timeout_s)
         except KafkaException as error:
-            if is_unanswered(error):
+            if _is_unanswered(error):
                 self.round_trips.note_timeout(timeout_s)
             else:
                 self._connected.clear()
@@ -73,7 +73,7 @@ class KnownLeaders:
         return found
 
 
-def is_unanswered(error: KafkaException) -> bool:
+def _is_unanswered(error: KafkaException) -> bool:
     """Whether a request for metadata was sent, and may still be under way. Without a connection it
     is not sent, and fails with another code.
     """
@@ -97,17 +97,17 @@ class LeaderSearch:
         self._due_s = self._under_way_until_s = -math.inf
 
     def answered(self, seconds: float) -> None:
-        """A wait has ended after so long."""
+        """A wait has ended after ``seconds``."""
         self._waits.note(seconds)
 
     def waited(self, topic: str, seconds: float) -> None:
-        """No answer for so long; called repeatedly during one wait."""
+        """No answer for ``seconds``; called repeatedly during one wait."""
         if seconds < _SILENCE_S or time.monotonic() < self._due_s:
             return
         usual_s = _SILENCE_S + 3 * self._waits.usual_s
         if seconds < max(usual_s, self.known.patience_s(_SILENCE_S)):
             return
-        self._due_s = math.inf  # other threads need not wait for the answer
+        self._due_s = time.monotonic() + REQUEST_TIMEOUT_S  # other threads need not wait meanwhile
         try:
             self.ask(topic)
         finally:
@@ -121,9 +121,12 @@ class LeaderSearch:
         with self._asking:
             if (began_s := time.monotonic()) < self._under_way_until_s:
                 return
+            # Not by the peak, which a frozen broker raises: the caller may have heartbeats to send.
+            slowest = self.known.round_trips.slowest()
+            timeout_s = _ANSWER_S + (2 * slowest.seconds if slowest else 0.0)
             try:
-                self.known.look_up(self._client, topic, _ANSWER_S)
+                self.known.look_up(self._client, topic, min(timeout_s, _LONGEST_ANSWER_S))
             except KafkaException as error:  # only asked to hasten the client's own retries
                 log.debug("no metadata: %s", error)
-                if is_unanswered(error):
+                if _is_unanswered(error):
                     self._under_way_until_s = began_s + REQUEST_TIMEOUT_S

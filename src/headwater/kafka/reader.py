@@ -54,7 +54,7 @@ _USUAL_READERS, _MOST_READERS = 3, 16
 _STALLED_S = 0.2
 _READ_TRIPS = 8
 """The requests of a short read by a new reader, connecting included."""
-# A new reader costs several connections, so those that steady work needs now and then are kept.
+# A new reader costs several connections, so the usual ones outlast the pauses of steady work.
 _SPARE_IDLE_S, _USUAL_IDLE_S = 2.0, 60.0
 
 

@@ -33,7 +33,7 @@ class Latency:
         self.noted_s = -math.inf
 
     def note(self, seconds: float) -> None:
-        """A wait took so long."""
+        """Add the duration of one wait."""
         seconds = min(seconds, REQUEST_TIMEOUT_S)
         gain = 1.0 if self.noted_s == -math.inf else _RISE if seconds > self.usual_s else _FALL
         self.usual_s += gain * (seconds - self.usual_s)
@@ -65,11 +65,11 @@ class RoundTrips:
         self._brokers: dict[int, Latency] = {}
 
     def note(self, broker: int, seconds: float) -> None:
-        """A broker has answered a request after so long."""
+        """A broker has answered a request after ``seconds``."""
         (self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())).note(seconds)
 
     def note_timeout(self, seconds: float) -> None:
-        """A request to some broker was given up after so long. That lengthens waits, but is no
+        """A request to some broker has timed out after ``seconds``. That lengthens waits, but is no
         round trip: the broker may be frozen.
         """
         for each in self._brokers.copy().values():

@@ -70,7 +70,7 @@ class Reclaimer:
                 self.check()
 
     def check(self) -> None:
-        """Claim as many of the due agents as are admitted, those that have waited longest first."""
+        """Claim as many of the due agents as are admitted, the longest waiting first."""
         now_s, fenced_ms, slots = suspended_clock(), self._fenced_ms, self._host.slots
         due = [s for s in list(slots.values()) if s.run is None and s.needs_claim(now_s)]
         chosen = sorted(due, key=attrgetter("next_claim_s"))[: self._admit(len(due))]
