@@ -13,10 +13,13 @@ from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
-from xdist.scheduler import LoadFileScheduling
 
 from headwater.client import lifetime
 from headwater.kafka import clients
+from headwater.local import kafka_or_existing
+from headwater.local.settings import running_properties
+
+pytest_plugins = ["tests.support.scheduling"]
 
 # Machines are shared: how long an example takes says nothing about the code.
 EXAMPLES = 100 if os.environ.get("HEADWATER_TEST_ALL") else 40
@@ -35,28 +38,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     with contextlib.suppress(ValueError):  # not in the main thread
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
-CLUSTERS = (
-    "tests/fault/",
-    "tests/integration/test_local_kafka.py",
-    "tests/packaging/test_compose",
-)
-"""Tests with three brokers. Side by side, they would cause failovers of their own."""
-
-
-SEARCHES = "tests/simulation/test_simulation.py"
-"""Tests that share nothing, and compute for long."""
-
-
-class Scheduling(LoadFileScheduling):  # type: ignore[misc]
-    """Each module is run by one worker, except searches, and so are all tests with three
-    brokers.
-    """
-
-    def _split_scope(self, nodeid: str) -> str:
-        module = super()._split_scope(nodeid)
-        if module == SEARCHES:
-            return nodeid
-        return "three brokers" if module.startswith(CLUSTERS) else module
+QUIET_BROKER = running_properties(1) | {
+    "log.cleaner.backoff.ms": "500",
+    "broker.session.timeout.ms": "60000",  # or a starved broker is fenced by its own controller
+}
 
 
 @pytest.hookimpl(wrapper=True)
@@ -68,11 +53,6 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
-
-
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Scheduling:
-    """How pytest-xdist distributes the tests."""
-    return Scheduling(config, log)
 
 
 def pytest_runtest_logreport(report):
@@ -94,21 +74,27 @@ def pytest_runtest_setup(item):
 
 
 @pytest.fixture(scope="session")
-def headwater_kafka(headwater_kafka):
+def headwater_kafka():
     """The broker, at a higher priority than the tests and the processes that they start. With an
     equal share of a busy machine, it can stall for longer than a lease.
     """
-    os.nice(5)
-    return headwater_kafka
+    with kafka_or_existing(properties=QUIET_BROKER) as kafka:
+        os.nice(5)
+        yield kafka
 
 
-@pytest.fixture(autouse=True)
-def loggers() -> Iterator[None]:
+def _restored_levels() -> Iterator[None]:
     """Commands that run in this process set levels; they are for their own time only."""
     before = {name: logging.getLogger(name).level for name in _ours()}
     yield
     for name in _ours():
         logging.getLogger(name).setLevel(before.get(name, logging.NOTSET))
+
+
+loggers = pytest.fixture(_restored_levels, autouse=True, name="loggers")
+module_loggers = pytest.fixture(
+    _restored_levels, autouse=True, name="module_loggers", scope="module"
+)
 
 
 @pytest.fixture(autouse=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.fleet import Fleet, spread
+from tests.support.scheduling import first_by_default
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(240)]
 
@@ -64,7 +65,9 @@ def pairs(agents: list[str]) -> list[list[str]]:
 
 
 @pytest.mark.parametrize(
-    "places", [COMPACTOR, pytest.param(OTHER_COMMITS, marks=pytest.mark.long)], ids=["some", "rest"]
+    "places",
+    first_by_default([[("before_commit", 1)], COMPACTOR, OTHER_COMMITS]),
+    ids=["one", "some", "rest"],
 )
 def test_compactors_crash(fleet: Fleet, places: list[tuple[str, int]]) -> None:
     """Each compactor that dies, in its first commit or later, leaves nothing undone and nothing

@@ -14,7 +14,7 @@ from tests.support.healing import Detector
 from tests.support.one_thread import OneThreadConsumer, overlaps
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="module", autouse=True)
 def consumers_that_note_threads() -> Iterator[None]:
     """Every consumer that a test makes in this process is one."""
     with pytest.MonkeyPatch.context() as patch:

@@ -150,6 +150,7 @@ def test_doctor_names_missing_rights_and_hanging_transactions(company: Company) 
     assert re.search(r"kafka-transactions.sh .* --topic company.commits .*--start-offset \d", shown)
 
 
+@pytest.mark.long
 def test_rights_on_a_group_that_does_not_exist_yet_are_checked(company: Company) -> None:
     """By the group coordinator, which does not create the group."""
     role = replace(DETECTOR, group="not-yet")

@@ -110,6 +110,7 @@ def _check_exactly_once(stage: Stage, url: str) -> None:
             assert pin.events == archive.position(partition) == stage.position(partition)
 
 
+@pytest.mark.long
 def test_a_compactor_takes_over_a_log_that_begins_late(headwater_kafka: Kafka) -> None:
     """Where events were deleted, as a restore leaves it, and retention: at every takeover."""
     config = fresh_config(headwater_kafka)
@@ -163,6 +164,7 @@ def test_the_whole_cluster_is_lost(tmp_path: Path) -> None:
         assert command(config, "backup", "status", "--to", again)["lag_records"] == 0
 
 
+@pytest.mark.long
 def test_a_directory_that_vanishes_leaves_no_hole(
     headwater_kafka: Kafka, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

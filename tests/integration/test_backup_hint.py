@@ -25,6 +25,7 @@ def doctor(config):
     return hint(CliRunner().invoke(cli, ["doctor", "--json"], env=environment(config)).output)
 
 
+@pytest.mark.long
 def test_the_hint_is_shown_until_it_is_followed(config, hw, headwater_kafka, tmp_path, monkeypatch):
     place = str(tmp_path / "the backup")
     write(hw, "order")

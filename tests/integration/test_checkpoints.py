@@ -268,6 +268,7 @@ def test_a_process_that_is_told_to_stop_checkpoints_first(
 
 
 @pytest.mark.fault
+@pytest.mark.long
 def test_a_hung_agent_gets_its_automatic_checkpoint_once(
     config: Config, other: Client, tmp_path: Path
 ) -> None:
@@ -352,6 +353,7 @@ def test_an_open_transaction_hides_no_checkpoint(headwater_kafka: Kafka) -> None
         decided.join()
 
 
+@pytest.mark.long
 def test_an_own_policy_reaches_compactor_retention_and_backup(headwater_kafka, tmp_path):
     config = fresh_config(headwater_kafka)
     with headwater.connect(config) as hw:
@@ -381,6 +383,7 @@ def test_an_own_policy_reaches_compactor_retention_and_backup(headwater_kafka, t
         assert hw.checkpoint_policy("a") == CheckpointPolicy()
 
 
+@pytest.mark.long
 def test_snapshots_are_listed_by_session_across_agents(headwater_kafka):
     config = fresh_config(headwater_kafka)
     with headwater.connect(config) as hw, compacting(config):

@@ -68,6 +68,7 @@ def test_a_lapsed_lease_is_waited_for(config: Config, hw: Client) -> None:
 
 
 @pytest.mark.parametrize(("owners_s", "claimers_s"), [(3.0, 0.6), (0.6, 60.0)])
+@pytest.mark.long
 def test_the_lease_of_the_owner_counts(
     config: Config, tmp_path: Path, owners_s: float, claimers_s: float
 ) -> None:

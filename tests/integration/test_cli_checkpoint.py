@@ -71,6 +71,7 @@ def test_checkpoints_are_created_listed_shown_and_deleted(hw: Client, config: Co
     run(config, "checkpoint", "create", "life", "--metadata", "[1]", code=Exit.USAGE)
 
 
+@pytest.mark.long
 def test_an_exported_checkpoint_creates_an_agent_on_another_cluster(
     hw: Client, config: Config, headwater_kafka: Kafka, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ def test_everything_written_is_committed_and_proves_right(stage: Stage) -> None:
     stage.check()
 
 
+@pytest.mark.long
 def test_the_watch_of_an_idle_compactor_notices_the_next_event(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +89,7 @@ def test_a_deleted_agent_leaves_a_head(stage: Stage) -> None:
 @pytest.mark.parametrize(
     ("strategy", "longest"), [(Outweigh(increments=5), 6), (ChainLength(longest=3), 5)]
 )
+@pytest.mark.long
 def test_chains_stay_within_their_strategys_bound(
     stage: Stage, strategy: Any, longest: int
 ) -> None:
@@ -126,6 +128,7 @@ def test_kills_inside_commits_leave_no_trace(stage: Stage, tmp_path: Path) -> No
 
 
 @pytest.mark.fault
+@pytest.mark.long
 def test_a_transaction_left_open_is_aborted_by_whoever_takes_over(
     stage: Stage, tmp_path: Path
 ) -> None:
@@ -252,6 +255,7 @@ def test_what_nobody_can_read_goes_to_dead_letters_and_stops_nothing(stage: Stag
     stage.check()
 
 
+@pytest.mark.long
 def test_a_newer_schema_parks_its_partition_and_no_other(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -274,6 +278,7 @@ def test_a_newer_schema_parks_its_partition_and_no_other(
     stage.check()
 
 
+@pytest.mark.long
 def test_transactional_events_are_read_in_one_go(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -294,6 +299,7 @@ def test_transactional_events_are_read_in_one_go(
     stage.check()
 
 
+@pytest.mark.long
 def test_a_paused_partition_misses_nothing(stage: Stage) -> None:
     """With bounds so low that reading stops and starts again all the time, all is read once."""
     for n in range(300):
@@ -305,6 +311,7 @@ def test_a_paused_partition_misses_nothing(stage: Stage) -> None:
     stage.check()
 
 
+@pytest.mark.long
 def test_an_idle_instance_ends_in_order(stage: Stage, tmp_path: Path) -> None:
     """SIGTERM: what is pending is committed, and the exit code is 0."""
     with programs(stage.config, tmp_path) as started:

@@ -232,6 +232,7 @@ def test_a_hosted_agent_is_stopped_for_a_restore(hw, url):
     assert re.findall(r"headwater (\w+) hosted", html) == ["stop", "restore", "start", "show"]
 
 
+@pytest.mark.long
 def test_it_connects_on_demand_and_follows_a_cluster_that_was_empty(headwater_kafka, monkeypatch):
     def watching():
         return {each for each in threading.enumerate() if each.name == "headwater-console"}

@@ -161,6 +161,7 @@ def test_a_suspended_detector_reports_no_failure_and_continues(
     reports.wait("node:cyd")
 
 
+@pytest.mark.long
 def test_a_node_that_failed_while_no_detector_ran_is_found(
     started: Programs, reports: Reports, heart: Heart, fleet: Config
 ) -> None:
@@ -255,6 +256,7 @@ def test_states_are_audited(
     sender.close()
 
 
+@pytest.mark.long
 def test_a_client_that_dies_is_reported_until_others_have_its_agents(
     started: Programs, reports: Reports, fleet: Config
 ) -> None:
@@ -277,6 +279,7 @@ def test_a_client_that_dies_is_reported_until_others_have_its_agents(
     assert reports.of("client:in-order") == []
 
 
+@pytest.mark.long
 def test_a_client_or_detector_that_died_unobserved_is_reported(
     reports: Reports, fleet: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:

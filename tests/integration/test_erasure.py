@@ -115,6 +115,7 @@ def test_the_past_is_unreadable_at_once_and_stays_so(hw, other, config):
     assert hw.recover("chat").state.messages == ["new"]
 
 
+@pytest.mark.long
 def test_a_successor_inherits_nothing_and_a_deleted_agent_can_be_erased_later(hw):
     checkpoint, calls = confide(hw, "reused"), []
     for text in ("old", "new"):
@@ -152,6 +153,7 @@ def expire(config, now_ms):
         return job.expire(now_ms)
 
 
+@pytest.mark.long
 def test_running_children_go_with_their_parent_and_finished_families_expire(hw, config):
     families = {"a-waits": ["a1", "a2-waits", "a3-waits"], "b": ["b1"], "c": ["c1-waits"]}
     with started_node(config):
@@ -183,6 +185,7 @@ def test_running_children_go_with_their_parent_and_finished_families_expire(hw, 
             hw.at(name, 1)
 
 
+@pytest.mark.long
 def test_neither_a_repair_nor_a_backup_brings_an_erased_state_back(headwater_kafka, tmp_path):
     config, place = settings(headwater_kafka), str(tmp_path / "backup")
     with headwater.connect(config) as hw:
@@ -239,6 +242,7 @@ def unavailable(*_):
     raise Unavailable("an outage")
 
 
+@pytest.mark.long
 def test_rewritten_topics_keep_all_other_records_once_and_in_order(hw, config, monkeypatch):
     with closing(Sender(config)) as sender, closing(Stage(config)) as stage:
         for name, text in (("x", "first"), ("gone", SECRET), ("y", "last")):

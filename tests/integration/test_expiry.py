@@ -100,6 +100,7 @@ def test_no_idle_agent_expires_while_the_compactor_may_hide_an_attachment(hw, co
         assert retention.expire(wall_ms() + 2 * HOUR_MS) == 0
 
 
+@pytest.mark.long
 def test_a_backlog_is_deleted_in_rounds_and_the_erased_leave_the_cache(
     hw, config, tmp_path, monkeypatch
 ):

@@ -57,6 +57,7 @@ def test_a_member_without_partitions_has_joined(config, join, monkeypatch):
     assert (spare.owned, spare.member.protocol) == (set(), "consumer")
 
 
+@pytest.mark.long
 def test_every_service_exits_after_a_fatal_error(config, tmp_path):
     connect_fleet(config)
     env = {"HEADWATER_KAFKA_GROUP_REMOTE_ASSIGNOR": "none", "HEADWATER_BACKUP": f"{tmp_path}/to"}

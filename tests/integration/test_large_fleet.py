@@ -177,6 +177,7 @@ def test_a_drill_finds_abandoned_shadows_by_their_prefix(fleet, read, monkeypatc
     assert read == [b"drill.1.a"]
 
 
+@pytest.mark.long
 def test_what_only_routes_has_is_listed(headwater_kafka):
     """As after format 3, until a compactor has imported it. The agent was restored when done."""
     with headwater.connect(fresh_config(headwater_kafka, partitions=1)) as hw:

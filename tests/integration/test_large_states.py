@@ -132,6 +132,7 @@ def test_every_kind_of_session_makes_large_changes(config: Config) -> None:
         assert (found.version, len(found.state.data)) == (5, 5)
 
 
+@pytest.mark.long
 def test_a_log_that_begins_with_a_large_change_can_be_replayed(config: Config) -> None:
     """Retention keeps its record, and not all of its parts: snapshots hold what it changed."""
     stage = Stage(config)

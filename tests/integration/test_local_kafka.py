@@ -187,6 +187,7 @@ def test_three_brokers_see_each_other(trio: LocalKafka) -> None:
     assert [live_brokers(port) for port in ports] == [{1, 2, 3}] * 3
 
 
+@pytest.mark.long
 def test_an_idle_cluster_keeps_its_controller(trio: LocalKafka) -> None:
     """Short timeouts must not have controllers elect each other all the time: brokers lose their
     sessions by that, and each failover waits for another one.
@@ -246,6 +247,7 @@ def test_a_new_leader_tells_offsets(trio: LocalKafka) -> None:
         list_offsets(admin, "nowhere", [0], LATEST, 10)
 
 
+@pytest.mark.long
 def test_records_are_deleted_once_their_leader_knows_that_they_are_committed(
     trio: LocalKafka,
 ) -> None:
@@ -261,6 +263,7 @@ def test_records_are_deleted_once_their_leader_knows_that_they_are_committed(
     assert list_offsets(clients.admin(config), "late", [0], EARLIEST, 10) == {0: 1}
 
 
+@pytest.mark.long
 def test_a_paused_broker_is_replaced_and_comes_back(trio: LocalKafka) -> None:
     """SIGSTOP costs a broker its place, SIGCONT gives it back."""
     address = trio.bootstrap_servers.split(",")
@@ -271,6 +274,7 @@ def test_a_paused_broker_is_replaced_and_comes_back(trio: LocalKafka) -> None:
     assert soon(lambda: live_brokers(ports[1]) == {1, 2, 3})
 
 
+@pytest.mark.long
 def test_members_are_given_up_quickly(trio: LocalKafka) -> None:
     """A consumer that dies is replaced within a second, not within Kafka's 45."""
     settings = (trio.status.data_dir / "node-1.properties").read_text()
@@ -278,6 +282,7 @@ def test_members_are_given_up_quickly(trio: LocalKafka) -> None:
     assert "group.consumer.heartbeat.interval.ms=100\n" in settings
 
 
+@pytest.mark.long
 def test_faults_need_a_broker_that_is_there(trio: LocalKafka) -> None:
     """A wrong node is an error, never a signal to somebody else."""
     for fault in (trio.kill, trio.pause, trio.resume, trio.pid, trio.start_node):

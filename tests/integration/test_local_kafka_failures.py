@@ -66,6 +66,7 @@ def test_a_second_start_on_the_same_data_is_refused(tmp_path: Path) -> None:
         assert kafka.status.running
 
 
+@pytest.mark.long
 def test_data_locked_by_an_unknown_kafka_is_not_touched(tmp_path: Path) -> None:
     """Kafka's own lock is noticed where our note is missing, before a second broker writes."""
     with LocalKafka(data_dir=tmp_path / "k") as kafka:

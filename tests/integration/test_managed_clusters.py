@@ -49,6 +49,7 @@ def doctor(config, *options, **env):
         ),
     ],
 )
+@pytest.mark.long
 def test_only_refused_settings_are_left_out(kafka, service, refused):
     config = config_on(kafka, service)
     connect_fleet(config)

@@ -52,11 +52,13 @@ def test_the_readme_stores_a_state_that_show_and_diff_print(terminal):
     assert follow("README.md", terminal).count("searching") == 2
 
 
+@pytest.mark.long
 def test_the_three_ways_to_run_an_agent_work(terminal):
     assert "invoice 18 sent" in follow("docs/concepts.md", terminal)
 
 
 @pytest.mark.parametrize("services", ["detect heal", pytest.param("up", marks=pytest.mark.long)])
+@pytest.mark.long
 def test_the_tutorials_agents_survive_their_kills(terminal, services):
     for service in services.split():
         terminal.start(service, "headwater", [service])

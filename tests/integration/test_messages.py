@@ -98,6 +98,7 @@ def test_a_key_counts_once_even_after_its_message_was_removed(hw, other, name):
 
 
 @pytest.mark.parametrize("connections", [3, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_fifty_senders_each_keep_their_order(hw, config, name, connections):
     def send_all(client, sender):
         for number in range(6):
@@ -227,6 +228,7 @@ def test_a_new_agent_inherits_no_message_and_no_key(hw, other, name, interrupted
         assert take(agent) == ["new"]
 
 
+@pytest.mark.long
 def test_messages_outlive_their_events_and_their_cluster(headwater_kafka, tmp_path):
     config = fresh_config(headwater_kafka, partitions=1)
     with headwater.connect(config) as hw:

@@ -159,6 +159,7 @@ class TestAFleet:
         for each in targets:
             assert get(each["targets"][0], "/healthz") == (200, "ok\n")
 
+    @pytest.mark.long
     def test_alerts_fire_once_are_in_doctor_and_resolve(self, fleet):
         config, home, receiver = fleet.config, fleet.home, fleet.receiver
         names = {"AgentFailing", "AgentPaused", "EffectUnknown", "BackupFailing"}
@@ -203,6 +204,7 @@ def test_every_container_is_a_target():
     }
 
 
+@pytest.mark.long
 def test_strategies_that_never_reach_kafka_say_so(tmp_path):
     with socket.socket() as closed, receiving() as slack:
         closed.bind(("127.0.0.1", 0))

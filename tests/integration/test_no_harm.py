@@ -90,6 +90,7 @@ def test_a_backup_that_cannot_be_read_is_not_an_empty_one(config, hw, error):
     assert hw.recover("order").state.messages == ["paid"]
 
 
+@pytest.mark.long
 def test_a_wrong_address_is_not_an_empty_backup(config, backup, tmp_path):
     refuses(config.with_(backup="uninstalled://bucket"), "uninstalled")
     wrong = config.with_(backup=str(tmp_path / "copy"))
@@ -104,6 +105,7 @@ def test_a_wrong_address_is_not_an_empty_backup(config, backup, tmp_path):
         refuses(wrong, "there is no backup")
 
 
+@pytest.mark.long
 def test_a_new_backup_does_not_hide_the_only_copy(config, hw, backup, tmp_path):
     away = backup.rename(tmp_path / "unmounted")
     try:
@@ -143,6 +145,7 @@ def test_a_state_that_was_written_again_needs_no_backup(hw, monkeypatch):
     assert hw.recover("rewritten").state.messages == ["paid"]
 
 
+@pytest.mark.long
 def test_a_repair_that_waited_for_another_one_changes_nothing(hw, other, monkeypatch):
     def late(self, *args):
         monkeypatch.undo()

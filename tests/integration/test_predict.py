@@ -119,6 +119,7 @@ def test_rates_come_from_a_bounded_sample(fleet: Stage, config: Config) -> None:
         recovery.close()
 
 
+@pytest.mark.long
 def test_agents_are_listed_by_predicted_time(fleet: Stage, config: Config) -> None:
     """`--sort rto` shows the slowest first; JSON has every agent's figures in any order."""
     environment = {

@@ -173,6 +173,7 @@ def test_a_delayed_commit_does_not_end_the_next_transaction(relay, config):
     assert [each.value() for each in records_of(config, "dead-letters")] == [b"whole"]
 
 
+@pytest.mark.long
 def test_transactions_continue_after_a_resent_commit(relay, config):
     with headwater.connect(config) as hw:
         relay.delays_end = True
@@ -193,6 +194,7 @@ def test_the_compactor_commits_no_pointer_to_a_refused_snapshot(relay, config):
             assert [stored[each.offset][:7] for each in entry.snapshots] == [key]
 
 
+@pytest.mark.long
 def test_the_compactor_replaces_its_producer_after_a_resent_commit(relay, config):
     relay.delays_end = True
     with compacting(config):
@@ -200,6 +202,7 @@ def test_the_compactor_replaces_its_producer_after_a_resent_commit(relay, config
     assert (relay.delays_end, relay.begun_after_end) == (False, 0)
 
 
+@pytest.mark.long
 def test_retention_replaces_its_producer_after_a_resent_commit(relay, config):
     with headwater.connect(config) as hw:
         made = [hw.checkpoint(f"order-{n}", self_contained=True) for n in (1, 2)]
@@ -224,6 +227,7 @@ def test_a_full_partition_does_not_look_empty(relay, config):
 
 
 @pytest.mark.parametrize("options", [{}, {"claim": None}], ids=["claimed", "unclaimed"])
+@pytest.mark.long
 def test_a_change_without_an_offset_counts_once(relay, config, options):
     with headwater.connect(config) as hw, hw.agent("order-1", **options) as agent:
         relay.hides_offset = b"paid"
@@ -231,6 +235,7 @@ def test_a_change_without_an_offset_counts_once(relay, config, options):
         assert agent.version == hw.get("order-1").version == 2
 
 
+@pytest.mark.long
 def test_a_part_without_an_offset_is_written_again(relay, config):
     text = random.Random(1).randbytes(1_500_000).hex()
     with headwater.connect(config) as hw, hw.agent("order-1") as agent:
@@ -248,6 +253,7 @@ def test_a_read_sends_another_barrier_after_one_without_an_offset(relay, config)
 
 
 @pytest.mark.parametrize("marker", [b"job-1", b"derived"], ids=["change", "route"])
+@pytest.mark.long
 def test_a_start_settles_a_record_without_an_offset(relay, config, marker):
     with headwater.connect(config) as hw:
         relay.hides_offset = marker
@@ -256,6 +262,7 @@ def test_a_start_settles_a_record_without_an_offset(relay, config, marker):
     assert [each.key() for each in records_of(config, "routes", 4)] == [b"job-1"]
 
 
+@pytest.mark.long
 def test_a_life_note_without_an_offset_is_not_repeated(relay, config):
     with headwater.connect(config) as hw:
         relay.hides_offset = LIFE_HEADER.encode()
@@ -265,6 +272,7 @@ def test_a_life_note_without_an_offset_is_not_repeated(relay, config):
 
 
 @pytest.mark.parametrize("is_overtaken", [False, True])
+@pytest.mark.long
 def test_a_lost_route_is_sent_again_unless_its_key_was_written(config, monkeypatch, is_overtaken):
     ours, newer = (route_without_node("job-1", "Job", RouteStatus.RUNNING, n, "") for n in (1, 2))
 
@@ -289,6 +297,7 @@ def test_a_lost_route_is_sent_again_unless_its_key_was_written(config, monkeypat
     assert stored == [(newer if is_overtaken else ours).encode()]
 
 
+@pytest.mark.long
 def test_a_resent_note_moves_no_checkpoint_after_a_takeover(config):
     with headwater.connect(config) as hw:
         made = hw.checkpoint("order-1")

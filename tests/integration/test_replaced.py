@@ -30,6 +30,7 @@ def config(headwater_kafka):
     return fresh_config(headwater_kafka, partitions=1, profile="default")
 
 
+@pytest.mark.long
 def test_a_backup_that_appears_after_repair_and_retention_restores_the_state(
     config, tmp_path, monkeypatch
 ):
@@ -88,6 +89,7 @@ def test_the_effects_of_a_replaced_state_come_back_with_it(config, tmp_path):
     assert paid == ["before", "after"]
 
 
+@pytest.mark.long
 def test_a_repair_needs_the_answer_of_each_node(config):
     with headwater.connect(config) as hw:
         write(hw, "warm")

@@ -95,6 +95,7 @@ def await_current(kept: WarmReplicas, owned: dict[str, Session]) -> None:
         time.sleep(0.02)
 
 
+@pytest.mark.long
 def test_replicas_wait_until_takeovers_are_over(
     make: Callable[..., WarmReplicas],
     owned: dict[str, Session],
@@ -156,6 +157,7 @@ def test_a_replica_that_was_taken_does_not_change(
     await_current(kept, owned)
 
 
+@pytest.mark.long
 def test_there_is_room_for_so_many(
     make: Callable[..., WarmReplicas],
     owned: dict[str, Session],
@@ -225,6 +227,7 @@ def test_only_the_state_of_the_log_is_written_again(
     assert hw.recover(name).state_hash == before.state_hash
 
 
+@pytest.mark.long
 def test_an_end_that_lies_further_back_skips_nothing(
     hw: Client, owned: dict[str, Session], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,6 +260,7 @@ def test_an_end_that_lies_further_back_skips_nothing(
     assert found.head.version == 2
 
 
+@pytest.mark.long
 def test_what_is_wrong_with_one_is_not_the_others_affair(
     hw: Client, config: Config, owned: dict[str, Session], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -285,6 +289,7 @@ def test_what_is_wrong_with_one_is_not_the_others_affair(
                 each.session.release()
 
 
+@pytest.mark.long
 def test_replicas_outlast_an_error(
     make: Callable[..., WarmReplicas],
     owned: dict[str, Session],

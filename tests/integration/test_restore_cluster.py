@@ -134,6 +134,7 @@ def _last_pin(config: Config) -> bytes | None:
     return [m.value() for m in found if m.key() == BACKUP_KEY][-1]
 
 
+@pytest.mark.long
 def test_a_cluster_with_agents_is_not_filled(
     config: Config, hw: Client, grown: dict[str, Any], headwater_kafka: Kafka, tmp_path: Path
 ) -> None:
@@ -199,6 +200,7 @@ def test_a_corrupt_backup_gives_no_wrong_state(
     assert all(name not in proved or proved[name].problem for name in lost)
 
 
+@pytest.mark.long
 def test_a_restore_excludes_services(config, hw, grown, headwater_kafka, tmp_path):
     """It is refused beside one that runs, and fences a compactor that is suspended."""
     url = str(tmp_path / "b")
@@ -221,6 +223,7 @@ def _invoke(config, *arguments, **variables):
     return CliRunner().invoke(cli, arguments, env=environment(config) | variables)
 
 
+@pytest.mark.long
 def test_a_dry_run_is_refused_like_the_restore(config, hw, grown, headwater_kafka, tmp_path):
     once(config, str(tmp_path))
     new = fresh_config(headwater_kafka, partitions=hw.partitions, profile="default")
@@ -233,6 +236,7 @@ def test_a_dry_run_is_refused_like_the_restore(config, hw, grown, headwater_kafk
     assert "holds events" in _invoke(config, *dry_run).output
 
 
+@pytest.mark.long
 def test_an_empty_backup_is_not_ok(headwater_kafka, tmp_path):
     new = fresh_config(headwater_kafka, partitions=1, profile="default")
     with headwater.connect(new) as there:
@@ -244,6 +248,7 @@ def test_an_empty_backup_is_not_ok(headwater_kafka, tmp_path):
     assert "EMPTY" in result.output and "all ok" not in result.output
 
 
+@pytest.mark.long
 def test_verify_does_not_count_an_inbox_as_an_agent(headwater_kafka, tmp_path):
     new = fresh_config(headwater_kafka, partitions=1)
     with headwater.connect(new) as there, compacting(new):

@@ -233,6 +233,7 @@ def test_an_overtaken_undoing_of_a_deletion_is_taken_back(hw, config, monkeypatc
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.long
 def test_an_erasure_reaches_what_an_overtaken_undoing_has_returned(hw, monkeypatch, is_deleted):
     def fail(*_):
         raise Unavailable("interrupted")

@@ -83,6 +83,7 @@ def test_pruning_while_agents_work_takes_nothing_that_was_promised(
         assert any(part.events_start for part in job.plan(now_ms()).partitions)
 
 
+@pytest.mark.long
 def test_a_dry_run_changes_nothing_and_says_what_will_be(stage: Stage, fleet: Fleet) -> None:
     """The same figures, agent by agent, and a second pass finds nothing."""
     with compacting(stage.config):
@@ -182,6 +183,7 @@ def test_given_up_checkpoints_go_and_take_their_states_along(stage: Stage, fleet
         assert b"a\x001-1\0c" not in live(stage, "snapshots")
 
 
+@pytest.mark.long
 def test_a_large_state_is_held_in_chunks(stage: Stage, fleet: Fleet) -> None:
     """A state of megabytes comes back from the checkpoint's own records. They are compressed as the
     agent's policy says; the codec for their size would not make them smaller.
@@ -242,6 +244,7 @@ def test_copies_outlive_the_snapshots_that_they_were_made_of(stage: Stage) -> No
                 append(agent, "4")
 
 
+@pytest.mark.long
 def test_events_are_kept_for_large_changes_that_may_name_them(stage: Stage, fleet: Fleet) -> None:
     """For longer than a writer may take to name the parts that it has written."""
     assert RetentionPolicy().parts_keep.total_seconds() > 2 * LONGEST_S
@@ -256,6 +259,7 @@ def test_events_are_kept_for_large_changes_that_may_name_them(stage: Stage, flee
             assert job.run(now_ms()).plan.partitions[partition].low_water == deleted
 
 
+@pytest.mark.long
 def test_tombstoned_bytes_go_and_kept_ones_stay(stage: Stage, fleet: Fleet) -> None:
     """Once the broker has compacted, only what was to be kept is in the log."""
     with compacting(stage.config):
@@ -270,6 +274,7 @@ def test_tombstoned_bytes_go_and_kept_ones_stay(stage: Stage, fleet: Fleet) -> N
     fleet.check(now_ms())
 
 
+@pytest.mark.long
 def test_of_two_instances_one_acts(stage: Stage, fleet: Fleet) -> None:
     """One that begins a pass shuts the other out, which is told, and can begin again."""
     fleet.write("a", "SAY", b"1")
@@ -334,6 +339,7 @@ def test_prune_shows_and_asks_and_does(stage: Stage, fleet: Fleet) -> None:
     assert (again["done"], again["total"]["records"]) == (False, 0)
 
 
+@pytest.mark.long
 def test_the_app_makes_passes_until_it_is_told_to_end(
     stage: Stage, fleet: Fleet, tmp_path: Path
 ) -> None:

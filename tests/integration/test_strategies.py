@@ -113,6 +113,7 @@ def test_the_transaction_of_a_failed_client_is_aborted(
             eventually(lambda: not left_open(), 6, "the transaction is aborted")
 
 
+@pytest.mark.long
 def test_a_dead_service_is_escalated_unless_another_instance_runs(
     config: Config, detector: Detector
 ) -> None:
@@ -132,6 +133,7 @@ def test_a_dead_service_is_escalated_unless_another_instance_runs(
         assert (result.status, result.message) == (RecoveryStatus.SUCCEEDED, "backup runs: two")
 
 
+@pytest.mark.long
 def test_the_failure_of_the_last_detector_is_reported(config: Config, detector: Detector) -> None:
     """By the strategies, since no detector is left."""
     fast = config.with_(profile="fast")
@@ -229,6 +231,7 @@ def test_a_suspended_instance_does_not_act_on_old_data(
     assert actions(config, dead).count("recovery.finished") == 1
 
 
+@pytest.mark.long
 def test_a_node_that_refuses_agents_is_excluded(config: Config, detector: Detector) -> None:
     """Agents without a node are in the outcome with the reason, and the failure is escalated."""
 
@@ -254,6 +257,7 @@ def test_a_node_that_refuses_agents_is_excluded(config: Config, detector: Detect
         assert "no" in next(item.error for item in result.items if not item.ok)
 
 
+@pytest.mark.long
 def test_agents_wait_for_a_node_that_can_run_them(config: Config, detector: Detector) -> None:
     """They start when a node joins that runs their kind."""
     with (
@@ -316,6 +320,7 @@ def test_an_agent_that_crashes_its_nodes_is_quarantined(config, detector, monkey
         assert all(any(agent in n.agents for n in nodes if n.running) for agent in others)
 
 
+@pytest.mark.long
 def test_crashes_in_native_code_quarantine_after_six_nodes(
     config: Config, detector: Detector
 ) -> None:
@@ -342,6 +347,7 @@ def test_crashes_in_native_code_quarantine_after_six_nodes(
 
 
 @pytest.mark.parametrize("culprit", ["moved on", "quarantined"])
+@pytest.mark.long
 def test_a_bystander_is_not_blamed_for_an_agent_that_has_left(config, detector, culprit):
     """Another recovery took the culprit from the dead node before the failure was reported."""
     kind = culprit.title().replace(" ", "")
@@ -462,6 +468,7 @@ def test_a_failed_attempt_is_repeated(config: Config, detector: Detector) -> Non
         ]  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_failure_that_clears_first_is_skipped(config: Config, detector: Detector) -> None:
     """A repeated id is the same failure."""
     strategy = Flaky(0)
@@ -478,6 +485,7 @@ def test_a_failure_that_clears_first_is_skipped(config: Config, detector: Detect
         assert [failure_id for failure_id, _ in strategy.seen] == [first.failure_id]
 
 
+@pytest.mark.long
 def test_old_outcomes_are_deleted(config: Config, detector: Detector) -> None:
     """After the failure's own record."""
     sender = Sender(config)

@@ -85,6 +85,7 @@ def test_an_undeclared_transition_is_reported_and_not_undone(config, hw, detecto
         assert incident_of(config, bad).needs_person
 
 
+@pytest.mark.long
 def test_an_inconsistency_that_is_not_confirmed_writes_nothing(config, hw, detector):
     make(hw, "suspected", "planned")
     with healing(config, DataInconsistencyStrategy(), patience=QUICK):
@@ -106,6 +107,7 @@ def make_unprovable(config: Config, hw: Client, name: str) -> None:
     stage.close()
 
 
+@pytest.mark.long
 def test_an_agent_starts_empty_only_after_every_source_has_answered(config, hw, detector, tmp_path):
     """The loss stays open until a person acknowledges it."""
     make_unprovable(config, hw, "ruined")
@@ -159,6 +161,7 @@ def derivations():
 """
 
 
+@pytest.mark.long
 def test_a_lost_state_is_derived_again_as_an_installed_package_declares(
     config: Config,
     hw: Client,
@@ -316,6 +319,7 @@ def test_the_agents_of_a_minority_move_if_the_partition_lasts(
         assert "escalation.closed" in actions(config, cuts[0], "escalation.closed")
 
 
+@pytest.mark.long
 def test_a_move_during_which_the_partition_ends_is_in_the_outcome(config, hw, detector):
     make(hw, "late", "planned")
     cut = failure(FailureType.NETWORK_PARTITION, "partition:e-a")
@@ -472,6 +476,7 @@ def test_an_agent_that_hangs_again_moves_to_another_node(
         assert result.items[0].node_id == "v-b"
 
 
+@pytest.mark.long
 def test_an_agent_that_no_other_node_can_run_is_not_stopped(config, detector):
     with (
         scripted(config, "only", kinds=("Lonely",)) as (node,),

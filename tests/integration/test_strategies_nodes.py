@@ -71,6 +71,7 @@ def await_mode(fleet, node, mode):
     eventually(lambda: fleet.life(node).mode is mode, PATIENCE_S, f"{node} is {mode}")
 
 
+@pytest.mark.long
 def test_a_dead_clients_agents_continue_on_nodes_if_a_kind_was_given(
     fleet: NodeFleet, detector: Detector, hw: Client
 ) -> None:
@@ -165,6 +166,7 @@ def test_a_running_agent_is_rebuilt_and_its_owner_proves_it(
     fleet.await_acks([agent])
 
 
+@pytest.mark.long
 def test_a_minority_changes_nothing_until_its_links_are_back(
     fleet: NodeFleet, detector: Detector, hw: Client
 ) -> None:
@@ -183,6 +185,7 @@ def test_a_minority_changes_nothing_until_its_links_are_back(
     fleet.await_acks(held)
 
 
+@pytest.mark.long
 def test_agents_of_a_lasting_minority_continue_on_the_other_side(
     fleet: NodeFleet, detector: Detector, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -228,6 +228,7 @@ def test_critical_failures_are_escalated_at_once(
         assert of(nobodys) == ["OPEN"]
 
 
+@pytest.mark.long
 def test_a_failed_notification_is_in_the_audit(config: Config, detector: Detector) -> None:
     """It does not delay the recovery."""
     with healing(config, notifiers=make_notifiers(["http://127.0.0.1:9"])):

@@ -94,6 +94,7 @@ def test_every_version_and_time_can_be_looked_at(hw: Client, compactor: Compacto
         hw.at("nobody", 0)
 
 
+@pytest.mark.long
 def test_a_snapshot_can_be_named_after_it_was_merged(hw: Client, compactor: Compactor) -> None:
     """The compactor merges increments of like size."""
     seen: dict[str, int] = {}
@@ -202,6 +203,7 @@ def test_a_restore_that_is_larger_than_a_record_is_one_change(
     assert hw.recover("large").tail_records == 0
 
 
+@pytest.mark.long
 def test_what_is_not_compacted_yet_can_be_forked_and_restored(headwater_kafka: Kafka) -> None:
     """Without any compactor; one that comes later, and its successor, make the same of it."""
     config = fresh_config(headwater_kafka)
@@ -269,6 +271,7 @@ def invoke(config: Config, *arguments: str, code: int = Exit.OK, **options: Any)
     return json.loads(result.stdout) if "--json" in arguments else result.output
 
 
+@pytest.mark.long
 def test_an_invalid_state_of_another_writer_is_reported_and_not_withheld(
     hw: Client, config: Config, compactor: Compactor
 ) -> None:

@@ -87,6 +87,7 @@ def test_the_example_pays_each_invoice(undisturbed):
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 9))]
 )
+@pytest.mark.long
 def test_kills_and_suspensions_change_nothing(launch, headwater_kafka, tmp_path, undisturbed, seed):
     rng = random.Random(seed)
     faults = [

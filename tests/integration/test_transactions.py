@@ -26,6 +26,7 @@ from headwater.log.chain import partition_of
 from tests.support.at_once import at_once
 from tests.support.clusters import fresh_config
 from tests.support.processes import programs
+from tests.support.scheduling import first_by_default
 from tests.support.sessions import append
 from tests.support.transactor import NEVER_MS
 
@@ -366,7 +367,9 @@ def test_who_needs_the_agent_ends_an_open_transaction(hw: Client, config: Config
     assert messages(hw, name) == [["before", "after"]]
 
 
-@pytest.mark.parametrize("place", ["event_sent:2", "all_sent", "before_commit", "after_commit"])
+@pytest.mark.parametrize(
+    "place", first_by_default(["event_sent:2", "all_sent", "before_commit", "after_commit"])
+)
 def test_a_process_dies_in_a_transaction(
     hw: Client, config: Config, tmp_path: Path, place: str
 ) -> None:

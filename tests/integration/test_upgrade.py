@@ -103,6 +103,7 @@ def test_an_upgrade_keeps_states_past_checkpoints_routes_and_audit(headwater_kaf
     assert upgrade_cluster(old) is None
 
 
+@pytest.mark.long
 def test_a_pruned_installation_continues_after_an_interrupted_upgrade(headwater_kafka):
     stored = read_fixture(1)["pruned"]
     assert all(each["first"] for each in stored["topics"]["events"]["partitions"])
@@ -164,6 +165,7 @@ def test_the_command_changes_nothing_without_consent(old):
     assert len(read_layout(old)) == 1
 
 
+@pytest.mark.long
 def test_a_state_that_would_differ_stops_the_upgrade_before_it_removes_anything(old, monkeypatch):
     before, whole_patch = dump_topics(old, DATA), events.whole_patch
 
@@ -264,6 +266,7 @@ def test_a_fork_whose_source_is_lost_is_reported_and_never_empty(headwater_kafka
             assert rendered(hw.recover(agent_id).state) == stored["observed"][agent_id][1]
 
 
+@pytest.mark.long
 def test_uncompacted_checkpoints_are_counted(headwater_kafka, stored):
     for name in ("index", "checkpoints"):
         for each in stored["topics"][name]["partitions"]:

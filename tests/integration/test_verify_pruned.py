@@ -89,6 +89,7 @@ def test_healthy_agents_prove_right_whatever_was_deleted(stage: Stage, recovery:
     assert found_by_detector.hashes[3] == {recovery.recover("idle").state_hash.hex()}
 
 
+@pytest.mark.long
 def test_events_that_are_deleted_meanwhile_are_no_damage(stage: Stage) -> None:
     """Retention deletes events that a verification is about to read: it begins again."""
 
@@ -154,6 +155,7 @@ def test_damage_is_found_though_the_events_are_deleted(stage: Stage, recovery: R
     assert "the index entry lacks the CLAIM" in problems(recovery, "idle")
 
 
+@pytest.mark.long
 def test_all_kept_events_are_replayed(stage, recovery):
     """Of a new agent, and of one whose log begins within any of its snapshots."""
     with compacting(stage.config, strategy=ChainLength(longest=2), timing=Timing(commit_s=0.05)):
@@ -170,6 +172,7 @@ def test_all_kept_events_are_replayed(stage, recovery):
         assert audited.hashes.keys() == set(range(max(gone, 1), 11))
 
 
+@pytest.mark.long
 def test_snapshots_that_cannot_be_read_now_are_no_damage(stage):
     class CutOff(Recovery):
         def fetch(self, partition, offsets):
@@ -180,6 +183,7 @@ def test_snapshots_that_cannot_be_read_now_are_no_damage(stage):
         problems(recovery, "idle")
 
 
+@pytest.mark.long
 def test_a_log_that_ends_early_is_damage_only_if_that_lasts(stage, monkeypatch):
     """A leader that was replaced lacks the newest snapshots, too."""
     entry, producer = stage.entry("idle"), clients.producer(stage.config)
@@ -198,6 +202,7 @@ def test_a_log_that_ends_early_is_damage_only_if_that_lasts(stage, monkeypatch):
     assert len(audit.findings(FailureType.STATE_CORRUPTION)) == 1
 
 
+@pytest.mark.long
 def test_the_audit_checks_states_and_transitions_in_one_replay(stage, monkeypatch):
     audit, replayed = auditor.StateAuditor(stage.config, 1, lambda _: None), {}
     audit.transitions = Mock(kinds={""}, forbids=lambda kind, change: change.after == "busy")

@@ -41,4 +41,43 @@ OF_KAFKA = (
         seeds=10,
         only=("archives",),
     ),
+    Mutation(
+        name="sequence-error-terminal",
+        module="headwater.kafka.errors",
+        replace={"        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,\n": ""},
+        seeds=30,
+        only=("sequences", "unclaimed", "checkpoints"),
+    ),
+    Mutation(
+        name="leaders-sought-by-a-timer",
+        # After 50 ms of silence, a client asks for metadata every 30 ms.
+        module="headwater.kafka.leaders",
+        replace={
+            "if seconds < max(usual_s, self.known.patience_s(_SILENCE_S)):": "if False:",
+            "jittered(self.known.patience_s(gap_s))": "0.03",
+            "min(timeout_s, _LONGEST_ANSWER_S)": "0.03",
+            "began_s + REQUEST_TIMEOUT_S": "began_s",
+        },
+        seeds=5,
+        only=("steady",),
+    ),
+    Mutation(
+        name="offsets-asked-by-a-timer",
+        # A reader repeats a request for offsets after 250 ms.
+        module="headwater.kafka.reader",
+        replace={
+            "found = call(patience_s)": "found = call(0.25)",
+            "min(max(left_s, _FIRST_ASK_S), REQUEST_TIMEOUT_S)": "0.25",
+        },
+        seeds=10,
+        only=("steady",),
+    ),
+    Mutation(
+        name="repeated-note-counted",
+        # A note that is stored twice moves its checkpoint to a later version.
+        module="streams.snapshots.ledger",
+        replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
+        seeds=30,
+        only=("duplicates", "checkpoints", "readers"),
+    ),
 )

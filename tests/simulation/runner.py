@@ -62,6 +62,7 @@ def make_repeatable() -> None:
 
 def prepare(mutation: Mutation | None = None) -> None:
     """Replace the world around the project, import the project, and use all of it once."""
+    gc.disable()  # passes over the syntax trees would take longer than instrumenting them
     for layer in (stdlib, machine, eventloop, broker):
         layer.install()
     steps.install(PACKAGES, PURE, {mutation.module: mutation.apply} if mutation else {})

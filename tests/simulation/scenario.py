@@ -30,13 +30,13 @@ FAULTS: Mapping[str, float] = {
     "rules": 0.5,  # nodes are replaced by a release with other transitions
     "keys": 0.12,  # all is encrypted, and a process gets no keys while they are rotated
     "newcomers": 0.2,  # a broker refuses a first request, because it is not yet the leader
-    "congestion": 0.0,  # brokers have a capacity, and phases in which each request takes long
+    "congestion": 0.15,  # brokers have a capacity, and phases in which each request takes long
     "resends": 0.15,  # a commit or abort is sent again, and the original arrives much later
-    "duplicates": 0.0,  # a producer sends stored records again, in a new epoch
+    "duplicates": 0.1,  # a producer sends stored records again, in a new epoch
     "archives": 0.1,  # a broker refuses a sequence number of a tier's producer, which is fatal
-    "sequences": 0.0,  # the same for any producer
+    "sequences": 0.1,  # the same for any producer
 }
-"""Each fault, and the share of seeds that have it. One with a share of 0 needs --only."""
+"""Each fault, and the share of seeds that have it."""
 
 ACTIVITIES: Mapping[str, float] = {
     "async": 0.5,  # clients that use asyncio
@@ -91,7 +91,7 @@ CANCELLATIONS_SHARE = 0.15
 """Of the runs of lives. These have the activity "cancellations" in place of the others."""
 SOURCES: Mapping[str, float] = {"sources": 0.07}
 """A run of sources, and its share of the seeds that are no run of lives."""
-STEADY: Mapping[str, float] = {"steady": 0.0}
+STEADY: Mapping[str, float] = {"steady": 0.03}
 """A run of steady work whose only fault is one slow phase, and its share of the remaining seeds."""
 
 _LATER = (

@@ -14,7 +14,7 @@ import pytest
 from headwater.local import LocalKafka
 from tests.simulation.conformance.questions import ALL, SETTINGS, ask
 
-pytestmark = [pytest.mark.kafka, pytest.mark.alone]
+pytestmark = [pytest.mark.kafka, pytest.mark.alone, pytest.mark.long]
 
 ASKED_AT_ONCE = 6
 

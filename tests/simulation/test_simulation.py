@@ -13,8 +13,8 @@ import pytest
 from tests.simulation.mutations import MUTATIONS, Mutation
 
 ROOT = Path(__file__).parents[2]
-SEEDS = 100 if os.environ.get("HEADWATER_TEST_ALL") else 5
-QUICK = frozenset({"sent-and-withdrawn", "cancelled-and-running"})
+SEEDS = 100 if os.environ.get("HEADWATER_TEST_ALL") else 3
+QUICK = frozenset({"sent-and-withdrawn"})
 """Mutations that each run of the tests puts back; the others take longer."""
 
 pytestmark = pytest.mark.timeout(900)
@@ -51,7 +51,7 @@ def test_a_seed_always_gives_the_same_execution() -> None:
     ],
 )
 def test_a_defect_that_is_put_back_is_found(mutation: Mutation) -> None:
-    run = simulate("1", "--count", str(mutation.seeds), "--mutation", mutation.name)
+    run = simulate("1", "--count", str(mutation.seeds), "--mutation", mutation.name, "--jobs", "1")
     assert run.returncode == 1, run.stdout + run.stderr
     assert "Replay it with: ./dev simulate" in run.stdout
 

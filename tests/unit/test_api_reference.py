@@ -14,6 +14,7 @@ def page(tmp_path):
     return tmp_path / "api.md"
 
 
+@pytest.mark.long
 def test_a_stale_page_fails_the_check_and_is_left_alone(page):
     assert api_reference.main(["--check"], page) is None
     page.write_text("stale")

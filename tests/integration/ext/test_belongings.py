@@ -82,6 +82,7 @@ def test_only_an_erasure_reaches_a_graphs_thread_and_pages(hw, name, any_format)
     assert_erased(hw, name, f"langgraph/{name}", page)
 
 
+@pytest.mark.long
 def test_a_thread_that_only_has_the_agents_name_stays(hw, name):
     saver = HeadwaterSaver(hw)
     put(saver, on(name), value="another's")
@@ -115,6 +116,7 @@ def test_a_thread_is_found_by_its_labels_after_an_undone_deletion(hw, name):
     saver.delete_thread(name)
 
 
+@pytest.mark.long
 def test_erasing_a_successor_erases_the_pages_of_the_deleted_thread(hw, name):
     page, saver = add_page(hw, name), HeadwaterSaver(hw)
     hw.delete(saver.agent_id(name))
@@ -135,6 +137,7 @@ def test_a_fork_does_not_take_the_originals_pages_or_host_along(hw, name):
     saver.delete_thread(name)
 
 
+@pytest.mark.long
 def test_a_stalled_writer_leaves_no_page_after_an_erasure(hw, other, name, monkeypatch):
     write_page = StoredThread._write_page
 
@@ -175,6 +178,7 @@ def test_expiry_leaves_the_thread_to_a_later_erasure(hw, name):
     assert_erased(hw, f"langgraph/{name}")
 
 
+@pytest.mark.long
 def test_a_stalled_erasure_leaves_the_thread_of_a_successor(hw, other, name, monkeypatch):
     def stalled(deletion, *arguments):
         monkeypatch.undo()

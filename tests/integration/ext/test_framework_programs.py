@@ -41,6 +41,7 @@ def python(config, hw, requests, tmp_path):
     ],
     ids=["openai_agents", "pydantic_ai"],
 )
+@pytest.mark.long
 def test_the_example(python, requests, name, output):
     done = python(EXAMPLES / f"{name}.py")
     assert (done.returncode, done.stdout, len(requests)) == (0, output, 3)

@@ -149,6 +149,7 @@ def test_the_answer_that_was_reviewed_is_the_one_that_is_used(hw):
 
 
 @pytest.mark.parametrize(("idempotent", "made"), [(False, [1, 2]), (True, [1, 2, 2])])
+@pytest.mark.long
 def test_other_middleware_may_call_a_tool_several_times(run, idempotent, made):
     paid = []
 
@@ -205,6 +206,7 @@ def test_a_replayed_tool_writes_to_its_channels_again(run):
     assert (run.output["files"], calls().count("1")) == (["receipt.txt"], 1)
 
 
+@pytest.mark.long
 def test_the_answer_to_a_replayed_tool_reaches_no_later_question(run):
     answers = []
 

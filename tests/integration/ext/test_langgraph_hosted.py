@@ -115,6 +115,7 @@ def test_follow_ups_run_in_order_until_the_thread_is_deleted(hw, node):
 
 
 @pytest.mark.parametrize("channel", CHANNELS)
+@pytest.mark.long
 def test_a_bad_follow_up_is_refused_and_the_next_one_runs(hw, channel, monkeypatch):
     converting = DeltaChannel(lambda old, writes: reduce(add_messages, writes, old))
     monkeypatch.setitem(CHANNELS, "delta", converting)
@@ -141,6 +142,7 @@ class Order(BaseModel):
 
 
 @pytest.mark.parametrize("bad", [{"notes": "no list"}, {"count": "many"}], ids=["reducer", "field"])
+@pytest.mark.long
 def test_an_input_that_does_not_fit_the_state_leaves_the_thread_usable(hw, bad):
     builder = StateGraph(Order).add_node("node", lambda order: {"count": order.count + 1})
 
@@ -226,6 +228,7 @@ def test_graphs_that_cannot_be_recovered_are_refused():
             type("Wrong", (HostedGraph,), {"graph": graph})
 
 
+@pytest.mark.long
 def test_the_example(node, config, monkeypatch, capsys):
     for name, value in environment(config).items():
         monkeypatch.setenv(name, value)

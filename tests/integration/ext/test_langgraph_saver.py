@@ -119,6 +119,7 @@ def act(graph, config, n, seed):
 
 
 @pytest.mark.parametrize("case", [0, *(pytest.param(n, marks=LONG) for n in range(1, 20))])
+@pytest.mark.long
 def test_two_alternating_savers_behave_like_the_one_in_memory(small, name, case):
     options = {"serde": AES, "on_conflict": "refuse"} if case % 2 else {"serde": SERDE}
     ours = [everything(HeadwaterSaver(small, **options)) for _ in range(2)]
@@ -138,6 +139,7 @@ def test_two_alternating_savers_behave_like_the_one_in_memory(small, name, case)
     assert observed(ours[0].get_state(config, subgraphs=True)) == expected
 
 
+@pytest.mark.long
 def test_transcript_writes_are_refused_like_in_memory(hw, name):
     rng, savers = random.Random(SEED), (InMemorySaver(), HeadwaterSaver(hw))
     parents = [(on(name, checkpoint_ns=""), "t", 0)]
@@ -213,6 +215,7 @@ def test_200_rewrites_exceed_one_state_and_all_stay_readable(headwater_kafka, si
         assert list(hw.agents()) == []
 
 
+@pytest.mark.long
 def test_a_delta_channel_may_have_more_writes_than_fit_into_a_state(small, name):
     graph = chat(HeadwaterSaver(small), "delta")
     for n in range(10):
@@ -222,6 +225,7 @@ def test_a_delta_channel_may_have_more_writes_than_fit_into_a_state(small, name)
     assert said(chat(HeadwaterSaver(small), "delta"), on(name)) == expected
 
 
+@pytest.mark.long
 def test_writers_that_race_for_pages_lose_nothing(small, name):
     before = pages(small)
 
@@ -278,6 +282,7 @@ def test_the_run_that_saves_second_is_refused(hw, other, name):
 
 
 @pytest.mark.parametrize("subgraph", [False, True])
+@pytest.mark.long
 def test_a_run_does_not_revive_a_deleted_thread(hw, other, name, subgraph):
     saver = HeadwaterSaver(hw, labels=["user"])
 
@@ -368,6 +373,7 @@ class ServerWrapper(BaseCheckpointSaver):
 
 @pytest.mark.parametrize("snapshot_frequency", [3, 1000])
 @pytest.mark.parametrize("wrap", [ServerWrapper, lambda saver: saver], ids=["wrapped", "bare"])
+@pytest.mark.long
 def test_a_delta_channel_stays_whole_without_its_ancestors(
     readable, name, wrap, snapshot_frequency
 ):

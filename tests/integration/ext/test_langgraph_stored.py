@@ -26,6 +26,7 @@ from tests.support.stage import Stage, compacting
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
 
 
+@pytest.mark.long
 def test_a_kill_between_put_writes_and_put_repeats_no_node(hw, config, tmp_path):
     with programs(config, tmp_path) as started:
         started.start("killed", "tests.support.killed_graphs", ["killed"]).await_crash(200)
@@ -34,6 +35,7 @@ def test_a_kill_between_put_writes_and_put_repeats_no_node(hw, config, tmp_path)
     assert [m.content for m in graph.invoke(None, on("killed"))["messages"]] == ["hello", "olleh"]
 
 
+@pytest.mark.long
 def test_the_history_is_whole_after_a_month_of_retention(headwater_kafka, request):
     stage = Stage(fresh_config(headwater_kafka, partitions=1, max_state_bytes=128 << 10))
     request.addfinalizer(stage.close)
@@ -102,6 +104,7 @@ def test_messages_are_shown_without_langgraph_and_never_decrypted(hw):
     subprocess.run([sys.executable, "-c", code], env=environment(hw.config), check=True)
 
 
+@pytest.mark.long
 def test_the_example(hw, config, monkeypatch, tmp_path, capsys):
     for name, value in (environment(config) | {"OPENAI_API_KEY": "unused"}).items():
         monkeypatch.setenv(name, value)

@@ -130,6 +130,7 @@ async def talk(session, turns, **options):
     ids=["plain", "encrypted inside", "encrypted outside"],
 )
 @pytest.mark.parametrize("limit", [None, 2])
+@pytest.mark.long
 def test_compaction_is_as_in_sqlite_and_no_version_is_empty(hw, session, wrap, limit):
     theirs = SQLiteSession("s")
     found = [

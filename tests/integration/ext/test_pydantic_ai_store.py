@@ -56,6 +56,7 @@ async def observe(store, seed):
     return seen
 
 
+@pytest.mark.long
 def test_any_calls_give_what_the_store_in_memory_gives(hw, other):
     rng = random.Random(os.environ.get("HEADWATER_SEED"))
     theirs, ours = InMemoryConversationStore(), list(map(HeadwaterConversationStore, (hw, other)))

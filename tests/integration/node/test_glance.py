@@ -95,6 +95,7 @@ def test_a_start_that_the_follower_has_missed_still_counts(hw, other):
 
 
 @pytest.mark.parametrize("call", ["send", "result"])
+@pytest.mark.long
 def test_a_deletion_that_the_follower_has_missed_still_counts(hw, other, call):
     name = f"deleted-{call}"
     hw.start(name, kind=Search, task="old")
@@ -140,6 +141,7 @@ def test_the_inboxes_of_a_takeover_come_from_the_follower(hw, other, monkeypatch
         assert unread_after_prefetch(hw, names, monkeypatch.undo) == [["early"]] * 8
 
 
+@pytest.mark.long
 def test_a_takeover_has_the_messages_that_the_follower_has_missed(hw, other):
     names = with_messages(other, "missing")
     with stalled(hw):

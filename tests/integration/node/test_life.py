@@ -171,6 +171,7 @@ def test_the_command_line(hw, config):
     assert (hw.locate("later").status, hw.get("later").state.task) == ("STOPPED", "some text")
 
 
+@pytest.mark.long
 def test_starts_and_due_times_outlast_nodes(headwater_kafka):
     config = new_config(headwater_kafka)
     with headwater.connect(config) as hw:

@@ -70,6 +70,7 @@ def misbehave(fleet: NodeFleet, faults: Mapping[str, str], agents: list[str]) ->
 
 @pytest.mark.usefixtures("faulty")
 @pytest.mark.parametrize("name", FAULTY)
+@pytest.mark.long
 def test_a_faulty_step_is_abandoned(fleet: NodeFleet, reader: Client, name: str) -> None:
     """The agent resumes without it, and nothing that it does later counts."""
     recovered = reader.recover(name)
@@ -90,6 +91,7 @@ def test_a_blocked_event_loop_is_replaced(fleet: NodeFleet, reader: Client) -> N
         assert not fleet.audited("agent.restarted", f"agent:{name}")
 
 
+@pytest.mark.long
 def test_whatever_an_agents_code_raises_is_its_own_failure(fleet: NodeFleet) -> None:
     """Constructor, exception and result: the node keeps its lease, others go on, and each of them
     can be stopped.

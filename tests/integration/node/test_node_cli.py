@@ -49,6 +49,7 @@ def test_agents_are_started_paused_resumed_and_stopped(fleet: NodeFleet, config:
     results(config, "stop", "c-1")
 
 
+@pytest.mark.long
 def test_an_agent_with_an_undecided_effect_is_stopped_until_a_person_decides_it(
     fleet: NodeFleet, config: Config
 ) -> None:
@@ -93,6 +94,7 @@ def test_nodes_and_locate_show_where_agents_run(fleet: NodeFleet, config: Config
     results(config, "stop", "l-1")
 
 
+@pytest.mark.long
 def test_an_agent_that_keeps_making_invalid_states_is_paused_with_the_reason(
     fleet: NodeFleet, config: Config
 ) -> None:
@@ -140,6 +142,7 @@ def test_agents_of_a_dead_node_are_shown_as_down(fleet: NodeFleet, config: Confi
     assert "the node did not answer in time" in stopped.stdout
 
 
+@pytest.mark.long
 def test_failed_commands_have_different_exit_codes(fleet: NodeFleet, config: Config) -> None:
     """For an unknown agent, an unknown class, an agent that is not running, a node that does not
     answer, and a wrong argument.
@@ -158,6 +161,7 @@ def test_failed_commands_have_different_exit_codes(fleet: NodeFleet, config: Con
     assert wrong.exit_code == Exit.USAGE
 
 
+@pytest.mark.long
 def test_node_command_sends_any_command(fleet: NodeFleet, config: Config) -> None:
     """With JSON arguments, for some agents or for all; a dry run sends nothing."""
     results(config, "start", "k-1", "--kind", "ThreadAgent")

@@ -179,6 +179,7 @@ def test_a_node_that_crashes_is_started_again(fleet: NodeFleet) -> None:
     assert not process.is_running()
 
 
+@pytest.mark.long
 def test_a_replica_is_the_same_state(fleet: NodeFleet, reader: Client) -> None:
     """A node that keeps warm replicas answers for them, and takes over from them."""
     fleet.kill_all_but("n1")

@@ -172,6 +172,7 @@ def test_a_stalled_start_does_not_repeat_a_child_that_has_come_and_gone(hw):
     assert (steps["once/1"], reports(hw, "once")) == (1, [("once/1", {"found": "tea"})])
 
 
+@pytest.mark.long
 def test_nothing_stalled_reaches_the_successor_of_a_parent(hw):
     with dying_at("spawn.before_start"), hw.transaction() as tx:
         tx.change("twice").status = "open"
@@ -205,6 +206,7 @@ def test_a_late_route_does_not_run_a_successor(hw):
 
 
 @pytest.mark.parametrize("how", ["restored", "started and stopped", "started"])
+@pytest.mark.long
 def test_a_late_clean_up_keeps_the_status_of_a_successor(hw, how, monkeypatch):
     name, directory = f"cleaned-{how.replace(' ', '-')}", hw._directory
     hw.start(name, kind="Unhosted")
@@ -264,6 +266,7 @@ def delete_and_restore(hw, name):
         agent.restore(version)
 
 
+@pytest.mark.long
 def test_no_route_is_derived_from_an_entry_that_lacks_an_undone_deletion(headwater_kafka):
     with headwater.connect(new_config(headwater_kafka)) as hw:
         hw.start("back", kind=Echo)
@@ -273,6 +276,7 @@ def test_no_route_is_derived_from_an_entry_that_lacks_an_undone_deletion(headwat
         assert hw._directory.route("back").status is RouteStatus.STOPPED
 
 
+@pytest.mark.long
 def test_a_node_refuses_a_route_from_before_an_undone_deletion(running):
     hw, node = running
     hw.start("returned", kind=Echo)
@@ -283,6 +287,7 @@ def test_a_node_refuses_a_route_from_before_an_undone_deletion(running):
     assert node.host.routes._was_stopped(late, found, found.head)
 
 
+@pytest.mark.long
 def test_removed_labels_do_not_remove_those_of_a_later_start(headwater_kafka, monkeypatch):
     config = new_config(headwater_kafka)
     with headwater.connect(config) as hw:
@@ -297,6 +302,7 @@ def test_removed_labels_do_not_remove_those_of_a_later_start(headwater_kafka, mo
         assert noted_life(hw._recovery, "named").labels == {"of": "start"}
 
 
+@pytest.mark.long
 def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
     with headwater.connect(new_config(headwater_kafka)) as hw:
         for name in ("root", "paid", "root/1"):
@@ -314,6 +320,7 @@ def test_an_id_that_a_claim_has_revived_starts_empty(headwater_kafka):
 
 
 @pytest.mark.parametrize("how", ["opened after", "opened before", "transaction"])
+@pytest.mark.long
 def test_a_successor_without_a_claim_takes_no_earlier_message(headwater_kafka, how):
     with headwater.connect(new_config(headwater_kafka)) as hw, ExitStack() as stack:
         with hw.agent("root") as agent, agent.change() as state:
@@ -340,6 +347,7 @@ def test_a_successor_without_a_claim_takes_no_earlier_message(headwater_kafka, h
         assert hw.get("root").state.data["taken"] == []
 
 
+@pytest.mark.long
 def test_a_start_resumes_an_agent_whose_route_has_overtaken_its_stop(headwater_kafka):
     with headwater.connect(new_config(headwater_kafka)) as hw:
         hw.start("halted", kind=Echo)
@@ -351,6 +359,7 @@ def test_a_start_resumes_an_agent_whose_route_has_overtaken_its_stop(headwater_k
         assert noted_life(hw._recovery, "halted").status == "RUNNING"
 
 
+@pytest.mark.long
 def test_an_erasure_does_not_trust_a_stale_broker(headwater_kafka, monkeypatch):
     with headwater.connect(new_config(headwater_kafka)) as hw:
         absent, look = hw._recovery.look("root"), hw._recovery.look
@@ -393,6 +402,7 @@ def test_a_session_that_is_fenced_before_its_note_deletes_no_child(hw, monkeypat
     assert hw.recover("fenced/1").head.exists
 
 
+@pytest.mark.long
 def test_the_undoing_of_a_deletion_is_completed_without_its_caller(hw):
     with hw.agent("undone") as agent, agent.change() as state:
         state.status = "open"
@@ -406,6 +416,7 @@ def test_the_undoing_of_a_deletion_is_completed_without_its_caller(hw):
     soon(lambda: reports(hw, "undone") == [("undone/1", ["bye"])], "so is its child")
 
 
+@pytest.mark.long
 def test_an_earlier_life_is_not_mixed_with_a_later_one(hw):
     def live(task):
         hw.start("mixed", kind="Nobody", task=task)

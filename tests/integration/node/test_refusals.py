@@ -24,6 +24,7 @@ pytestmark = pytest.mark.kafka
 FULL = "the node is full: it has 0 agents"
 
 
+@pytest.mark.long
 def test_a_command_for_a_deleted_agent_leaves_its_successor_alone(
     fleet: NodeFleet, config: Config, reader: Client
 ):
@@ -50,6 +51,7 @@ def test_a_command_for_a_deleted_agent_leaves_its_successor_alone(
     assert all(each.arguments["epochs"]["r"] >= second for each in last)
 
 
+@pytest.mark.long
 def test_a_node_writes_its_routes_again_to_a_new_topic(fleet: NodeFleet, config: Config):
     fleet.start("n1", "kept:ThreadAgent")
     fleet.await_route("kept", "n1", "RUNNING")
@@ -61,6 +63,7 @@ def test_a_node_writes_its_routes_again_to_a_new_topic(fleet: NodeFleet, config:
     assert results(config, "stop", "kept")["kept"]["node_id"] == "n1"
 
 
+@pytest.mark.long
 def test_a_start_and_a_drain_try_each_node_until_one_has_room(fleet: NodeFleet, config: Config):
     """The last test here: the node accepts no agents afterwards."""
     fleet.start("n1", "moved:ThreadAgent")

@@ -170,6 +170,7 @@ def test_the_command_line_sends_with_start(hw, config):
     assert (hw.recover("t8").state.task, hw.labels("t8")) == ("help", {"user": "u1"})
 
 
+@pytest.mark.long
 def test_the_compactor_completes_what_a_killed_sender_has_left(hw, config):
     large = "x" * 950_000  # its patch is in parts
     cases = [("delivery.after_message", "b"), ("reopen.before_route", "b")]

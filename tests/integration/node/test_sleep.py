@@ -81,6 +81,7 @@ def test_a_message_or_a_due_time_wakes_an_agent(running):
     assert second - first >= timedelta(seconds=5)
 
 
+@pytest.mark.long
 def test_more_agents_wait_than_the_node_has_places(hw):
     names = [f"many-{number:02}" for number in range(25)]
     for name in names:
@@ -137,6 +138,7 @@ def test_a_command_reaches_an_agent_that_falls_asleep_before_it_arrives(hw, monk
     hw.stop("drowsy")
 
 
+@pytest.mark.long
 def test_a_sleeping_agent_is_paused_resumed_stopped_and_woken_by_kind(hw):
     def order(verb):
         assert [each["ok"] for each in command(hw.config, verb, "ordered", "--yes")] == [True]

@@ -23,6 +23,7 @@ from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.reads import ReadOptions, Reads
 from headwater.errors import ChangesDropped, Conflict, InDoubt, RetryableError, Unavailable
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
+from tests.support.scheduling import first_by_default
 from tests.support.sessions import append
 
 HOME = Path(headwater.__file__).parent
@@ -210,7 +211,7 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
     assert number > 50
 
 
-@pytest.mark.parametrize("way", OWNERS)
+@pytest.mark.parametrize("way", first_by_default(OWNERS))
 def test_an_owner_interrupted_at_any_statement(process: MemoryProcess, way: str) -> None:
     """Each way to write, with a claim."""
     interrupt_each_statement(process, OWNERS[way], claim=True)
@@ -261,6 +262,7 @@ def test_replace_does_not_overwrite_an_interrupted_change(process, monkeypatch, 
     assert process.log.look(AGENT).state.messages == ["kept", "interrupted", "replaced"]
 
 
+@pytest.mark.long
 def test_a_session_without_claim_interrupted_at_any_statement(process: MemoryProcess) -> None:
     """And by compare-and-set."""
     interrupt_each_statement(process, change(EVENTUAL), claim=False)

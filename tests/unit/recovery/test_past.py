@@ -299,6 +299,7 @@ def _play(
     return rig, author, model
 
 
+@pytest.mark.long
 def test_every_version_of_the_recorded_runs_is_what_the_file_says() -> None:
     """All agents, with restores on the way; from all that there is, and from snapshots alone."""
     for index, run in enumerate(read_runs(find_runs())):
