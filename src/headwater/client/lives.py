@@ -428,8 +428,9 @@ def present_route(route: Route | None, document: Document) -> Route | None:
     start = start_of(document)
     if route is None or start is None:
         return route
-    if route.pending and route.epoch >= start.epoch:
-        return route if route.epoch > start.epoch or route.kind == start.kind else None
+    if route.pending:
+        is_start = (route.epoch, route.kind) == (start.epoch, start.kind)
+        return route if is_start or route.epoch > start.epoch else None
     return None if 0 < route.epoch <= start.epoch else route  # a restored route has epoch 0
 
 

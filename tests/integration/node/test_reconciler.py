@@ -192,6 +192,18 @@ def test_nothing_stalled_reaches_the_successor_of_a_parent(hw):
     assert [each.payload for each in hw.inbox("twice")] == ["hello"]
 
 
+def test_a_start_does_not_take_its_kind_from_the_late_route_of_an_ids_first_life(hw, monkeypatch):
+    hw.start("rekinded", kind="Former")
+    hw.delete("rekinded")
+    hw.start("rekinded", kind="Unhosted")
+    hw.stop("rekinded")
+    late = route_without_node("rekinded", "Former", RouteStatus.RUNNING, 0, "")
+    monkeypatch.setattr(hw._directory, "route", lambda *_: late)
+    assert not hw.start("rekinded", kind="Unhosted")
+    life = noted_life(hw._recovery, "rekinded")
+    assert (life.kind, life.status) == ("Unhosted", "RUNNING")
+
+
 def test_a_late_route_does_not_run_a_successor(hw):
     hw.start("reused", kind=Echo)
     waits(hw, "reused")
