@@ -112,7 +112,6 @@ def test_events_lead_to_the_head_where_no_snapshot_does(
     assert again.state_hash == hashes["events"]  # type: ignore[union-attr]
 
 
-@pytest.mark.long
 def test_repair_keeps_the_last_proved_state(
     config: Config, hw: Client, hashes: dict[str, bytes]
 ) -> None:

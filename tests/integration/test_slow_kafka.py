@@ -1,24 +1,70 @@
-"""`doctor` behind a relay that delays each request."""
+"""Requests, connections and `doctor` behind a relay that delays each request."""
+
+from contextlib import closing
 
 import pytest
 
 import headwater
 from headwater.cli.doctor import diagnose
+from headwater.fleet.directory import RoutesTopic
+from headwater.fleet.formats import FormatGate
+from headwater.kafka import clients
 from headwater.kafka.access import OPERATOR
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.reader import ReaderPool
+from headwater.kafka.topics import connect_fleet
 from headwater.local import LocalKafka
+from tests.support.at_once import at_once
 from tests.support.relay import Relay
 
-pytestmark = [pytest.mark.kafka, pytest.mark.long]
+pytestmark = pytest.mark.kafka
 
 
-def test_doctor_names_a_slow_kafka_and_finds_no_problem():
+@pytest.fixture(scope="module")
+def relay():
     with Relay() as relay, LocalKafka(port=relay.broker, advertised=[relay.address]):
-        config = headwater.Config(bootstrap_servers=relay.address, partitions=1)
-        connect_topics(config)
-        relay.delay(far_s=0.15)
-        found = {each.check: each for each in diagnose(config, OPERATOR)}
-        relay.delay()
+        yield relay
+
+
+@pytest.fixture
+def config(relay):
+    config = headwater.Config(bootstrap_servers=relay.address, partitions=1)
+    connect_fleet(config)
+    yield config
+    relay.delay()
+
+
+@pytest.fixture
+def readers(config):
+    with closing(ReaderPool(config, clients.SCANS_TO_THE_END)) as readers:
+        yield readers
+
+
+def test_callers_share_one_request_for_the_id_of_routes_on_a_kept_connection(relay, readers):
+    topic = RoutesTopic(readers)
+    for _ in range(3):  # the client replaces its bootstrap connection
+        known = topic.identity()
+        topic.doubt()
+    relay.delay(busy_s=0.1)
+    relay.take_traffic()
+    found = []
+    at_once([lambda: found.append(topic.identity())] * 8)
+    traffic = relay.take_traffic()
+    assert known and found == [known] * 8
+    assert (traffic.by_kind()["Metadata"], traffic.connections.total()) == (1, 0)
+
+
+def test_a_repeated_check_of_formats_searches_for_no_offsets(config, readers, monkeypatch):
+    gate = FormatGate(config, readers)
+    assert gate.running() == []
+    monkeypatch.setattr(gate, "_unread", None)
+    with headwater.connect(config) as hw, hw.agent("any"):
+        assert [role for role, _ in gate.running()] == ["CLIENT"]
+
+
+@pytest.mark.long
+def test_doctor_names_a_slow_kafka_and_finds_no_problem(relay, config):
+    relay.delay(far_s=0.15)
+    found = {each.check: each for each in diagnose(config, OPERATOR)}
     assert found["round trip"].message.startswith("Kafka is slow: ")
     assert (found["round trip"].level, found["round trip"].details["broker"]) == ("warning", 1)
     assert [each for each in found.values() if each.level == "problem"] == []

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import math
 import threading
+from collections.abc import Mapping
+from contextlib import suppress
 
 from confluent_kafka import Message
 
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import OutdatedService
+from headwater.errors import OutdatedService, Unprovable
 from headwater.fleet.components import SERVICES
 from headwater.fleet.feed import decoded, partitions_of
 from headwater.fleet.records import Heartbeat, NodeMode, ProcessRole
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.reader import LogEndsEarlier, ReaderPool
 from headwater.wire import FORMAT
 
 _HEADER = "format"
@@ -46,6 +48,7 @@ class FormatGate:
         self._lock = threading.Lock()
         self._open_until_s = -math.inf
         self._positions: dict[int, int] = {}
+        self._read_ms = 0
         self._outdated: dict[bytes, Heartbeat] = {}
         self._newest: dict[bytes | None, tuple[int, Message]] = {}
 
@@ -81,24 +84,38 @@ class FormatGate:
 
     def _look(self) -> list[str]:
         now_ms = wall_ms()
-        spans = self._unread(now_ms - self._history_ms)
-        for partition, messages, _ in self._topic.scan_many(spans):
-            for message in messages:
-                self._take(message)
-                self._positions[partition] = offset_of(message) + 1
+        self._catch_up(now_ms - self._history_ms)
+        self._read_ms = now_ms
         self._outdated = {key: beat for key, beat in self._outdated.items() if _runs(beat, now_ms)}
         since_ms = now_ms - self._history_ms
         self._newest = {k: v for k, v in self._newest.items() if v[1].timestamp()[1] >= since_ms}
         return sorted(set(map(_process_name, self._outdated.values())))
 
+    def _catch_up(self, since_ms: int) -> None:
+        """After a recent read, continue without asking for offsets: callers wait meanwhile."""
+        if self._read_ms > since_ms:
+            with suppress(Unprovable, LogEndsEarlier):
+                self._read({number: (at, None) for number, at in self._positions.items()})
+                return
+        self._read_ms = 0
+        self._read(self._unread(since_ms))
+
+    def _read(self, spans: Mapping[int, tuple[int, int | None]]) -> None:
+        for partition, messages, _ in self._topic.scan_many(spans):
+            for message in messages:
+                self._take(message)
+                self._positions[partition] = offset_of(message) + 1
+
     def _unread(self, since_ms: int) -> dict[int, tuple[int, int]]:
         spans = {}
         for partition in range(partitions_of("heartbeats")):
-            _, end = self._topic.range(partition)
+            end = self._topic.end(partition)
             position = self._positions.get(partition, 0)
             first = self._topic.first_after(partition, since_ms) if position < end else None
             if first is not None and first < end:
                 spans[partition] = max(first, position), end
+            else:
+                self._positions[partition] = end
         return spans
 
     def _take(self, message: Message) -> None:
