@@ -14,7 +14,7 @@ from tests.simulation.mutations import MUTATIONS, Mutation
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 100 if os.environ.get("HEADWATER_TEST_ALL") else 3
-QUICK = frozenset({"sent-and-withdrawn"})
+QUICK = frozenset({"end-taken-for-start"})
 """Mutations that each run of the tests puts back; the others take longer."""
 
 pytestmark = pytest.mark.timeout(900)

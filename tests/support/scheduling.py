@@ -63,7 +63,7 @@ def pytest_collection_modifyitems(items):
     waiting = list(dict.fromkeys(i.path for i in items if i.get_closest_marker("kafka")))
     computing = [path for path in dict.fromkeys(i.path for i in items) if path not in waiting]
     # Short modules that compute fill the end of the run.
-    place = {path: 0.85 * n / len(waiting) for n, path in enumerate(waiting)}
+    place = {path: 0.7 * n / len(waiting) for n, path in enumerate(waiting)}
     place |= {path: n / len(computing) for n, path in enumerate(computing)}
     items.sort(
         key=lambda i: (is_alone(i), not i.nodeid.startswith(CLUSTERS), place[i.path], i.path)

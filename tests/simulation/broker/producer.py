@@ -221,7 +221,8 @@ class Producer(Client):
 
     @property
     def _is_plain(self) -> bool:
-        return self._idempotent and self._transaction is None
+        """Not the producer of a source's records, which stands for another application."""
+        return self._idempotent and self._transaction is None and self.proc.name != "customer"
 
     def _desynchronised(self, line: Line, batch: Batch) -> None:
         """A leader has lost records that it had acknowledged, and refuses the next ones."""
