@@ -78,6 +78,6 @@ OF_KAFKA = (
         module="streams.snapshots.ledger",
         replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
         seeds=30,
-        only=("duplicates", "checkpoints", "readers"),
+        only=("duplicates", "checkpoints", "congestion"),
     ),
 )
