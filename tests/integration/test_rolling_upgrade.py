@@ -209,6 +209,7 @@ def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, t
         hw.start("by-format-4", kind=ordering.Order, labels={"first": "yes"})
         hw.set_labels("by-format-4", {"by": "format 4"})
         hw.stop("by-format-4")
+        running["node"].await_logged(" started at ")  # before that, SIGTERM is not handled
         for name, task in words.items():
             running[name].end()
             running[name] = started.start(name, "headwater", task, **new)

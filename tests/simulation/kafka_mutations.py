@@ -66,8 +66,8 @@ OF_KAFKA = (
         # A reader repeats a request for offsets after 250 ms.
         module="headwater.kafka.reader",
         replace={
-            "found = call(patience_s)": "found = call(0.25)",
-            "min(max(left_s, _FIRST_ASK_S), REQUEST_TIMEOUT_S)": "0.25",
+            "back_off(attempt, patience_s, longest_s)": "0.25",
+            "self._consumer, topic, timeout_s)": "self._consumer, topic, 0.25)",
         },
         seeds=10,
         only=("steady",),

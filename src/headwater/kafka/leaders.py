@@ -36,6 +36,8 @@ class KnownLeaders:
         self.round_trips = round_trips
         self._leaders: dict[str, dict[int, int]] = {}
         self._connected: set[int] = set()
+        self.is_cut_off = False
+        """Whether the last look-up found no connection, so that no request is under way."""
 
     def leader(self, topic: str, partition: int) -> int | None:
         """The id of a partition's leader, if it has one and that is known."""
@@ -47,8 +49,15 @@ class KnownLeaders:
         trips += 0 if is_connected else _CONNECTING_TRIPS
         return min(self.round_trips.patience_s(least_s, trips, broker), REQUEST_TIMEOUT_S)
 
+    def longest_wait_s(self, least_s: float, left_s: float) -> float:
+        """``left_s``, but only the time to connect for a client that is cut off: it may be
+        stranded, which its owner checks between calls.
+        """
+        return max(least_s, min(left_s, self.patience_s(least_s)) if self.is_cut_off else left_s)
+
     def answered(self, broker: int | None, seconds: float) -> None:
         """A broker has answered a request of this client after ``seconds``."""
+        self.is_cut_off = False
         if broker is None or broker < 0:  # a bootstrap server has no id
             return
         is_first = broker not in self._connected
@@ -61,10 +70,11 @@ class KnownLeaders:
         try:
             cluster = client.list_topics(topic, timeout=timeout_s)
         except KafkaException as error:
-            if _is_unanswered(error):
-                self.round_trips.note_timeout(timeout_s)
-            else:
+            self.is_cut_off = not _is_unanswered(error)
+            if self.is_cut_off:
                 self._connected.clear()
+            else:
+                self.round_trips.note_timeout(timeout_s)
             raise
         self.answered(cluster.orig_broker_id, time.monotonic() - began_s)
         found: TopicMetadata = cluster.topics[topic]

@@ -372,9 +372,9 @@ class Reader:
         known, began_s = self._search.known, time.monotonic()
         leader = known.leader(asked.topic, asked.partition)
         patience_s = known.patience_s(_FIRST_ASK_S, requests, leader)
-        patience_s = back_off(attempt, patience_s, max(_FIRST_ASK_S, deadline - began_s))
+        longest_s = known.longest_wait_s(_FIRST_ASK_S, deadline - began_s)
         try:
-            found = call(patience_s)
+            found = call(back_off(attempt, patience_s, longest_s))
         except KafkaException as error:
             cause: KafkaError = error.args[0]
             return cause
@@ -395,7 +395,7 @@ class Reader:
         """
         # The client asks the leader that it knows, however dead that is, and does not look for
         # another one by itself.
-        timeout_s = min(max(left_s, _FIRST_ASK_S), REQUEST_TIMEOUT_S)
+        timeout_s = self._search.known.longest_wait_s(_FIRST_ASK_S, min(left_s, REQUEST_TIMEOUT_S))
         try:
             found = self._search.known.look_up(self._consumer, topic, timeout_s)
         except KafkaException as error:

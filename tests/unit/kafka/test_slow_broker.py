@@ -103,6 +103,21 @@ def test_an_unanswered_search_is_not_repeated_before_the_client_disconnects(brok
     assert len(broker.requests) == 3
 
 
+def test_a_reader_without_a_connection_waits_only_briefly_in_each_call(broker):
+    def fail(_, timeout):
+        waits.append(timeout)
+        broker.sleep(timeout)
+        if len(waits) == 8:
+            del broker._request
+        raise KafkaException(KafkaError(KafkaError._TRANSPORT))
+
+    reading, waits = reader.Reader(Config(bootstrap_servers="none:1"), {}), []
+    reading.end("events", 0)
+    broker._request = fail
+    assert reading.end("events", 0) == 7
+    assert max(waits[2:]) < 0.5
+
+
 def test_each_broker_has_its_own_estimate(broker):
     trips = RoundTrips()
     assert (trips.slowest(), trips.patience_s(0.05)) == (None, 0.05)
