@@ -108,16 +108,16 @@ def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
     config = config.with_(read_timeout=min(config.read_timeout, _ANSWER_TIMEOUT))
     if fix:
         _fix_topics(config)
-    findings = list(diagnose(config, role))
+    findings = []
+    for each in diagnose(config, role):
+        findings.append(each)
+        if not as_json:  # at once: on a slow Kafka, the checks take a minute or more
+            echo(f"  {each.check}: {each.message}", lead=f"{each.level:7}", fg=_COLOURS[each.level])
+            for line in each.advice.splitlines():
+                echo(f"         -> {line}")
     healthy = all(finding.level != "problem" for finding in findings)
     if as_json:
         emit_json({"ok": healthy, "findings": [record_json(each) for each in findings]})
-        return Exit.OK if healthy else Exit.FAILED
-    for each in findings:
-        lead = each.level.ljust(7)
-        echo(f"  {each.check}: {each.message}", lead=lead, fg=_COLOURS[each.level])
-        for line in each.advice.splitlines():
-            echo(f"         -> {line}")
     return Exit.OK if healthy else Exit.FAILED
 
 
