@@ -57,7 +57,8 @@ class DataInconsistencyStrategy:
             # The log is right, and a client was not: only a person can correct that.
             return StrategyResult(success=False, message=failure.description, again=False)
         agent = agent_of(failure.component)
-        untouched = failure.subject == SNAPSHOTS and context.attempt == 1
+        was_touched = context.journal.begun_before(context.attempt, "freeze", "replay")
+        untouched = failure.subject == SNAPSHOTS and not was_touched
         if untouched and context.step("confirm", lambda _: self._verify(context, agent))["ok"]:
             return StrategyResult(
                 success=True, message=f"{agent} was verified again, and is intact"

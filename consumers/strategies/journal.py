@@ -64,6 +64,10 @@ class RecoveryJournal:
         with self._lock:
             return next((each for each in self.result.steps if each.name == name), None)
 
+    def begun_before(self, attempt: int, *names: str) -> bool:
+        """Whether an earlier attempt began one of these steps. It may have ended before them."""
+        return any(self.step(f"{each}.{name}") for each in range(1, attempt) for name in names)
+
     def begin(self, name: str, detail: Mapping[str, Any]) -> RecoveryStep:
         """Record a step before it starts, and wait until everything so far is in the log. A step
         that was recorded before is returned as it was.

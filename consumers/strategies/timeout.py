@@ -64,7 +64,8 @@ class TimeoutStrategy:
         if self._over(context, agent, before):
             return StrategyResult(success=True, message=f"{agent} resumed by itself")
         # Further restarts on the same node do not help.
-        in_vain = failure.subject == RESTARTS or context.attempt > 1
+        was_restarted = context.journal.begun_before(context.attempt, "restart")
+        in_vain = failure.subject == RESTARTS or was_restarted
         place = ""
         if not in_vain:
             result = send_command(context, "restart", CommandKind.RESTART, agent, route.node_id)

@@ -14,6 +14,7 @@ import headwater
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from consumers.strategies.network_partition import NetworkPartitionStrategy
 from consumers.strategies.performance_degradation import PerformanceDegradationStrategy
+from consumers.strategies.recovery_run import RetryPolicy
 from consumers.strategies.resource_exhaustion import ResourceExhaustionStrategy
 from consumers.strategies.state_corruption import StateCorruptionStrategy
 from consumers.strategies.timeout import TimeoutStrategy
@@ -85,10 +86,15 @@ def test_an_undeclared_transition_is_reported_and_not_undone(config, hw, detecto
         assert incident_of(config, bad).needs_person
 
 
-@pytest.mark.long
 def test_an_inconsistency_that_is_not_confirmed_writes_nothing(config, hw, detector):
+    class UnansweredAtFirst(DataInconsistencyStrategy):
+        def _verify(self, context, agent):
+            if context.attempt == 1:
+                raise headwater.Unavailable("no answer")
+            return super()._verify(context, agent)
+
     make(hw, "suspected", "planned")
-    with healing(config, DataInconsistencyStrategy(), patience=QUICK):
+    with healing(config, UnansweredAtFirst(), patience=QUICK):
         bad = failure(FailureType.DATA_INCONSISTENCY, "agent:suspected", subject="snapshots")
         detector.report(bad)
         assert detector.ended(bad).status is RecoveryStatus.SUCCEEDED
@@ -455,6 +461,35 @@ def test_a_node_restarts_an_agent_whose_step_hangs(config: Config, detector: Det
         result = detector.ended(late)
         assert result.status is RecoveryStatus.SUCCEEDED, result
         assert commands_to(a) == ["RESTART"] and not b.obeyed
+
+
+def test_an_attempt_without_a_route_does_not_count_as_a_restart(config, hw, detector):
+    make(hw, "unrouted", "planned")
+    with (
+        scripted(config, "u-a", "u-b", kinds=("Unrouted",)) as (a, b),
+        healing(config, TimeoutStrategy(), patience=RetryPolicy(attempts=5)),
+    ):
+        a.steps["unrouted"] = b.steps["unrouted"] = 1
+        late = failure(FailureType.TIMEOUT, "agent:unrouted", epoch=1, step=1, version=1)
+        detector.report(late)
+        actions(config, late, "attempt.failed")
+        a.has_many(["unrouted"], kind="Unrouted")
+        assert detector.ended(late).status is RecoveryStatus.SUCCEEDED
+        assert commands_to(a) == ["RESTART"] and not b.obeyed
+
+
+@pytest.mark.long
+def test_an_agent_moves_after_a_restart_that_did_not_help(config, detector):
+    with (
+        scripted(config, "w-a", "w-b", kinds=("Unhelped",)) as (a, b),
+        healing(config, TimeoutStrategy(), patience=QUICK),
+    ):
+        a.has_many(["unhelped"], kind="Unhelped")
+        a.steps["unhelped"], b.steps["unhelped"] = 0, 1
+        late = failure(FailureType.TIMEOUT, "agent:unhelped", epoch=1, step=1, version=1)
+        detector.report(late)
+        assert detector.ended(late, 90).status is RecoveryStatus.SUCCEEDED
+        assert commands_to(a) == ["RESTART", "STOP"] and commands_to(b) == ["START"]
 
 
 def test_an_agent_that_hangs_again_moves_to_another_node(

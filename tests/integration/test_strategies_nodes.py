@@ -106,7 +106,7 @@ def test_an_agent_whose_step_hangs_is_restarted_where_it_is(
     detector.report(late)
     result = detector.ended(late, PATIENCE_S)
     assert result.status is RecoveryStatus.SUCCEEDED, result
-    assert "resumed on n-1" in result.message
+    assert "resumed on n-1" in result.message, str(result.steps)
     fleet.await_acks([agent])
 
     def restarted() -> bool:
