@@ -18,9 +18,10 @@ from confluent_kafka import Message, Producer
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import Fenced, Unavailable, UndecodableRecord
+from headwater.errors import Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
+from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.positions import ANCHOR_HEADER, Anchor, PositionCheck, anchor_in
 from headwater.kafka.reader import ReaderPool, runs
@@ -523,7 +524,7 @@ def take_over_and_write(
                 store.settle()
                 store.commit()
                 return
-            except Fenced:
+            except NEEDS_NEW_WRITER:
                 if not left:
                     raise
             finally:

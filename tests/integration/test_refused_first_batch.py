@@ -27,6 +27,7 @@ from headwater.local import LocalKafka
 from headwater.log.checkpoints import state_key
 from headwater.log.lives import LIFE_HEADER
 from headwater.log.records import READERS
+from streams.snapshots.store import take_over_and_write
 from tests.support.fleet import await_compacted
 from tests.support.refusing_relay import RefusingRelay
 from tests.support.stage import compacting
@@ -181,6 +182,24 @@ def test_transactions_continue_after_a_resent_commit(relay, config):
             with hw.transaction() as tx:
                 tx.change("order-1").status = status
         assert (relay.delays_end, hw.get("order-1").state.status) == (False, "shipped")
+
+
+@pytest.mark.parametrize(
+    ("fault", "value"), [("fails_end", True), ("delays_end", True), ("hides_offset", b"decision")]
+)
+def test_an_operators_transaction_is_repeated_with_a_new_producer(relay, config, fault, value):
+    setattr(relay, fault, value)
+    take_over_and_write(config, 0, lambda store, _: store.put_dead_letter(b"decision"))
+    assert not getattr(relay, fault)
+    assert [each.value() for each in records_of(config, "dead-letters")] == [b"decision"]
+
+
+def test_a_transaction_counts_once_after_a_failed_commit(relay, config):
+    with headwater.connect(config) as hw:
+        relay.fails_end = True
+        with hw.transaction() as tx:
+            tx.change("order-1").status = "paid"
+        assert (relay.fails_end, hw.get("order-1").version) == (False, 2)
 
 
 def test_the_compactor_commits_no_pointer_to_a_refused_snapshot(relay, config):

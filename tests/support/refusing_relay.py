@@ -6,7 +6,7 @@ import socket
 from tests.support.relay import Relay, framed
 
 PRODUCE, LIST_OFFSETS, ADD_PARTITIONS, END_TXN = 0, 2, 24, 26
-NOT_LEADER, DUPLICATE_SEQUENCE = 6, 46
+UNKNOWN, NOT_LEADER, DUPLICATE_SEQUENCE = -1, 6, 46
 NO_PARTITION = (9999).to_bytes(4)
 EARLIEST = (-2).to_bytes(8, signed=True)
 
@@ -39,6 +39,8 @@ class RefusingRelay(Relay):
         """Whether to withhold the next EndTxn and disconnect its client; that request."""
         self.begun_after_end = 0
         """How often the producer of that request has added partitions to a transaction since."""
+        self.fails_end = False
+        """Whether to answer the next EndTxn as a coordinator that is fencing its producer does."""
         self.hides_offset = None
         """The next batch that contains this is stored, but answered as a duplicate: no offset."""
         self.refuses_start = None
@@ -71,6 +73,9 @@ class RefusingRelay(Relay):
         if request[1] == ADD_PARTITIONS and self.delayed:
             end = self.delayed[4:]  # a header, transactional id, producer id and epoch, a flag
             self.begun_after_end += end[10 + int.from_bytes(end[8:10]) : -1] in request
+        if request[1] == END_TXN and self.fails_end:
+            self.fails_end = False
+            return request[4:8] + bytes(4) + UNKNOWN.to_bytes(2, signed=True)
         if request[1] == END_TXN and self.delays_end:
             self.begun_after_end = 0
             self.delays_end, self.delayed = False, framed(request)

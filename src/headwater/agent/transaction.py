@@ -44,7 +44,6 @@ from headwater.errors import (
     AgentOwned,
     ChangeRejected,
     Conflict,
-    Fenced,
     HeadwaterError,
     InDoubt,
     RetryableError,
@@ -53,7 +52,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka.access import CLIENT
-from headwater.kafka.errors import ResentEnd, UnprovenDelivery
+from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER
 from headwater.kafka.writer import Headers, TransactionalWriter, take_over_id
 from headwater.log.chain import genesis_hash, record_digest
@@ -561,7 +560,7 @@ class Transaction:
             self._writers.discard(named)
             self._conclude(committed=False)
             # It took so long that a reader aborted it, or its writer is unreliable.
-            if isinstance(error, Fenced | ResentEnd | UnprovenDelivery):
+            if isinstance(error, NEEDS_NEW_WRITER):
                 return False
             if isinstance(error, Unavailable):
                 topics = ", ".join(sorted({output.topic for output in self._outputs}))

@@ -160,6 +160,16 @@ class ResentEnd(Unavailable):
     """A producer must be replaced, because a copy of its last commit or abort may still arrive."""
 
 
+class FailedTransaction(Unavailable):
+    """A broker refused a transaction's request without a reason. Kafka answers so to a commit that
+    arrives while another producer is taking the transactional id over.
+    """
+
+
+NEEDS_NEW_WRITER = (Fenced, FailedTransaction, ResentEnd, UnprovenDelivery)
+"""Errors of a transaction after which a new writer can try again at once."""
+
+
 def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """The Headwater error for ``error``, met while ``doing`` something.
 
@@ -170,6 +180,8 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     text = f"{doing}: {error.str()} [{error.name()}]"
     if error is NO_OFFSET:
         return UnprovenDelivery(f"{text}; the call can be made again")
+    if code == KafkaError.UNKNOWN and error.txn_requires_abort():
+        return FailedTransaction(f"{text}; the call can be made again")
     if code in (*_LOGIN, KafkaError._SSL) and _INTERRUPTED_LOGIN.search(error.str()):
         return Unavailable(f"{text}; the call can be made again")
     for codes, kind, advice in _ADVICE:
