@@ -114,6 +114,7 @@ class Partition:
         self.phase = Phase.LOADING
         self.counts = Counts()
         self.failures = 0
+        self._fencings, self._contested_until = 0, 0.0
         self.committed_offset: int | None = None
         self._committing: Batch | None = None
         self._partitions = partitions
@@ -326,12 +327,22 @@ class Partition:
             self.committed_offset = batch.position.next_offset
         return True
 
+    def _next_delay(self, now: float, error: Exception) -> float:
+        """A commit between two fencings does not reset their back-off: an operator's command that
+        is slower than this instance would never get its turn.
+        """
+        timing = self._timing
+        self.failures += 1
+        if not isinstance(error, Fenced):
+            return back_off(self.failures, timing.retry_s, timing.longest_retry_s)
+        self._fencings = self._fencings + 1 if now < self._contested_until else 1
+        delay = back_off(self._fencings, timing.fenced_s, timing.longest_retry_s)
+        self._contested_until = now + delay + timing.longest_retry_s
+        return delay
+
     def _wait(self, now: float, error: Exception) -> None:
         """Discard the state in memory, and take the partition over again after a while."""
-        timing = self._timing
-        first = timing.fenced_s if isinstance(error, Fenced) else timing.retry_s
-        self.failures += 1
-        delay = back_off(self.failures, first, timing.longest_retry_s)
+        delay = self._next_delay(now, error)
         self.phase = Phase.WAITING
         self._is_behind = False
         self._ledger = None

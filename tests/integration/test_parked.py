@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from headwater.cli import cli, doctor
 from headwater.errors import UndecodableRecord
 from headwater.kafka import clients
 from streams.snapshots import Compactor, Timing
+from streams.snapshots.store import take_over_and_write
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import await_logged, environment, eventually
 from tests.support.restoring import command
@@ -67,6 +69,25 @@ def test_an_unreadable_index_entry_is_replaced(
         stage.await_end()
         assert hw.recover("a").state.messages == ["1", "2"]
     stage.check()
+
+
+@pytest.mark.long
+def test_a_command_that_is_slower_than_the_compactor_gets_its_turn(stage):
+    attempts = []
+
+    def write_slowly(store, _):
+        attempts.append(store)
+        for _ in range(20):
+            stage.say("a", "more")
+            time.sleep(0.1)
+        store.put_dead_letter(b"decision")
+
+    with compacting(stage.config, timing=Timing(commit_s=0.05, fenced_s=0.5)):
+        stage.say("a", "1")
+        stage.await_end()
+        take_over_and_write(stage.config, 0, write_slowly)
+        stage.await_end()
+    assert len(attempts) > 1
 
 
 @pytest.mark.long

@@ -276,6 +276,31 @@ def test_a_fenced_partition_waits_for_the_group_to_say_whose_it_is(
     assert life.partition.tend(4.0)
 
 
+def test_fencings_back_off_despite_commits_between_them(monkeypatch):
+    life = Life()
+    life.partition.tend(0.0)
+    life.write(life.author.claim())
+
+    def commit(now):
+        life.write(life.author.say("1"))
+        life.read()
+        life.partition.tend(now)
+        life.partition.tend(now)
+
+    def fenced():
+        raise Fenced("another process has taken over")
+
+    def pause_after_fencing(now):
+        commit(now - 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(life.store, "commit", fenced)
+            commit(now)
+        return next(s for s in range(31) for _ in range(2) if life.partition.tend(now + s))
+
+    assert [pause_after_fencing(now) for now in (2, 10, 20, 100)] == [3, 6, 12, 3]
+    assert life.partition.counts.commits == 4
+
+
 def test_a_bug_met_in_one_partition_is_not_the_others(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
