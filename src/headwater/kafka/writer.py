@@ -124,8 +124,32 @@ class Writer:
             if isinstance(error, KafkaError):
                 raise to_headwater(error, self._doing) from error
             if isinstance(error, SystemError):
-                raise Fenced(f"{self._doing}: another process has taken over") from error
+                raise self._fenced_in_callback(error) from error
             raise
+
+    def _fenced_in_callback(self, error: SystemError) -> Fenced:
+        error.__traceback__ = None  # see _clean_up()
+        return Fenced(f"{self._doing}: another process has taken over")
+
+    def _clean_up(self, call: Callable[[], object], what: str) -> bool:
+        """Whether a call succeeds that fails on a fenced producer.
+
+        On Python 3.11 the client never frees a callback's error, nor the exception that is being
+        handled when it raises. Their frames would keep the producer, and a process can have only
+        about a thousand. So the exception that is being handled is an empty one.
+        """
+        try:
+            raise RuntimeError
+        except RuntimeError as empty:
+            empty.__context__ = empty.__traceback__ = None
+            try:
+                call()
+            except (KafkaException, SystemError) as error:  # as in _flush()
+                if isinstance(error.__cause__, KeyboardInterrupt | SystemExit):
+                    raise error.__cause__ from None
+                log.debug("%s: %s failed: %s", self._doing, what, error.with_traceback(None))
+                return False
+        return True
 
     @property
     def _step_s(self) -> float:
@@ -140,10 +164,7 @@ class Writer:
         producer.purge()
         # A fenced producer warns that it cannot abort. catch_warnings() is not for several threads.
         warnings.filterwarnings("ignore", "Producer .* failed during close", RuntimeWarning)
-        try:
-            producer.close()
-        except KafkaException as error:  # a fenced one has nothing left to wait for
-            log.debug("%s: closed after an error: %s", self._doing, error)
+        self._clean_up(producer.close, "closing")
 
 
 class OnDemandWriter:
@@ -321,12 +342,9 @@ class TransactionalWriter(Writer):
         if not self._open:
             return True
         self._open = False
-        try:
-            # This also discards queued records. After a purge() the next transaction would fail,
-            # because the sequence numbers of the purged records are missing.
-            self.producer.abort_transaction(self._timeout_s)
-        except (KafkaException, SystemError) as error:  # _flush() says where the latter comes from
-            log.debug("%s: not aborted: %s", self._doing, error)
+        # This also discards queued records. After a purge() the next transaction would fail,
+        # because the sequence numbers of the purged records are missing.
+        if not self._clean_up(lambda: self.producer.abort_transaction(self._timeout_s), "aborting"):
             return False
         self._failed = None
         return True
@@ -350,7 +368,7 @@ class TransactionalWriter(Writer):
                 if self.waiting is not None:
                     self.waiting()
             except SystemError as error:  # as in _flush()
-                raise Fenced(f"{self._doing}: another process has taken over") from error
+                raise self._fenced_in_callback(error) from error
             else:
                 return
 

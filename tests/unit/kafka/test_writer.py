@@ -92,6 +92,14 @@ def test_closing_hides_only_the_warnings_of_the_producer():
     assert [str(each.message) for each in shown] == ["of another thread"]
 
 
+def test_closing_does_not_hide_a_signal():
+    def close():
+        raise SystemError("returned a result with an exception set") from KeyboardInterrupt()
+
+    with pytest.raises(KeyboardInterrupt):
+        Writer(SimpleNamespace(purge=lambda: None, close=close), 1.0).close()
+
+
 class _Starting:
     """A client that is initialised at once if it is ``ready``, else asks until it is closed."""
 
