@@ -57,7 +57,7 @@ def test_the_three_ways_to_run_an_agent_work(terminal):
     assert "invoice 18 sent" in follow("docs/concepts.md", terminal)
 
 
-@pytest.mark.parametrize("services", ["detect heal", pytest.param("up", marks=pytest.mark.long)])
+@pytest.mark.parametrize("services", ["detect heal", "up"])
 @pytest.mark.long
 def test_the_tutorials_agents_survive_their_kills(terminal, services):
     for service in services.split():

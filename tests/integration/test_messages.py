@@ -97,7 +97,7 @@ def test_a_key_counts_once_even_after_its_message_was_removed(hw, other, name):
     assert hw.inbox(name) == []
 
 
-@pytest.mark.parametrize("connections", [3, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("connections", [3, 50])
 @pytest.mark.long
 def test_fifty_senders_each_keep_their_order(hw, config, name, connections):
     def send_all(client, sender):

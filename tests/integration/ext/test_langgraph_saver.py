@@ -118,7 +118,7 @@ def act(graph, config, n, seed):
         asyncio.run(graph.ainvoke({"n": n}, config, durability=durability))
 
 
-@pytest.mark.parametrize("case", [0, *(pytest.param(n, marks=LONG) for n in range(1, 20))])
+@pytest.mark.parametrize("case", range(20))
 @pytest.mark.long
 def test_two_alternating_savers_behave_like_the_one_in_memory(small, name, case):
     options = {"serde": AES, "on_conflict": "refuse"} if case % 2 else {"serde": SERDE}
