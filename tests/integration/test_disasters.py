@@ -151,7 +151,7 @@ def test_a_mirror_of_an_earlier_release_shows_in_its_data(headwater_kafka, origi
 
 @pytest.mark.long
 def test_a_mirror_is_refused_where_brokers_give_no_ids(headwater_kafka, monkeypatch):
-    monkeypatch.setattr(identity, "_answer", lambda asked, _: asked.result() and identity._NO_ID)
+    monkeypatch.setattr(identity, "told_id", lambda asked, _: asked.result() and identity._NO_ID)
     with headwater.connect(config := settings(headwater_kafka)) as hw:
         say(hw, "one")
     copy = copied(headwater_kafka, dump(config), keep_offsets=False)
