@@ -14,7 +14,8 @@ import headwater
 from headwater import EVENTUAL, STRONG, WEAK, Client, Config, HeadwaterError, threads
 from headwater.agent.session import Session
 from headwater.errors import ChangesDropped
-from tests.support.clusters import Kafka, ours
+from headwater.local import LocalKafka
+from tests.support.clusters import fresh_config
 from tests.support.sessions import append
 
 pytestmark = pytest.mark.kafka
@@ -42,14 +43,19 @@ def test_a_cancelled_open_leaves_the_agent_to_others(
     asyncio.run(main())
 
 
+@pytest.fixture
+def kafka():
+    """A broker to kill. The shared one would have to recover the topics of all earlier tests."""
+    with LocalKafka() as own:
+        yield own
+
+
 @pytest.mark.long
-def test_a_release_that_was_lost_is_made_up_for(
-    headwater_kafka: Kafka, config: Config, other: Client
-) -> None:
+def test_a_release_that_was_lost_is_made_up_for(kafka: LocalKafka) -> None:
     """The brokers are away when a block ends; the agent is free soon after they are back."""
-    kafka = ours(headwater_kafka)
+    config = fresh_config(kafka)
     short = config.with_(node_id="lost", send_timeout=timedelta(seconds=1))
-    with headwater.connect(short) as client:
+    with headwater.connect(config) as other, headwater.connect(short) as client:
         session = client.open("lost-release")
         append(session, "kept")
         kafka.kill(1)  # one that is only suspended would still read the record that was sent to it
