@@ -161,8 +161,8 @@ class ResentEnd(Unavailable):
 
 
 class FailedTransaction(Unavailable):
-    """A broker refused a transaction's request without a reason. Kafka answers so to a commit that
-    arrives while another producer is taking the transactional id over.
+    """A broker refused a transaction's request without a reason. This happens to a commit that
+    arrives while another producer is taking over the transactional id.
     """
 
 

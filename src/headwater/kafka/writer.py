@@ -132,11 +132,11 @@ class Writer:
         return Fenced(f"{self._doing}: another process has taken over")
 
     def _clean_up(self, call: Callable[[], object], what: str) -> bool:
-        """Whether a call succeeds that fails on a fenced producer.
+        """Abort or close, and return whether it succeeded. Both can fail on a fenced producer.
 
         On Python 3.11 the client never frees a callback's error, nor the exception that is being
         handled when it raises. Their frames would keep the producer, and a process can have only
-        about a thousand. So the exception that is being handled is an empty one.
+        about a thousand. So the call runs in the handler of an exception without frames.
         """
         try:
             raise RuntimeError
