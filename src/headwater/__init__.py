@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from headwater import _compat
+from headwater._version import __version__ as __version__
 from headwater.errors import (
     AgentCancelled,
     AgentExists,
