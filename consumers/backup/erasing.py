@@ -20,7 +20,7 @@ from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_state_key
 from headwater.log.deletions import decode_deletion, is_deletion_key
 from headwater.log.lives import LIFE_KEY, decode_life
-from headwater.log.snapshots import decode_entry
+from headwater.log.snapshots import decode_entry, version_in
 from headwater.tiers import Tier
 
 RECENT = 20_000
@@ -166,8 +166,8 @@ def _version(kept: Kept) -> int | None:
     if kept.value is None:
         return None
     try:
-        if kept.topic == SNAPSHOTS:  # ID, FROM-TO, and more for chunks
-            return int(kept.key.split(b"\0")[1].partition(b"-")[2])
+        if kept.topic == SNAPSHOTS:
+            return None if (version := version_in(kept.key)) < 0 else version
         if kept.key.startswith(LIFE_KEY):
             return decode_life(kept.value).born_version
         if kept.topic != CHECKPOINTS:

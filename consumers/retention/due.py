@@ -12,6 +12,7 @@ from headwater.config.tables import with_own_policy
 from headwater.log.inboxes import is_inbox
 from headwater.state.belongings import PAGE_PREFIX
 
+from .chains import held
 from .inventory import Followed
 from .plan import RetentionPolicy, make_plan
 
@@ -43,6 +44,9 @@ def outlook_of(
     (part,) = plan.partitions
     if part.holds or part.low_water < sys.maxsize:
         return AgentOutlook(has_work=True)
+    copied = backup.snapshots if backup and backup.expires_at > now_ms else sys.maxsize
+    if any(record.offset >= copied for record in held(agent.snapshots.values()).values()):
+        return AgentOutlook(has_work=True)  # its checkpoint may need events until that is copied
     if part.drops:
         plan = make_plan([replace(records, backup=backup)], policy, now_ms)
         if plan.partitions[0].drops:

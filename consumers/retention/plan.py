@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
+from headwater.backup.pin import BackupPin
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.config.tables import with_own_policy
@@ -139,7 +140,11 @@ class AgentRetention:
 
 
 def plan_agent(
-    agent: AgentRecords, policy: RetentionPolicy, now_ms: int, cannot: frozenset[bytes]
+    agent: AgentRecords,
+    policy: RetentionPolicy,
+    now_ms: int,
+    cannot: frozenset[bytes],
+    backup: BackupPin | None = None,
 ) -> AgentRetention:
     """Decide what to keep of an agent at ``now_ms``. ``cannot``: keys of checkpoints for which no
     snapshot could be written.
@@ -157,6 +162,8 @@ def plan_agent(
             verdict.keep[record.key] = "unreadable"
     _keep_listed(agent, policy, now_ms, verdict)
     _pin(agent, chains, verdict)
+    if backup is not None:
+        _await_backup(agent, chains, backup, verdict)
     return verdict
 
 
@@ -286,6 +293,19 @@ def _pin(agent: AgentRecords, chains: Sequence[StoredChain], verdict: AgentReten
                 verdict.keep.setdefault(record.key, "checkpoint")
         if not _path(chains, checkpoint.version):
             since = _before(chains, checkpoint.version)
+            verdict.needs = since if verdict.needs is None else min(since, verdict.needs)
+
+
+def _await_backup(
+    agent: AgentRecords, chains: Sequence[StoredChain], backup: BackupPin, verdict: AgentRetention
+) -> None:
+    """Keep the events that a checkpoint's own snapshot was made from until the backup has it. A
+    rebuild would have neither.
+    """
+    copied = {v for v, record in held(agent.snapshots).items() if record.offset < backup.snapshots}
+    for version in {verdict.live[key].version for key in verdict.held} - copied:
+        if not _path(chains, version):
+            since = _before(chains, version)
             verdict.needs = since if verdict.needs is None else min(since, verdict.needs)
 
 
@@ -458,7 +478,10 @@ def make_plan(
             erased, agents[name] = _split(agents[name], erasure.version)
             if now_ms - erasure.at >= policy.grace_ms:
                 part.drops += _drops(replace(holdings, backup=None), erased, AgentRetention())
-        judged = {n: plan_agent(agent, policy, now_ms, cannot) for n, agent in agents.items()}
+        judged = {
+            n: plan_agent(agent, policy, now_ms, cannot, holdings.backup)
+            for n, agent in agents.items()
+        }
         for name, verdict in judged.items():
             part.drops += _drops(holdings, agents[name], verdict)
             part.holds += verdict.holds

@@ -85,11 +85,16 @@ class CommitSettings:
 
 class Commit:
     """Writes one batch. After any error the store must be closed and the partition taken over
-    again, because only the committed records are certain.
+    again, because only the committed records are certain. ``now_ms`` is the snapshots' time.
     """
 
     def __init__(
-        self, partition: int, store: SnapshotStore, writing: CommitSettings, batch: Batch
+        self,
+        partition: int,
+        store: SnapshotStore,
+        writing: CommitSettings,
+        batch: Batch,
+        now_ms: int | None = None,
     ) -> None:
         self._partition = partition
         self._store = store
@@ -107,7 +112,7 @@ class Commit:
             writing.strategy,
             writing.limits,
             node_id=writing.node_id,
-            now_ms=wall_ms(),
+            now_ms=wall_ms() if now_ms is None else now_ms,
         )
 
     def run(self) -> Counts:

@@ -93,6 +93,9 @@ class Ledger:
 
     ``gap`` is the offset of a record that came too early after a seek. Then read again from
     ``next_offset``: if the same record comes first once more, nothing is missing.
+
+    A ledger that ``replays`` is given complete ranges, and so looks for no gaps. It stops before a
+    deletion until the agent's earlier changes are harvested, so that these get their snapshots.
     """
 
     def __init__(
@@ -102,7 +105,10 @@ class Ledger:
         committed: Committed,
         segment_bytes: int,
         policies: CheckpointPolicies = OFF,
+        *,
+        replays: bool = False,
     ) -> None:
+        self._replays = replays
         position = committed.position
         self.partition = partition
         self.parked: Parked | None = None
@@ -156,6 +162,11 @@ class Ledger:
     def pending_events(self) -> int:
         """The number of records since the last harvest."""
         return self._pending.events
+
+    @property
+    def pending_agents(self) -> int:
+        """The number of agents that have changed since the last harvest."""
+        return len(self._pending.agents)
 
     @property
     def is_awaited(self) -> bool:
@@ -233,7 +244,7 @@ class Ledger:
         """Whether there is no record between ``next_offset`` and ``offset``. The client delivers
         records in order, so it can only have left some out where it began to read.
         """
-        if self.next_offset == self._sought and offset != self.gap:
+        if self.next_offset == self._sought and offset != self.gap and not self._replays:
             self.gap = offset
             return False
         return True
@@ -370,13 +381,15 @@ class Ledger:
     def _take_slowly(
         self, message: Message, offset: int, key: bytes | None, value: bytes | None
     ) -> bool:
-        """Decode and process a record. False if it parks the partition."""
+        """Decode and process a record. False if it parks the partition, or has to wait."""
         change: StateChange | None = None
         headers = None
         try:
             change = parse(key, value, self._skipped)
             if change.kind == SKIPPED:
                 self._skip(message, offset, change)
+            elif self._replays and change.kind == "DELETE" and self._agent(change).has_changes:
+                return False
             elif change.kind not in OUTSIDE:
                 self._admit(self._agent(change), change, value or b"", offset)
             elif change.kind == "PART":

@@ -32,6 +32,16 @@ _CACHE_BYTES = 128 << 20
 _DERIVED = (SLEEPER_KEY, *DELETION_KEYS.values())
 
 
+def offline_settings(node_id: str, cache_bytes: int) -> CommitSettings:
+    """The settings for commits outside of a compactor."""
+    return CommitSettings(
+        strategy=Outweigh(),
+        cache=SnapshotCache(cache_bytes),
+        limits=Limits(full_bytes=MOST_STATE_BYTES, increment_bytes=PART_BYTES),
+        node_id=node_id,
+    )
+
+
 def compact_tail(
     archive: Archive, partition: int, index: dict[bytes, bytes], tail: EventTail
 ) -> str:
@@ -40,12 +50,7 @@ def compact_tail(
     """
     store = _ArchiveStore(archive, partition, index, tail)
     ledger = Ledger(partition, archive.manifest().partitions, store.take_over(), PART_BYTES)
-    settings = CommitSettings(
-        strategy=Outweigh(),
-        cache=SnapshotCache(_CACHE_BYTES),
-        limits=Limits(full_bytes=MOST_STATE_BYTES, increment_bytes=PART_BYTES),
-        node_id="restore",
-    )
+    settings = offline_settings("restore", _CACHE_BYTES)
     for batch in tail.batches():
         ledger.take(batch)
         ledger.take(batch)  # it asks for a first record twice, if offsets before that are unused

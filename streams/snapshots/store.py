@@ -314,6 +314,10 @@ class KafkaStore:
         with self._readers.rebuilding if until - first > _LARGE else nullcontext():
             return self._rebuild(self._read_index(first, until))
 
+    def anchor_at(self, anchor: Anchor) -> None:
+        """After a takeover: anchor the next positions at records that this store has not seen."""
+        self._anchor, self._snapshots_end = anchor, anchor.snapshots_end
+
     def _write_marker(self) -> int:
         """Write a record, and return its offset. Reading up to it makes sure that the index is
         complete, because a leader without a quorum can report an old end of the log.

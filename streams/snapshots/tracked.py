@@ -80,6 +80,11 @@ class Tracked(MovingHead):
         self.reset: Reset | None = None
         self.in_parts = False
 
+    @property
+    def has_changes(self) -> bool:
+        """Whether it has versions with content that are not harvested yet."""
+        return bool(self.patches or self.sealed or (self.reset and self.reset.restored))
+
     def seal(self, offset: int) -> None:
         """End the current increment before the record at ``offset``."""
         segment = ChainSegment(

@@ -70,6 +70,6 @@ def newest_records(
             yield table
     except sqlite3.OperationalError as error:
         raise Unavailable(
-            f"the backup's temporary file cannot be written: {error}; free some space, or set "
+            f"a temporary file cannot be written: {error}; free some space, or set "
             "TMPDIR to another directory"
         ) from error

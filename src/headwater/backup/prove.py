@@ -129,7 +129,7 @@ def states_of(
             with suppress(CorruptData):  # raised again for its agent
                 ahead |= records.fetch(partition, [offset])
         reader = SnapshotReader(partition, partial(records.fetch, partition), values=ahead)
-        yield from ((entry, _agent(reader, entry)) for entry in portion)
+        yield from ((entry, agent_at(reader, entry)) for entry in portion)
 
 
 def _portions(entries: Iterable[IndexEntry]) -> Iterator[list[IndexEntry]]:
@@ -143,7 +143,8 @@ def _portions(entries: Iterable[IndexEntry]) -> Iterator[list[IndexEntry]]:
     yield portion
 
 
-def _agent(reader: SnapshotReader, entry: IndexEntry) -> Agent | HeadwaterError:
+def agent_at(reader: SnapshotReader, entry: IndexEntry) -> Agent | HeadwaterError:
+    """The agent of an index entry, or why its snapshots do not prove it."""
     try:
         check_head(entry)
         if not entry.snapshots:

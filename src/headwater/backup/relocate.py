@@ -29,17 +29,17 @@ class Relocation:
     """Rewrites the records of one partition.
 
     ``events_start``, above 0, is the start of the new, empty partition of events. All events that
-    the snapshots include are before it. ``hole`` is an offset of snapshots without a record, to
-    which references to deleted records are changed.
+    the snapshots include are before it. It is None if the events keep their offsets. ``hole`` is an
+    offset of snapshots without a record, to which references to deleted records are changed.
     """
 
-    def __init__(self, place: Place, events_start: int, hole: int) -> None:
+    def __init__(self, place: Place, events_start: int | None, hole: int) -> None:
         self._place = place
         self._events_start = events_start
         self._hole = hole
         # Below the start of events, so that a replay recognises that later ones were deleted.
-        self._behind_snapshot = events_start - 1
-        self._events = encode_long(self._behind_snapshot)
+        self._behind_snapshot = None if events_start is None else events_start - 1
+        self._events = b"" if events_start is None else encode_long(events_start - 1)
 
     def snapshot(self, value: bytes) -> bytes:
         """Rewrite a record of snapshots, but not a chunk."""
@@ -83,7 +83,8 @@ class Relocation:
     def snapshot_slowly(self, value: bytes) -> bytes:
         """Like :meth:`snapshot`, by decoding it."""
         record = codec("Snapshot").decode(value)
-        record["events_offset"] = self._behind_snapshot
+        if self._behind_snapshot is not None:
+            record["events_offset"] = self._behind_snapshot
         record["chunks"] = [self._moved(each) for each in record["chunks"]]
         self._move(record["previous"])
         return codec("Snapshot").encode(record)
@@ -111,13 +112,12 @@ class Relocation:
 
     def _spliced_snapshot(self, value: bytes) -> bytes:
         begin, rest, at = encoding.offsets_in_snapshot(value)
+        events = self._events or value[begin:rest]
         if value[at : at + 2] == b"\0\0":  # neither chunks nor a chain before
-            return b"".join((value[:begin], self._events, value[rest:]))
+            return b"".join((value[:begin], events, value[rest:]))
         chunks, after = encoding.moved_chunks(value, at, self._moved)
         previous, end = encoding.moved_pointers(value, after, self._moved)
-        return b"".join(
-            (value[:begin], self._events, value[rest:at], chunks, previous, value[end:])
-        )
+        return b"".join((value[:begin], events, value[rest:at], chunks, previous, value[end:]))
 
     def _spliced_entry(self, value: bytes) -> bytes:
         begin = encoding.offsets_in_entry(value)

@@ -80,6 +80,7 @@ SECTIONS = {
     },
     "Operate": {
         "backup": ("backup", "Back up all agents to a storage tier."),
+        "rebuild": ("rebuild", "Derive snapshots and index again, by replaying events."),
         "restore-cluster": ("backup", "Fill an empty cluster from a backup."),
         "encryption": ("encryption", "Make and rotate the keys that encrypt content."),
         "upgrade": ("upgrade", "Migrate a stopped installation from format 1."),

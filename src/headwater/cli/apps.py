@@ -9,11 +9,13 @@ if TYPE_CHECKING:
     import consumers.retention
     import consumers.retention.app
     import consumers.strategies.notifiers
+    import streams.rebuild
     import streams.snapshots.reindex
     import streams.snapshots.skip
     import streams.snapshots.strategy
 
     backup = consumers.backup
+    rebuild = streams.rebuild
     retention = consumers.retention
     retention_app = consumers.retention.app
     snapshots_reindex = streams.snapshots.reindex
@@ -25,6 +27,7 @@ else:
         "backup": "consumers",
         "retention": "consumers",
         "strategies": "consumers",
+        "rebuild": "streams",
         "snapshots": "streams",
     }
 

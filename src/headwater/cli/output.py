@@ -20,9 +20,9 @@ from typing import Any, Protocol
 import click
 
 from headwater.errors import InvalidState
+from headwater.text import Throttle, printable
 from headwater.text import age as age
 from headwater.text import counted as counted
-from headwater.text import printable
 from headwater.text import size as size
 from headwater.text import utc as utc
 
@@ -273,10 +273,11 @@ class Advance(Protocol):
 
 
 @contextmanager
-def progress() -> Iterator[Advance]:
-    """A progress line on stderr; nothing if that is not a terminal."""
+def progress(lines_every_s: float | None = None) -> Iterator[Advance]:
+    """A progress line on stderr. If that is not a terminal: nothing, or a new line so often."""
     if not sys.stderr.isatty():
-        yield lambda text: None
+        throttle = None if lines_every_s is None else Throttle(lines_every_s)
+        yield lambda text: say(text) if throttle and throttle.allow() is not None else None
         return
     from rich.console import Console
     from rich.text import Text

@@ -19,7 +19,16 @@ from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, TopicsReplaced, Unavailable, UndecodableRecord
 from headwater.kafka import clients
-from headwater.kafka.guard import RECOVER, TopicGuard, differing, guard_of, guard_topics
+from headwater.kafka.guard import (
+    REBUILD,
+    RECOVER,
+    TABLES,
+    TopicGuard,
+    advice_for,
+    differing,
+    guard_of,
+    guard_topics,
+)
 from headwater.kafka.layout import (
     INSPECTION_TIMEOUT,
     append_layout,
@@ -46,19 +55,32 @@ BOUND = ("layout", "events", "snapshots", "index", "checkpoints")
 BINDING_HEADER = "headwater.topics"
 
 _ACCEPT = "If all offsets were preserved, `headwater topics accept` checks and accepts the topics"
+_REBUILDING = "rebuilding"
+"""In place of the ids of the tables. It differs from every id, so release 0.4 refuses them, too."""
 _INSPECTED = 500
 """How many offsets at the end of each partition a connect inspects."""
 _ASK_S = 1.0
 
 
-class TopicBinding(msgspec.Struct, frozen=True, kw_only=True):
+class TopicBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Where data is. ``ids`` has each of `BOUND`: None if it does not exist, empty if the brokers
-    give no ids.
+    give no ids. ``identities`` are the times of creation that rebuilds have found or set in the
+    layout: the backups with any of them are of these events.
     """
 
     prefix: str
     cluster: str
     ids: dict[str, str | None]
+    identities: tuple[int, ...] = ()
+
+    @property
+    def is_rebuilding(self) -> bool:
+        """Whether a rebuild has deleted the tables, and not finished."""
+        return _REBUILDING in self.ids.values()
+
+    def rebuilding(self) -> TopicBinding:
+        """The binding for that time."""
+        return msgspec.structs.replace(self, ids=self.ids | dict.fromkeys(TABLES, _REBUILDING))
 
 
 def open_layout(
@@ -94,6 +116,7 @@ def accept(config: Config, existing: dict[str, int], here: TopicBinding) -> bool
     Raises :class:`TopicsReplaced` if its offsets do not fit them.
     """
     records = read_layout(config)
+    _check_not_rebuilding(_last_binding(records) or here)
     if records:
         partitions, value = recorded_partitions(config, existing, records), records[0].value()
     else:
@@ -106,8 +129,20 @@ def accept(config: Config, existing: dict[str, int], here: TopicBinding) -> bool
     if first_data_key(records) and prefixes - {config.prefix}:
         raise TopicsReplaced(f"encrypted records cannot be read under another prefix. {RECOVER}")
     _inspect(config, partitions, is_thorough=True)
-    append_layout(config, value or b"", _headers(here, is_first=not records))
+    append_layout(config, value or b"", binding_headers(here, is_first=not records))
     return True
+
+
+def check_rebuildable(records: list[Message], here: TopicBinding) -> TopicBinding:
+    """The binding in the layout's ``records``, with the identities of all of them. Raises
+    :class:`TopicsReplaced` if another topic than the tables is not the one that it names.
+    """
+    bound = _last_binding(records) or here
+    others = {name: each for name, each in here.ids.items() if name not in TABLES}
+    if cause := mismatch(bound, msgspec.structs.replace(here, ids=others)):
+        raise TopicsReplaced(f"{cause}. {RECOVER}. {_ACCEPT}")
+    found = (at for each in map(_binding_in, records) if each for at in each.identities)
+    return msgspec.structs.replace(bound, identities=tuple(found))
 
 
 def check_positions(config: Config, partitions: int) -> None:
@@ -123,7 +158,9 @@ def _first_layout(
     has_records = _has_records(admin, config, existing)
     if not has_records:
         partitions = config.partitions or existing[config.topic("events")]
-        append_layout(config, encode_layout(partitions, wall_ms()), _headers(here, is_first=True))
+        append_layout(
+            config, encode_layout(partitions, wall_ms()), binding_headers(here, is_first=True)
+        )
     if records := read_layout(config):
         return records
     if has_records:
@@ -144,7 +181,8 @@ def _without_layout(config: Config) -> TopicsReplaced:
     )
 
 
-def _headers(here: TopicBinding, *, is_first: bool) -> Headers:
+def binding_headers(here: TopicBinding, *, is_first: bool = False) -> Headers:
+    """The headers of a layout record that binds the data to these topics."""
     first = format_headers(FORMAT) if is_first else None
     return [*(first or ()), (BINDING_HEADER, msgspec.json.encode(here))]
 
@@ -165,10 +203,26 @@ def _is_bound(records: list[Message], here: TopicBinding) -> bool:
     return bool(bound.ids.get("layout")) or not here.ids["layout"]
 
 
+def _last_binding(records: list[Message]) -> TopicBinding | None:
+    return next(filter(None, map(_binding_in, reversed(records))), None)
+
+
+def _check_not_rebuilding(bound: TopicBinding) -> None:
+    if bound.is_rebuilding:
+        raise TopicsReplaced(
+            f"a rebuild of topics {bound.prefix}* is running, or was interrupted. To recover, wait "
+            "for it to end, or run `headwater rebuild` again; see docs/disasters.md"
+        )
+
+
 def _compare(config: Config, records: list[Message], here: TopicBinding) -> None:
-    bound = next(filter(None, map(_binding_in, reversed(records))), None)
-    if bound is not None and (cause := mismatch(bound, here)):
-        raise TopicsReplaced(f"{cause}. {RECOVER}. {_ACCEPT}")
+    if (bound := _last_binding(records)) is None:
+        return
+    _check_not_rebuilding(bound)
+    if cause := mismatch(bound, here):
+        missing = (name for name, each in here.ids.items() if each is None)
+        advice = advice_for([*differing(bound.ids, here.ids), *missing])
+        raise TopicsReplaced(f"{cause}. {advice}" + f". {_ACCEPT}" * (advice == RECOVER))
 
 
 def mismatch(bound: TopicBinding, here: TopicBinding) -> str | None:
@@ -194,7 +248,7 @@ def _bind_inspected(config: Config, partitions: int, layout: Message, here: Topi
     timeout = min(config.read_timeout, INSPECTION_TIMEOUT)
     try:
         _inspect(config.with_(read_timeout=timeout), partitions, is_thorough=False)
-        append_layout(config, layout.value() or b"", _headers(here, is_first=False), timeout)
+        append_layout(config, layout.value() or b"", binding_headers(here, is_first=False), timeout)
     except TopicsReplaced:
         raise
     except HeadwaterError as error:
@@ -231,7 +285,8 @@ def _inspect(config: Config, partitions: int, *, is_thorough: bool) -> None:
             if is_thorough and not _has_beginning(committed, partition):
                 check.guard.refuse(
                     f"{config.topic('index')}[{partition}] is empty, and {config.topic('events')} "
-                    "lacks the first records of its agents, so the index cannot be built again"
+                    "lacks the first records of its agents, so no compactor can build the index",
+                    REBUILD,
                 )
 
 

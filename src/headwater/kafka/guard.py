@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import wait
 from typing import NoReturn
 from weakref import WeakSet
@@ -29,6 +29,12 @@ RECOVER = (
     "To recover, stop all processes and run `headwater restore-cluster --from URL` with a backup, "
     "under a new prefix or on an empty cluster; see docs/disasters.md"
 )
+REBUILD = (
+    "To recover, stop all processes and run `headwater rebuild`, which derives snapshots and index "
+    "from the events again; see docs/disasters.md"
+)
+TABLES = ("snapshots", "index")
+"""The changelog tables, which a rebuild derives again."""
 
 _VALID_S = 2.0
 """For how long an answer serves readers."""
@@ -124,9 +130,9 @@ class TopicGuard:
         if not end:
             self._empty.add(place)
 
-    def refuse(self, cause: str) -> NoReturn:
+    def refuse(self, cause: str, advice: str = RECOVER) -> NoReturn:
         """Raise :class:`TopicsReplaced`, now and at each further check."""
-        self.failure = self.failure or f"{cause}. {RECOVER}"
+        self.failure = self.failure or f"{cause}. {advice}"
         raise TopicsReplaced(self.failure)
 
     def note_rewound(self, partition: int, offset: int, reached: int) -> None:
@@ -171,10 +177,17 @@ class TopicGuard:
     def _take(self, asked: AskedIds) -> None:
         self._asked = None
         if replaced := differing(self.ids, told_ids(asked)):
+            advice = advice_for(name.removeprefix(self._config.prefix) for name in replaced)
             self.failure = self.failure or (
                 f"{', '.join(replaced)}: deleted and created again while this process ran, or it "
-                f"now reaches a copy in another cluster. {RECOVER}"
+                f"now reaches a copy in another cluster. {advice}"
             )
+
+
+def advice_for(lost: Iterable[str]) -> str:
+    """How to recover from the loss of these topics, which are named without the prefix."""
+    names = set(lost)
+    return REBUILD if names and names <= set(TABLES) else RECOVER
 
 
 def differing(ids: Mapping[str, str | None], others: Mapping[str, str | None]) -> list[str]:

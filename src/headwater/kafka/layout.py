@@ -102,8 +102,12 @@ def first_data_key(records: list[Message]) -> bytes | None:
 
 def mark_encrypted(config: Config, key_id: bytes) -> None:
     """Name the first data key. If another process has done so before, its record counts."""
-    headers = [(_FORMAT_HEADER, _ENCRYPTED_FORMAT), (_KEY_HEADER, key_id)]
-    append_layout(config, read_layout(config)[0].value() or b"", headers)
+    append_layout(config, read_layout(config)[0].value() or b"", encryption_headers(key_id))
+
+
+def encryption_headers(key_id: bytes) -> Headers:
+    """The headers of the layout record that names the first data key."""
+    return [(_FORMAT_HEADER, _ENCRYPTED_FORMAT), (_KEY_HEADER, key_id)]
 
 
 def format_of_data(config: Config, existing: dict[str, int]) -> int | None:

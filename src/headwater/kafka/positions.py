@@ -23,7 +23,7 @@ from headwater.errors import (
     Unprovable,
     UnsupportedFormat,
 )
-from headwater.kafka.guard import RECOVER
+from headwater.kafka.guard import advice_for
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of, transactional_id
 from headwater.kafka.reader import ReaderPool, Topic
@@ -103,13 +103,18 @@ class PositionCheck:
             self(partition)
 
     def _compare(self, partition: int) -> None:
-        if (position := last_position(self._points.topic("index"), partition)) is None:
-            return
-        anchor = anchor_in(position)
-        self.require("snapshots", partition, anchor.snapshots_end)
+        if (position := last_position(self._points.topic("index"), partition)) is not None:
+            self.compare_events(position)
+            self.require("snapshots", partition, anchor_in(position).snapshots_end)
+
+    def compare_events(self, position: Message) -> None:
+        """Raise unless the events are those that a position record has counted."""
+        partition, anchor = position.partition() or 0, anchor_in(position)
         self.require("events", partition, max(next_offset_in(position), anchor.offset + 1))
         events = self._points.topic("events")
-        if anchor.offset >= 0:
+        if anchor.offset < 0:
+            return
+        with suppress(*_UNREADABLE):
             found = list(events.scan(partition, anchor.offset, anchor.offset + 1))
             if [each.timestamp()[1] for each in found] != [anchor.timestamp]:
                 self.guard.refuse(
@@ -129,23 +134,28 @@ class PositionCheck:
         self.guard.check(now=True)
         found = f"{topic.name}[{partition}] ends at offset {end}, but the index is at {reached}"
         causes = "the partition was truncated, or the topic is a copy or was created again"
+        advice = advice_for([name])
         with self._undecided.lend() as reader:
             if reader.replicas(topic.name, partition) == 1:
-                self.guard.refuse(f"{found}: {causes}")
+                self.guard.refuse(f"{found}: {causes}", advice)
         raise Unavailable(
-            f"{found}. Its leader may be outdated; try again. If this lasts, {causes}. {RECOVER}"
+            f"{found}. Its leader may be outdated; try again. If this lasts, {causes}. {advice}"
         )
 
 
 def lacks_markers(
-    committed: ReaderPool, undecided: ReaderPool, partition: int, offsets: int | None
+    committed: ReaderPool,
+    undecided: ReaderPool,
+    partition: int,
+    offsets: int | None,
+    names: Iterable[str] = ("index", "events"),
 ) -> str | None:
     """The name of a topic whose last ``offsets`` (None: all) have a committed transaction without
     the marker that ends it, as a copy has.
 
     A marker shows as an offset without a record, or with a placeholder that has no value.
     """
-    for name in ("index", "events"):
+    for name in names:
         topic = committed.topic(name)
         first, end = topic.range(partition)
         start = first if offsets is None else max(first, end - offsets)

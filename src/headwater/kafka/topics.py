@@ -269,6 +269,12 @@ def _binding_here(
     return binding.TopicBinding(prefix=config.prefix, cluster=str(cluster.cluster_id), ids=ids)
 
 
+def present_binding(config: Config, *, must_exist: bool = False) -> binding.TopicBinding:
+    """The topics as they are now, whatever the layout says."""
+    admin = clients.admin(config)
+    return _binding_here(admin, config, clients.metadata(admin, config), must_exist=must_exist)
+
+
 def check_not_deleted(admin: AdminClient, config: Config, cluster: ClusterMetadata) -> None:
     """Raise :class:`TopicsReplaced` if a topic is missing that others still refer to."""
     if not any(config.topic(name) in cluster.topics for name in binding.BOUND):
@@ -299,6 +305,19 @@ def accept_topics(config: Config) -> bool:
         cluster.topics |= _create(admin, config.with_(partitions=count), missing).topics
     here = _binding_here(admin, config, cluster, must_exist=True)
     return binding.accept(config, _count(cluster, config), here)
+
+
+def create(config: Config, specs: list[TopicSpec]) -> None:
+    """Create topics, even if others still refer to former ones of these names."""
+    if specs:
+        _create(clients.admin(config), config, specs)
+
+
+def check_creatable(config: Config, names: Iterable[str]) -> None:
+    """Raise :class:`ConfigError` without the right to create these topics. They may exist."""
+    admin = clients.admin(config)
+    if trials := [NewTopic(config.topic(name), 1, 1) for name in names]:
+        _insist(admin, config, lambda: _request_topics(admin, trials, trial=True))
 
 
 def create_missing(

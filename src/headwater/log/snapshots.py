@@ -50,6 +50,14 @@ def snapshot_key(agent_id: str, from_version: int, to_version: int) -> str:
     return f"{agent_id}\x00{from_version}-{to_version}"
 
 
+def version_in(key: bytes) -> int:
+    """The newest version in a record of snapshots, by its key; -1 for a foreign key."""
+    try:
+        return int(key.split(b"\0")[1].partition(b"-")[2])
+    except (IndexError, ValueError):
+        return -1
+
+
 def pack_patches(patches: Sequence[bytes]) -> bytes:
     """The payload of an increment: a MessagePack array of patches in order."""
     return b"".join((b"\xdd", len(patches).to_bytes(4, "big"), *patches))

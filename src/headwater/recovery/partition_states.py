@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 COUNTS = ("repeats", "stale", "conflicts", "dead_letters")
 _NEW_TOPICS = (
+    "if the index was truncated, or the backup has these events, stop all processes and run "
+    "`headwater rebuild`. If that reports them as missing, "
     "their changes are lost. Stop all agents, run `headwater backup once --to URL`, set another "
     "prefix, run `headwater restore-cluster --from URL`, and start the agents there"
 )

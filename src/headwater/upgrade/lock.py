@@ -1,4 +1,4 @@
-"""The lease in the ``layout`` topic that lets one upgrade run at a time.
+"""The lease in the ``layout`` topic that lets one upgrade or rebuild run at a time.
 
 The holder appends a record regularly. Another process may claim the lease after a whole lease
 without a record. Its claim names the offset that it must get, so of two claims only one counts.
@@ -42,7 +42,8 @@ def _renewal(message: Message) -> _Renewal:
 class UpgradeLock:
     """The right to change an installation. Thread-safe."""
 
-    def __init__(self, config: Config, lease_s: float) -> None:
+    def __init__(self, config: Config, lease_s: float, command: str = "upgrade") -> None:
+        self._rival = f"another `headwater {command}`"
         self._config, self._lease_s = config, lease_s
         self._topic = config.topic("layout")
         self._timeout_s = config.send_timeout.total_seconds()
@@ -58,7 +59,7 @@ class UpgradeLock:
         end = offset_of(records[-1]) + 1
         time.sleep(max(self._lease_s, *(_renewal(each).lease_s for each in records)))
         if self._append(_KEY, msgspec.json.encode(_Renewal(self._lease_s, end))) != end:
-            raise Conflict("another `headwater upgrade` is running; wait until it has ended")
+            raise Conflict(f"{self._rival} is running; wait until it has ended")
         self._next_offset = end + 1
 
     def renew(self) -> None:
@@ -70,9 +71,13 @@ class UpgradeLock:
         if self._renewed.age_s > self._lease_s / 2:
             self.renew()
 
-    def set_layout(self, value: bytes, format_number: int) -> None:
-        """Replace the layout record atomically: it counts once it is the first."""
+    def set_layout(self, value: bytes, format_number: int, *further: Headers) -> None:
+        """Replace the layout record atomically: it counts once it is the first. A copy follows it
+        with each of the ``further`` headers.
+        """
         offset = self._append_as_holder(None, value, format_headers(format_number))
+        for headers in further:
+            self._append_as_holder(None, value, headers)
         delete_before(clients.admin(self._config), self._topic, {0: offset}, self._timeout_s)
 
     def close(self) -> None:
@@ -85,7 +90,7 @@ class UpgradeLock:
             sent = ClockReading.now()
             offset = self._append(key, value, headers)
             if offset != self._next_offset and self._was_claimed(offset):
-                raise Fenced("another `headwater upgrade` has taken over; this one has stopped")
+                raise Fenced(f"{self._rival} has taken over; this one has stopped")
             self._next_offset, self._renewed = offset + 1, sent
             return offset
 
@@ -103,7 +108,7 @@ class UpgradeLock:
 
 
 @contextmanager
-def locked(config: Config, lease_s: float) -> Iterator[UpgradeLock]:
+def locked(config: Config, lease_s: float, command: str = "upgrade") -> Iterator[UpgradeLock]:
     """Hold the lock for the length of the block. Acquiring it takes at least ``lease_s``."""
     stop = threading.Event()
 
@@ -112,7 +117,7 @@ def locked(config: Config, lease_s: float) -> Iterator[UpgradeLock]:
             with suppress(HeadwaterError):  # the holder's next check raises it, if it lasts
                 lock.renew()
 
-    with closing(UpgradeLock(config, lease_s)) as lock:
+    with closing(UpgradeLock(config, lease_s, command)) as lock:
         lock.acquire()
         keeper = threading.Thread(target=keep, name="headwater-upgrade-lease", daemon=True)
         keeper.start()

@@ -38,4 +38,4 @@ def check_no_services(config: Config) -> None:
 def abort_transactions(config: Config, partitions: int) -> None:
     """Fence compactors and retention: their open transactions hide the records behind them."""
     for name in ("retention", *(f"compactor-{number}" for number in range(partitions))):
-        take_over_id(config, config.prefix + name, "index", f"fencing {name}").close()
+        take_over_id(config, config.prefix + name, "events", f"fencing {name}").close()

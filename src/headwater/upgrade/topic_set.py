@@ -1,4 +1,4 @@
-"""The topics under one prefix as an upgrade uses them: read whole, recreated, and filled."""
+"""The topics under one prefix for an upgrade or a rebuild: read whole, recreated and filled."""
 
 from __future__ import annotations
 
@@ -105,13 +105,13 @@ class TopicSet:
     def recreate(self, shapes: Shapes) -> None:
         """Replace topics by empty ones."""
         self._until(lambda: self._recreated(shapes))
-        empty = {
-            name: msgspec.structs.replace(shape, ranges=[(0, 0)] * len(shape.ranges))
-            for name, shape in shapes.items()
-        }
+        self.await_empty({name: len(shape.ranges) for name, shape in shapes.items()})
+
+    def await_empty(self, partitions: Mapping[str, int]) -> None:
+        """Wait until the brokers have these new topics, with so many partitions."""
         # A new client: the other one remembers the deleted topics and their leaders.
         self._admin = clients.admin(self.config)
-        self._until(lambda: self._has(empty))
+        self._until(lambda: self._are_empty(partitions))
 
     def _recreated(self, shapes: Shapes) -> bool:
         self.delete(shapes)
@@ -124,9 +124,9 @@ class TopicSet:
         # A process that starts now creates missing topics before it finds the upgrade.
         return _succeeded(answers, "creating", KafkaError.TOPIC_ALREADY_EXISTS)
 
-    def _has(self, shapes: Shapes) -> bool:
+    def _are_empty(self, partitions: Mapping[str, int]) -> bool:
         with suppress(RetryableError, TopicMismatch):  # a broker does not know the topic yet
-            return self.differing(shapes) is None
+            return all(self.ranges(name, n) == [(0, 0)] * n for name, n in partitions.items())
         return False
 
     def _until(self, done: Callable[[], bool]) -> None:
@@ -157,7 +157,7 @@ class TopicSet:
         self._guard()
         delete_before(self._admin, topic, {p: ranges[p][0] for p, _ in fillers}, timeout_s)
         if self.ranges(name, len(ranges)) != ranges:
-            raise Conflict(f"another process wrote to {topic}: stop it, and run the upgrade again")
+            raise Conflict(f"another process wrote to {topic}: stop it, and run the command again")
 
     def _write(self, writer: Writer, topic: str, records: Iterable[tuple[int, LogRecord]]) -> None:
         for partition, record in records:

@@ -1,0 +1,221 @@
+"""The topics during a rebuild: the checks before it, and the replacement of the two tables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+
+from msgspec.structs import replace
+
+from headwater.backup.exclusive import running_process
+from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
+from headwater.clock import wall_ms
+from headwater.config import Config
+from headwater.crash import crash_point
+from headwater.errors import Conflict, TopicsReplaced
+from headwater.kafka import binding, clients, topics
+from headwater.kafka.guard import RECOVER, TABLES, guard_topics
+from headwater.kafka.layout import (
+    encode_layout,
+    encryption_headers,
+    first_data_key,
+    read_layout,
+    recorded_format,
+    recorded_partitions,
+)
+from headwater.kafka.offsets import delete_before, offset_of
+from headwater.kafka.positions import PositionCheck, lacks_markers, last_position, next_offset_in
+from headwater.kafka.reader import ReaderPool
+from headwater.kafka.writer import Writer
+from headwater.log.deadletters import MESSAGE_BYTES
+from headwater.log.lists import decode_rows
+from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
+from headwater.upgrade.lock import UpgradeLock
+from headwater.upgrade.spool import LogRecord
+from headwater.upgrade.topic_set import TopicSet
+from headwater.wire import OLDEST_FORMAT, codec
+
+from ..snapshots.store import KafkaStore, Readers
+from .staging import StagedPartition
+
+_INSPECTED = 500
+_SCANS = clients.SCANS | {"queued.max.messages.kbytes": 16 << 10, "queued.min.messages": 20_000}
+
+
+class Installation:
+    """Topics of which all but the tables are intact; otherwise this raises `TopicsReplaced`.
+
+    ``existing`` has the number of partitions by topic. ``identities`` are the times of creation
+    that the layout has had: each rebuild sets a new one, so that no backup continues with other
+    offsets.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self.topics = TopicSet(config)
+        self.existing = self.topics.existing()
+        self._layout = read_layout(config) if "layout" in self.existing else []
+        if not self._layout or not {"events", "checkpoints"} <= self.existing.keys():
+            raise TopicsReplaced(
+                f"a rebuild needs the topics {config.prefix}layout, events and checkpoints with "
+                f"their records; check the prefix. {RECOVER}"
+            )
+        counts = {config.topic(name): count for name, count in self.existing.items()}
+        self.partitions = recorded_partitions(config, counts, self._layout)
+        here = topics.present_binding(config)
+        bound = binding.check_rebuildable(self._layout, here)
+        self.cluster, self.was_interrupted = here.cluster, bound.is_rebuilding
+        created_at = codec("Layout").decode(self._layout[0].value() or b"")["created_at"]
+        self.identities = {*bound.identities, created_at}
+        guard_topics(config, {config.topic("events"): here.ids["events"]})
+        self.committed = ReaderPool(config, _SCANS)
+        self.undecided = ReaderPool(config, clients.UNDECIDED)
+
+    def close(self) -> None:
+        """Disconnect."""
+        self.committed.close()
+        self.undecided.close()
+
+    def has(self, name: str, partition: int) -> bool:
+        """Whether a topic exists with this partition."""
+        return partition < self.existing.get(name, 0)
+
+    def has_records(self, name: str) -> bool:
+        """Whether a topic exists, and is not empty."""
+        ranges = self.topics.ranges(name, self.existing[name]) if name in self.existing else ()
+        return any(first < end for first, end in ranges)
+
+    def check_stopped(self) -> None:
+        """Raise :class:`Conflict` if a process sends heartbeats."""
+        if "heartbeats" in self.existing and (found := running_process(self.config)):
+            raise Conflict(
+                f"{found} runs on {self.config.prefix}*; stop all programs, nodes and services, "
+                "and run `headwater rebuild` again. No data was changed"
+            )
+
+    def check_events(self, partition: int) -> int:
+        """Raise unless the events are those that the former index has read. Returns its position,
+        or 0 if it has none.
+        """
+        check = PositionCheck(self.committed, self.undecided)
+        if name := lacks_markers(self.committed, self.undecided, partition, _INSPECTED, ["events"]):
+            check.guard.refuse(f"{name}[{partition}] is a copy with other offsets")
+        with suppress(*PROOF_ERRORS):
+            index = self.committed.topic("index")
+            if self.has("index", partition) and (position := last_position(index, partition)):
+                check.compare_events(position)
+                return next_offset_in(position)
+        return 0
+
+    def replace_tables(
+        self,
+        staged: Sequence[StagedPartition],
+        pins: Mapping[int, BackupPin],
+        lock: UpgradeLock,
+        advance: Callable[[str], None],
+    ) -> None:
+        """From the deletion of the tables to the last step, no other process can connect."""
+        advance("replacing the topics")
+        self._empty_tables(lock)
+        self._complete_others(staged, pins)
+        self._write_snapshots(staged, lock, advance)
+        crash_point("rebuild.snapshots_written")
+        with closing(Readers(self.config, self.partitions)) as readers:
+            for part in staged:
+                advance(f"writing the index: partition {part.number + 1} of {self.partitions}")
+                store = KafkaStore(self.config, part.number, readers, lambda _: lock.check())
+                with closing(store):
+                    _write_index(store, part)
+                crash_point("rebuild.index_written")
+        binding.check_positions(self.config, self.partitions)
+        self._set_layout(lock, is_rebuilding=False)
+
+    def _empty_tables(self, lock: UpgradeLock) -> None:
+        """A table keeps its settings. One that an administrator has just created is used as is."""
+        config, there = self.config, TopicSet(self.config, lock.check)
+        existing = there.existing()
+        shapes = {name: there.shape(name) for name in TABLES if name in existing}
+        fitting = {
+            name: shape
+            for name, shape in shapes.items()
+            if len(shape.ranges) >= self.partitions
+            and shape.settings.get("cleanup.policy") == "compact"
+        }
+        used = {name: s for name, s in fitting.items() if any(end for _, end in s.ranges)}
+        unfit = sorted(shapes.keys() - fitting.keys())
+        # Trials first: a missing right must show before anything is deleted.
+        topics.check_creatable(config, [n for n in TABLES if n in used or n not in fitting])
+        first, timeout_s = offset_of(self._layout[0]), config.send_timeout.total_seconds()
+        delete_before(clients.admin(config), config.topic("layout"), {0: first}, timeout_s)
+        self.close()
+        there.delete([*used, *unfit])
+        crash_point("rebuild.deleted")
+        self.identities.add(max(wall_ms(), max(self.identities) + 1))
+        self._set_layout(lock, is_rebuilding=True)
+        if used:
+            there.recreate(used)
+        replication = config.replication or there.shape("events").replication
+        absent = [s for s in topics.ALL if s.name in unfit or s.name not in existing]
+        topics.create(config.with_(partitions=self.partitions, replication=replication), absent)
+        there.await_empty(dict.fromkeys(TABLES, self.partitions))
+
+    def _set_layout(self, lock: UpgradeLock, *, is_rebuilding: bool) -> None:
+        here = topics.present_binding(self.config, must_exist=not is_rebuilding)
+        here = replace(here, identities=tuple(sorted(self.identities)))
+        key = first_data_key(self._layout)
+        lock.set_layout(
+            encode_layout(self.partitions, max(self.identities)),
+            recorded_format(self._layout) or OLDEST_FORMAT,
+            *([] if key is None else [encryption_headers(key)]),
+            binding.binding_headers(here.rebuilding() if is_rebuilding else here),
+        )
+
+    def _write_snapshots(
+        self, staged: Sequence[StagedPartition], lock: UpgradeLock, advance: Callable[[str], None]
+    ) -> None:
+        def records() -> Iterator[tuple[int, LogRecord]]:
+            for part in staged:
+                advance(f"writing the snapshots: partition {part.number + 1} of {self.partitions}")
+                yield from ((part.number, record) for record in part.snapshots)
+
+        ranges = [(0, part.snapshots.end) for part in staged]
+        TopicSet(self.config, lock.check).fill("snapshots", ranges, records())
+
+    def _complete_others(
+        self, staged: Sequence[StagedPartition], pins: Mapping[int, BackupPin]
+    ) -> None:
+        """Write to checkpoints and dead-letters. The former backup's pin keeps holding the events
+        after it, but that backup has none of the new snapshots.
+        """
+        config, timeout_s = self.config, self.config.send_timeout.total_seconds()
+        producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
+        with closing(Writer(producer, timeout_s, "rebuilding")) as writer:
+            for part in staged:
+                for record in part.checkpoints:
+                    writer.put(config.topic("checkpoints"), part.number, record.key, record.value)
+                for record in part.letters:
+                    writer.put(config.topic("dead-letters"), 0, None, record.value)
+            for number, pin in pins.items():
+                value = encode_pin(replace(pin, snapshots=0, checkpoints=0))
+                writer.put(config.topic("checkpoints"), number, BACKUP_KEY, value)
+            writer.settle()
+
+
+def _write_index(store: KafkaStore, part: StagedPartition) -> None:
+    """In the compactor's transactions, which also write the pages and lists."""
+
+    def commit() -> None:
+        store.put_index(POSITION_KEY, part.position)
+        store.commit()
+
+    store.take_over()
+    store.anchor_at(part.anchor)
+    store.begin()
+    for _, _, key, value in part.index:
+        if key is not None:
+            store.put_index(key, value)
+            continue
+        store.put_rows(decode_rows(value or b""), is_complete=False)
+        commit()
+        store.begin()
+    commit()

@@ -1,0 +1,115 @@
+"""Fills a scratch store with what its replay starts from."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+
+from headwater.backup.archive import Archive
+from headwater.backup.format import INDEX, SNAPSHOTS, Kept
+from headwater.backup.names import SegmentName
+from headwater.backup.relocate import pointed_to
+from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.offsets import offset_of
+from headwater.kafka.reader import Topic
+from headwater.log.chain import record_digest
+from headwater.log.checkpoints import is_held_key
+from headwater.log.deadletters import DeadLetter, decode_letter
+from headwater.log.records import parse
+from headwater.log.skips import Skip
+from headwater.log.snapshots import version_in
+
+from .scratch import ScratchStore
+
+_SKIPPED = re.compile(r"skipped by (.*?): (.*)|\(erased\)", re.DOTALL)
+
+
+def load_checkpoints(store: ScratchStore, topic: Topic, end: int) -> None:
+    """Take the partition's checkpoints and deletions, up to offset ``end``."""
+    messages = topic.scan(store.events.partition, None, end)
+    records = (Kept(0, offset_of(m), 0, m.key() or b"!", m.value()) for m in messages)
+    store.checkpoints.load((each for each in records if not each.key.startswith(b"!")), end)
+
+
+def load_letters(store: ScratchStore, topic: Topic, end: int) -> None:
+    """Note which events have a dead letter. These also show the operators' decisions to skip an
+    event, which only the index had.
+    """
+    events = store.events
+
+    def own() -> Iterator[Kept]:
+        for message in topic.scan(0, None, end):
+            try:
+                letter = decode_letter(message.value() or b"")
+            except UndecodableRecord:
+                continue
+            if (letter.topic, letter.partition) == (events.topic.name, events.partition):
+                _note_skip(store, letter)
+                yield Kept(0, offset_of(message), 0, b"%d" % letter.offset, None)
+
+    store.letters.load(own(), end)
+
+
+def _note_skip(store: ScratchStore, letter: DeadLetter) -> None:
+    if (match := _SKIPPED.fullmatch(letter.reason)) is None:
+        return
+    value = letter.value or store.events.fetch([letter.offset]).get(letter.offset, b"")
+    try:
+        parse(letter.key, value)
+        is_skipped = match[1] is not None  # by a release that could not read it
+    except UnsupportedFormat:
+        is_skipped = True
+    except UndecodableRecord:
+        is_skipped = match[1] is not None
+    if is_skipped:
+        store.skips[letter.offset] = Skip(
+            offset=letter.offset,
+            digest=record_digest(value),
+            decided_by=match[1] or "",
+            reason=match[2] or "",
+            decided_at=letter.found_at,
+        )
+
+
+def load_backup(store: ScratchStore, archive: Archive, warn: Callable[[str], None]) -> None:
+    """Take the tables of the backup's last whole pass before any damage."""
+    for name in _whole_passes(archive, store.events.partition, warn):
+        records = list(archive.read(name).records())
+        for topic, table in ((SNAPSHOTS, store.snapshots), (INDEX, store.index)):
+            table.load((each for each in records if each.topic == topic), name.after[topic])
+    _drop_unindexed(store)
+
+
+def _whole_passes(
+    archive: Archive, partition: int, warn: Callable[[str], None]
+) -> Sequence[SegmentName]:
+    names, whole = archive.chain(partition), 0
+    if gap := archive.gap(partition):
+        warn(f"the backup is damaged: {gap}")
+    for number, name in enumerate(names, 1):
+        try:
+            segment = archive.read(name)
+            for _ in segment.values():  # verifies the checksums
+                pass
+        except CorruptData as error:
+            warn(f"the backup is used only up to {name.key}: {error}")
+            break
+        whole = whole if segment.is_continued else number
+    return names[:whole]
+
+
+def _drop_unindexed(store: ScratchStore) -> None:
+    """A pass copies snapshots after the index, so it may have those of later commits. They would
+    overlap the chains of the replay.
+    """
+    listed = -1
+    for key, value in store.index.items():
+        if not key.startswith(b"!"):
+            with suppress(UndecodableRecord):
+                listed = max(listed, pointed_to(value))
+    for key in [key for key, _ in store.snapshots.items(listed + 1)]:
+        entry = store.entry(key.partition(b"\0")[0])
+        is_held = is_held_key(key) or is_held_key(key.rpartition(b"\0")[0])
+        if not is_held and version_in(key) > (entry.head.version if entry else -1):
+            store.snapshots.put(key, None)

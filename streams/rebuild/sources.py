@@ -1,0 +1,82 @@
+"""What a rebuild replays: the events in Kafka, and the backup for those that were deleted."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from confluent_kafka import Message
+
+from headwater.backup.archive import Archive
+from headwater.backup.moment import EventTail, PartitionCut, gaps, load_tail, tail_names
+from headwater.backup.names import START
+from headwater.backup.pin import BackupPin
+from headwater.config import Config
+from headwater.errors import ConfigError, CorruptData
+from headwater.kafka.offsets import offset_of
+from headwater.kafka.reader import Topic
+from headwater.text import without_password
+from headwater.tiers import open_tier
+
+
+class PartitionEvents:
+    """The committed events of a partition. Kafka has them from ``first`` to before ``end``."""
+
+    def __init__(self, topic: Topic, partition: int) -> None:
+        self.topic, self.partition = topic, partition
+        self.first, self.end = topic.range(partition)
+        self._older: EventTail | None = None
+
+    def extend_back(self, archive: Archive, position: int) -> int:
+        """Add the deleted events from ``position`` on that the backup has copied as such. Returns
+        the offset at which those end.
+        """
+        names = [
+            name
+            for name in tail_names(archive)
+            if name.partition == self.partition and name.first < self.first
+        ]
+        end = next((start for start, _ in gaps(names, position, self.first)), self.first)
+        with suppress(CorruptData):  # the caller reports them as missing
+            cut = PartitionCut(reach=START, position=position, end=end)
+            self._older = EventTail(cut, [load_tail(archive, name) for name in names])
+            return end
+        return position
+
+    def batches(self, start: int, until: int) -> Iterator[list[Message]]:
+        """The events that exist from ``start`` to before ``until``."""
+        for batch in self._older.batches() if self._older and start < self.first else ():
+            yield [each for each in batch if start <= offset_of(each) < until]
+        yield from self.topic.batches(self.partition, max(start, self.first), until)
+
+    def fetch(self, offsets: Sequence[int]) -> dict[int, bytes]:
+        """The values of the events that exist, by offset."""
+        kept = [offset for offset in offsets if offset >= self.first]
+        older = self._older.fetch(offsets) if self._older and len(kept) < len(offsets) else {}
+        return older | self.topic.get_many(self.partition, kept, strict=True)
+
+
+@contextmanager
+def backup_of(
+    config: Config, pins: Collection[BackupPin], cluster: str, identities: Collection[int]
+) -> Iterator[Archive | None]:
+    """The configured backup, or else the one that ``pins`` name; None if there is neither. It must
+    be of these topics in ``cluster``, created at one of the times in ``identities``.
+    """
+    address = config.backup or next((pin.address for pin in pins if pin.address), None)
+    if address is None and pins:
+        raise ConfigError("the backup's address is not published: pass --from URL")
+    if address is None:
+        yield None
+        return
+    with open_tier(address, config, must_exist=True) as tier:
+        archive = Archive(tier)
+        manifest = archive.manifest()
+        is_here = (manifest.prefix, manifest.cluster_id) == (config.prefix, cluster)
+        if not is_here or manifest.created_at not in identities:
+            raise ConfigError(
+                f"{without_password(address)} has the backup of other topics ({manifest.prefix}* "
+                f"in cluster {manifest.cluster_id}), which the events of {config.prefix}* do not "
+                "continue: pass the backup of these with --from URL"
+            )
+        yield archive

@@ -1,0 +1,414 @@
+"""`headwater rebuild` derives the changelog tables again, and loses nothing that it can prove."""
+
+import json
+import random
+from contextlib import closing
+
+import pytest
+
+import headwater
+from consumers.backup import run_once
+from consumers.retention import Retention
+from headwater import (
+    AgentNotFound,
+    ConfigError,
+    Conflict,
+    PointNotFound,
+    TopicsReplaced,
+    Unprovable,
+)
+from headwater.clock import wall_ms
+from headwater.encryption import new_key
+from headwater.kafka import clients
+from headwater.kafka.reader import Reader
+from headwater.kafka.topics import accept_topics, connect_topics
+from headwater.log.checkpoints import is_held_key
+from headwater.recovery.verify import verify
+from headwater.tiers import open_tier
+from headwater.upgrade.lock import locked
+from headwater.upgrade.topic_set import TopicSet
+from headwater.wire import MARKER
+from streams.rebuild import job, rebuild, replaying, staging
+from streams.snapshots import paging
+from streams.snapshots.skip import skip_records, unreadable_records
+from tests.support.clusters import fresh_config
+from tests.support.damage import delete_events
+from tests.support.fleet import await_compacted
+from tests.support.processes import eventually
+from tests.support.restoring import hashes, restored
+from tests.support.scheduling import first_by_default
+from tests.support.stage import compacting
+from tests.support.stored import command
+
+pytestmark = pytest.mark.kafka
+
+BOTH = ("snapshots", "index")
+SECRET = "the secret of an erased agent"
+DAY_MS = 86_400_000
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(job, "LEASE_S", 0.5)
+    monkeypatch.setattr(replaying, "KEPT_AGENTS", 3)
+    monkeypatch.setattr(staging, "PORTION", 3)
+    monkeypatch.setattr(paging, "TAIL", 10)
+
+
+@pytest.fixture
+def config(headwater_kafka):
+    return fresh_config(headwater_kafka, partitions=1, profile="default", lease="30s")
+
+
+def say(hw, name, *texts):
+    with hw.agent(name) as agent:
+        for text in texts:
+            with agent.change() as state:
+                state.messages.append(text)
+
+
+def compact(config):
+    with compacting(config):
+        await_compacted(config, config.partitions)
+
+
+def back_up(config, place):
+    with open_tier(place, config) as tier:
+        run_once(config, tier)
+
+
+def prune(config):
+    for partition, (_, end) in enumerate(TopicSet(config).ranges("events", config.partitions)):
+        delete_events(config, partition, end)
+
+
+def retain(config, days):
+    with closing(Retention(config, connect_topics(config))) as retention:
+        return retention.run(wall_ms() + days * DAY_MS)
+
+
+def lose(config, names=BOTH):
+    topics = TopicSet(config)
+    topics.delete(names)
+    eventually(lambda: not topics.existing().keys() & names, 60, "the topics are deleted")
+
+
+def records(config, name):
+    with closing(Reader(config, clients.SCANS_TO_THE_END)) as reader:
+        numbers = range(TopicSet(config).existing()[name])
+        batches = (each for p in numbers for each in reader.scan(config.topic(name), p, None))
+        return [(each.key(), each.value()) for batch in batches for each in batch]
+
+
+def produce(config, name, key, value):
+    producer = clients.producer(config)
+    producer.produce(config.topic(name), value, key, 0)
+    assert not producer.flush(60)
+
+
+def states(config):
+    with headwater.connect(config) as hw:
+        return hashes(hw)
+
+
+def use_everything(hw, age):
+    """Leaves an agent of each sort, and changes those of earlier calls."""
+    say(hw, "chat", age, "again")
+    hw.checkpoint("chat", label=age)
+    hw.delete_checkpoint("chat", hw.checkpoint("chat", label="deleted").checkpoint_id)
+    hw.send("chat", age)
+    hw.set_labels("chat", {"age": age})
+    say(hw, f"large-{age}", random.Random(age).randbytes(1_200_000))
+    with hw.transaction() as tx:
+        tx.change("debit").step += 1
+        tx.change("credit").step += 1
+    say(hw, "reborn", SECRET)
+    hw.delete("reborn", erase=True)
+    say(hw, "reborn", SECRET if age != "new" else "harmless")
+
+
+def observed(config):
+    with headwater.connect(config) as hw:
+        marks = hw.checkpoints("chat")
+        return {
+            "states": hashes(hw),
+            "checkpoints": [(each, hw.at("chat", each.checkpoint_id).state_hash) for each in marks],
+            "inbox": hw.inbox("chat"),
+            "labelled": list(hw.agents(labels={"age": "new"})),
+            "before its deletion": hw.at("deleted", 2).state.messages,
+        }
+
+
+@pytest.mark.parametrize(
+    "case",
+    first_by_default(
+        [
+            "snapshots index pruned encrypted",
+            "snapshots index",
+            "snapshots pruned",
+            "snapshots encrypted",
+            "index pruned",
+            "index",
+            "pruned",
+        ]
+    ),
+)
+def test_every_feature_is_as_before(config, tmp_path, case):
+    config = config.with_(partitions=2, encryption_key=new_key() if "encrypted" in case else None)
+    with headwater.connect(config) as hw:
+        use_everything(hw, "old")
+        say(hw, "deleted", "one")
+        compact(config)
+        say(hw, "deleted")  # a claim and a release, which no snapshot includes
+        compact(config)
+        back_up(config, tmp_path / "old")
+        if "pruned" in case:
+            prune(config)
+        use_everything(hw, "middle")
+        say(hw, "deleted", "two")
+        compact(config)
+        use_everything(hw, "new")
+        hw.delete("deleted")
+    before = observed(config)
+    assert (len(before["checkpoints"]), len(before["inbox"]), before["labelled"]) == (
+        3,
+        3,
+        ["chat"],
+    )
+    lose(config, [name for name in BOTH if name in case])
+
+    done = rebuild(config)
+
+    assert (done.replaced, done.is_whole, done.agents) == (True, True, len(before["states"]))
+    assert done.from_backup == [0, 1] * ("pruned" in case)
+    assert observed(config) == before
+    assert not any(SECRET.encode() in (value or b"") for _, value in records(config, "snapshots"))
+    if "encrypted" in case:
+        with pytest.raises(headwater.KeyUnavailable):
+            states(config.with_(encryption_key=None))
+    with headwater.connect(config) as hw:
+        assert not hw.recover("chat").tail_records
+        with pytest.raises((PointNotFound, AgentNotFound)):
+            hw.at("reborn", 1)
+        say(hw, "chat", "after the rebuild")
+        compact(config)
+        assert [each for each in verify(hw._recovery) if not each.ok] == []
+        assert list(hw.agents(labels={"age": "new"})) == ["chat"]
+
+
+@pytest.fixture
+def pruned(config, tmp_path):
+    """One change is only in the backup's snapshots, one in its events, and one only in Kafka."""
+    with headwater.connect(config) as hw:
+        say(hw, "idle", "one")
+        say(hw, "chat", "one")
+        compact(config)
+        say(hw, "chat", "two")
+        back_up(config, tmp_path / "old")
+        compact(config)
+        prune(config)
+        say(hw, "chat", "three")
+        return hashes(hw)
+
+
+@pytest.mark.parametrize(
+    "place", first_by_default(["index_written", "proved", "deleted", "snapshots_written"])
+)
+def test_a_killed_rebuild_blocks_all_use_until_it_is_repeated(config, pruned, place):
+    lose(config, ["index"])
+    assert command(config, "rebuild", "--yes", crash_at=f"rebuild.{place}").returncode == -9
+    for use in (states, accept_topics):
+        with pytest.raises(TopicsReplaced, match="headwater rebuild"):
+            use(config)
+    assert rebuild(config).replaced
+    assert states(config) == pruned
+
+
+@pytest.mark.long
+def test_the_former_backup_is_not_continued_but_stays_usable(config, pruned, tmp_path):
+    for _ in range(2):
+        lose(config)
+        assert rebuild(config).replaced
+        with pytest.raises(ConfigError, match="choose another location"):
+            back_up(config, tmp_path / "old")
+        retain(config, days=2)
+    back_up(config, tmp_path / "new")
+    prune(config)
+    lose(config)
+    assert rebuild(config).replaced
+    restored(copy := config.with_(prefix=f"copy-{config.prefix}"), str(tmp_path / "new"))
+    assert states(copy) == states(config) == pruned
+    with pytest.raises(ConfigError, match="backup of other topics"):
+        rebuild(copy.with_(backup=str(tmp_path / "new")))
+
+
+@pytest.mark.long
+def test_a_dry_run_and_an_unreadable_backup_change_nothing(config, pruned, tmp_path):
+    lose(config, ["index"])
+    kept = {name: records(config, name) for name in ("layout", "snapshots", "checkpoints")}
+    assert command(config, "rebuild").returncode == 2
+    found = json.loads(command(config, "rebuild", "--dry-run", "--json").stdout)
+    assert (found["agents"], found["replaced"], found["refused"]) == (2, False, None)
+    assert records(config, "layout") == kept.pop("layout")
+    (tmp_path / "old").rename(tmp_path / "moved")
+    assert command(config, "rebuild", "--yes", "--partial").returncode != 0
+    assert {name: records(config, name) for name in kept} == kept
+    assert "index" not in TopicSet(config).existing()
+    assert command(config, "rebuild", "--yes", "--from", str(tmp_path / "moved")).returncode == 0
+    assert states(config) == pruned
+
+
+def test_agents_with_missing_events_are_named_and_never_read_as_older(config, tmp_path):
+    with headwater.connect(config) as hw:
+        for name in ("idle", "later", "changed"):
+            say(hw, name, "one")
+        say(hw, "erased", SECRET)
+        compact(config)
+        back_up(config, tmp_path)
+        say(hw, "changed", "lost")
+        say(hw, "unknown", "lost")
+        hw.delete("erased", erase=True)
+        compact(config)
+        prune(config)
+        for name in ("later", "changed", "unknown", "young"):
+            say(hw, name, "two")
+    lose(config, ["index"])
+    snapshots = records(config, "snapshots")
+    assert "--partial" in rebuild(config).refused
+    assert "only copy" in rebuild(config, partial=True).refused
+    assert records(config, "snapshots") == snapshots
+    lose(config, ["snapshots"])
+
+    done = rebuild(config, partial=True)
+
+    assert (sorted(done.unprovable), done.uncertain) == (["changed", "unknown"], ["idle"])
+    assert not any(SECRET.encode() in (value or b"") for _, value in records(config, "snapshots"))
+    back_up(config, tmp_path / "new")
+    with headwater.connect(config) as hw:
+        assert hw.get("later").state.messages == ["one", "two"]
+        assert hw.get("young").state.messages == ["two"]
+        with pytest.raises(AgentNotFound):
+            hw.get("erased")
+        for name, kept in (("changed", ["one"]), ("unknown", [])):
+            with pytest.raises(Unprovable):
+                hw.get(name)
+            assert hw.repair(name).dropped
+            say(hw, name, "three")
+            compact(config)
+            assert hw.recover(name).state.messages == [*kept, "three"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", BOTH)
+def test_without_a_backup_the_other_table_names_the_agents(config, pruned, lost):
+    lose(config, [lost])
+    done = command(config, "rebuild", "--yes", "--no-backup")
+    assert done.returncode == 1
+    assert all(f"unprovable: agent {name}" in done.stderr for name in pruned)
+    assert lost not in TopicSet(config).existing()
+
+
+@pytest.mark.long
+def test_a_backup_is_used_up_to_its_damage(config, pruned, tmp_path):
+    back_up(config, tmp_path / "old")
+    compact(config)
+    back_up(config, tmp_path / "old")
+    newest = max((tmp_path / "old").rglob("*.seg*"))
+    newest.write_bytes(newest.read_bytes()[:-5])
+    lose(config)
+    assert "used only up to" in rebuild(config).warnings[0]
+    assert states(config) == pruned
+
+
+def test_a_checkpoint_outlasts_its_events_before_and_after_its_backup(config, tmp_path):
+    with headwater.connect(config) as hw, hw.agent("chat") as agent:
+        for number in range(5):  # too large for the compactor to keep each version
+            with agent.change() as state:
+                state.data["page"] = str(number) * 5000
+            if number == 1:
+                mark = hw.checkpoint("chat", self_contained=True)
+    compact(config)
+    for is_copied in (False, True):
+        back_up(config, tmp_path / str(is_copied))
+        assert retain(config, days=2).held == 1
+        retain(config, days=2)
+        if is_copied:
+            back_up(config, tmp_path / str(is_copied))
+            retain(config, days=2)
+        lose(config)
+        assert rebuild(config).from_backup == [0] * is_copied
+        assert any(is_held_key(key) for key, _ in records(config, "snapshots")) == is_copied
+        with headwater.connect(config) as hw:
+            found = hw.at("chat", mark.checkpoint_id)
+        assert (found.state.data["page"], found.warnings) == ("1" * 5000, ())
+
+
+def test_damaged_tables_are_replaced_and_skips_and_dead_letters_stay(config):
+    with headwater.connect(config) as hw:
+        say(hw, "chat", "one")
+        produce(config, "events", b"chat", b"garbage")
+        produce(config, "events", b"chat", MARKER + bytes(40))
+        skip_records(config, 0, list(unreadable_records(config, 0, 0)), reason="r", decided_by="me")
+        compact(config)
+        say(hw, "chat", "two")
+    before, letters = states(config), records(config, "dead-letters")
+    produce(config, "events", None, b"more garbage")
+    for key in (b"chat", b"!partition", b"!life/chat"):
+        produce(config, "index", key, b"damaged")
+    produce(config, "snapshots", b"chat\x007-9", b"damaged")
+
+    assert not rebuild(config).warnings
+
+    assert states(config) == before
+    *old, (_, new) = records(config, "dead-letters")
+    assert (old, len(old), b"more garbage" in new) == (letters, 2, True)
+
+
+@pytest.mark.long
+def test_an_unreadable_event_parks_the_replay_like_the_compactor(config):
+    with headwater.connect(config) as hw:
+        say(hw, "chat", "one")
+        produce(config, "events", b"other", MARKER + bytes(40))
+        say(hw, "chat", "two")
+    lose(config)
+    assert "skip-record" in rebuild(config).warnings[0]
+    with headwater.connect(config) as hw:
+        assert hw.get("chat").state.messages == ["one", "two"]
+
+
+@pytest.mark.long
+def test_a_table_that_a_broker_created_by_itself_gets_its_settings(config, pruned):
+    topics = TopicSet(config)
+    usual, other = topics.shape("index"), topics.shape("snapshots")
+    other.settings["segment.bytes"] = "12345678"
+    topics.recreate({"index": topics.shape("heartbeats"), "snapshots": other})
+    produce(config, "snapshots", b"stray", b"record")
+    assert rebuild(config).replaced
+    assert topics.shape("index").settings == usual.settings
+    assert topics.shape("snapshots").settings == other.settings
+    assert states(config) == pruned
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["events", "checkpoints", "layout"])
+def test_other_losses_need_a_restore(config, pruned, name):
+    topics = TopicSet(config)
+    topics.recreate({name: topics.shape(name)})
+    with pytest.raises(TopicsReplaced, match="restore-cluster"):
+        rebuild(config, partial=True)
+
+
+@pytest.mark.long
+def test_it_runs_alone(config, tmp_path):
+    def back_up_meanwhile(text):
+        if "proving" in text:
+            back_up(config, tmp_path)
+
+    with headwater.connect(config) as hw, hw.agent("chat"):
+        with pytest.raises(Conflict, match="client .* runs"):
+            rebuild(config)
+    with locked(config, 5), pytest.raises(Conflict, match="another `headwater rebuild`"):
+        rebuild(config)
+    with pytest.raises(Conflict, match="during the rebuild"):
+        rebuild(config, advance=back_up_meanwhile)
+    assert list(states(config)) == ["chat"]
