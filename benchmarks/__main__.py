@@ -18,7 +18,7 @@ BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph"),
-    *("messages", "year", "lives", "intake", "encryption", "slow"),
+    *("messages", "year", "lives", "intake", "encryption", "slow", "tables"),
 )
 
 

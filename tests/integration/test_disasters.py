@@ -1,6 +1,7 @@
 """Data is read only in the topics that it was written in: not in copies, nor after a loss."""
 
 import json
+import re
 import threading
 from contextlib import closing
 
@@ -29,7 +30,11 @@ from tests.support.stored import command
 pytestmark = pytest.mark.kafka
 
 SAID = ["one", "two", "three", "four"]
-WAY_OUT = "restore-cluster.*docs/disasters.md"
+
+
+def way_out(*lost):
+    remedy = "headwater rebuild" if set(lost) <= {"snapshots", "index"} else "restore-cluster"
+    return f"{remedy}.*docs/disasters.md"
 
 
 def say(hw, *texts, name="chat"):
@@ -119,18 +124,20 @@ def cut(topics, name, end):
     return topics | {name: {at: each for at, each in topics[name].items() if at < end}}
 
 
-def assert_doctor_names(config, cause):
+def assert_doctor_names(config, cause, lost="events"):
     done = command(config, "doctor", "--json")
     found = json.loads(done.stdout)["findings"][-1]
     assert (done.returncode, found["check"], found["level"]) == (1, "data", "problem")
     assert cause in found["message"]
-    assert "restore-cluster" in found["advice"]
+    assert re.search(way_out(lost), found["advice"])
 
 
 def test_a_mirror_is_refused_and_cannot_be_accepted(headwater_kafka, original):
     config = copied(headwater_kafka, original[1], keep_offsets=False)
     before = dump(config)
-    with pytest.raises(TopicsReplaced, match=f"a copy of {original[0].prefix}.*{WAY_OUT}"):
+    with pytest.raises(
+        TopicsReplaced, match=f"a copy of {original[0].prefix}.*{way_out('layout')}"
+    ):
         said(config)
     assert_doctor_names(config, "are a copy")
     with pytest.raises(TopicsReplaced, match="without their markers"):
@@ -197,13 +204,13 @@ def test_a_deleted_or_recreated_topic_is_refused(headwater_kafka, original, name
     topics = TopicSet(config)
     shape = topics.shape(name)
     topics.delete([name])
-    with pytest.raises(TopicsReplaced, match=f"{name}.* deleted.*{WAY_OUT}"):
+    with pytest.raises(TopicsReplaced, match=f"{name}.* deleted.*{way_out(name)}"):
         said(config)
     assert name not in topics.existing()
     topics.recreate({name: shape})
-    with pytest.raises(TopicsReplaced, match=f"{name}.* created again.*{WAY_OUT}"):
+    with pytest.raises(TopicsReplaced, match=f"{name}.* created again.*{way_out(name)}"):
         said(config)
-    assert_doctor_names(config, "created again")
+    assert_doctor_names(config, "created again", name)
     if name in ("events", "snapshots"):
         with pytest.raises(TopicsReplaced, match=rf"{name}\[0\] ends at offset 0"):
             accept_topics(config)
@@ -260,7 +267,7 @@ def test_a_running_program_stops_at_recreated_topics(
         assert hw.get("chat", level="STRONG").state.messages == SAID
         sessions = hw.open("owned"), hw.open("account", claim=None)
         recreate(config, *names)
-        with pytest.raises(TopicsReplaced, match=f"created again.*{WAY_OUT}"):
+        with pytest.raises(TopicsReplaced, match=f"created again.*{way_out(*names)}"):
             CALLS[call](hw, *sessions)
         with pytest.raises(TopicsReplaced):
             hw.recover("account")
@@ -325,9 +332,9 @@ def test_a_truncated_partition_is_neither_read_nor_changed(
             say(hw, "five")
 
     for act in (prune, back_up, claim, lambda: take_over_and_write(config, 0, print)):
-        with pytest.raises(TopicsReplaced, match=f"truncated.*{WAY_OUT}"):
+        with pytest.raises(TopicsReplaced, match=f"truncated.*{way_out(name)}"):
             act()
-    assert_doctor_names(config, cause)
+    assert_doctor_names(config, cause, name)
     assert dump(config) == before
 
 
@@ -337,7 +344,7 @@ def test_a_short_log_is_unknown_while_another_broker_may_have_more(
     monkeypatch.setattr(Reader, "replicas", lambda *_: 3)
     config = truncated(headwater_kafka, original[1], "events")
     with headwater.connect(config) as hw:
-        with pytest.raises(Unavailable, match=f"may be outdated.*truncated.*{WAY_OUT}"):
+        with pytest.raises(Unavailable, match=f"may be outdated.*truncated.*{way_out('events')}"):
             hw.recover("chat")
         rest = {at - 1: each for at, each in original[1]["events"].items() if at}
         write(config, "events", rest)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import headwater
-from tests.support.clusters import fresh_config
+from tests.support.clusters import fresh_config, ours
 from tests.support.processes import ROOT, Program, environment, programs
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
@@ -32,10 +32,7 @@ def terminal(headwater_kafka, tmp_path, monkeypatch):
 def follow(page, terminal):
     """Save the page's files, run its commands in one shell, and find the output that it shows."""
     for code in blocks(page, "python"):
-        if name := re.match(r"# (\w+\.py)\n", code):
-            Path(name[1]).write_text(code)
-        else:
-            assert code in (ROOT / "examples/tool_agent.py").read_text(), "no file, no excerpt"
+        Path(re.match(r"# (\w+\.py)\n", code)[1]).write_text(code)
     script = "".join(blocks(page, "sh")) + "wait\n"
     script = re.sub(r"(?m)^headwater diff [^#\n]*", r"\g<0> || [ $? = 1 ] ", script)
     variables = environment(terminal.config)
@@ -50,6 +47,12 @@ def follow(page, terminal):
 
 def test_the_readme_stores_a_state_that_show_and_diff_print(terminal):
     assert follow("README.md", terminal).count("searching") == 2
+
+
+def test_the_replay_guide_gets_the_same_hashes_back(terminal, headwater_kafka):
+    ours(headwater_kafka)  # the guide has a fixed prefix
+    follow("docs/replay.md", terminal)
+    assert Path("before").read_text().count(" 20 ") == 3
 
 
 @pytest.mark.long

@@ -4,8 +4,9 @@ import json
 import os
 import threading
 import time
-from contextlib import closing, suppress
-from datetime import UTC, datetime
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 
 import httpx
@@ -14,11 +15,19 @@ from confluent_kafka import TopicPartition
 from openai import AsyncOpenAI
 
 import headwater
+from consumers.retention import Retention
 from examples.mock_server import FiveAtOnce, mock_server
 from examples.support_desk import topics
+from headwater.clock import wall_ms
+from headwater.local import LocalKafka
+from headwater.recovery.bulk import noted_life
 from headwater.testing import Harness, crash_at_every_point
+from headwater.upgrade.topic_set import TopicSet
 from tests.support.clusters import fresh_config, ours
+from tests.support.fleet import await_compacted
 from tests.support.processes import eventually, programs
+from tests.support.restoring import hashes, once
+from tests.support.stored import assert_verified, command
 
 AGENTS = "examples.support_desk.agents"
 FIRST_RELEASE = [AGENTS]
@@ -144,8 +153,8 @@ def submit(numbers, text="Help"):
     topics.submit(*((number, json.dumps(record(number))) for number in numbers))
 
 
-def start_node(run, name, release, **env):
-    words = ["node", "run", *release, "--no-supervise", "--replicas", "0"]
+def start_node(run, name, release, *options, **env):
+    words = ["node", "run", *release, *options, "--no-supervise", "--replicas", "0"]
     started = run.start(name, "headwater", [*words, "--data-dir", str(run.directory / name)], **env)
     eventually(lambda: " started at " in started.log.read_text(), PATIENCE_S, name, 0.1)
     return started
@@ -222,6 +231,72 @@ def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypa
         eventually(have_all_ended, PATIENCE_S, "all tickets have ended", 0.5)
         check_results(results.read_to_the_end())
     assert model.refused == refused_in_the_kill
+
+
+@pytest.mark.kafka
+@pytest.mark.fault
+@pytest.mark.long
+@pytest.mark.timeout(3 * PATIENCE_S)
+def test_through_a_rebuild_after_pruning_that_is_killed_once(tmp_path, monkeypatch):
+    def start(name, release):
+        words = ["services", "compactor", "detector", "strategies"]
+        services = run.start(f"services-{name}", "headwater", words)
+        return start_node(run, name, release, "--sleep-after", "1s", **variables), services
+
+    def answer(numbers):
+        submit(numbers)
+        results.wait_for({*numbers} - {*REFUNDS})
+
+    def are_asleep():
+        return all(noted_life(hw._recovery, f"ticket-{n}").sleep for n in EARLY_REFUNDS)
+
+    def accounts():
+        with headwater.connect(config) as reader:
+            lists = {each: sorted(reader.agents(status=each)) for each in ("done", "waiting")}
+            return hashes(reader), lists, sorted(reader.agents(labels={"customer": "eve"}))
+
+    with ExitStack() as stack:
+        kafka = stack.enter_context(LocalKafka())  # the example's topics have no prefix
+        config = fresh_config(kafka, partitions=2, profile="default", lease="20s")
+        monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
+        topics.create_topics()
+        variables = stack.enter_context(mock_server(FiveAtOnce(lambda: None)))
+        run = stack.enter_context(programs(config, tmp_path))
+        results = stack.enter_context(closing(Results()))
+        running = start("a", FIRST_RELEASE)
+        answer(QUARTERS[0])
+        await_compacted(config, 2)
+        once(config, str(tmp_path / "backup"))
+        answer(QUARTERS[1])
+        with headwater.connect(config) as hw:
+            eventually(are_asleep, PATIENCE_S, "the open tickets sleep", 0.5)
+        for each in running:
+            each.end(PATIENCE_S)
+        with closing(Retention(config, 2)) as retention:
+            retention.policy = replace(retention.policy, parts_keep=timedelta(0))
+            retention.run(wall_ms() + 2 * 86_400_000)
+        before = accounts()
+        TopicSet(config).delete(["snapshots", "index"])
+
+        assert (
+            command(config, "rebuild", "--yes", crash_at="rebuild.index_written").returncode == -9
+        )
+        done = command(config, "rebuild", "--yes", "--json")
+
+        assert done.returncode == 0, done.stderr
+        assert json.loads(done.stdout)["from_backup"] == [0, 1]
+        assert accounts() == before
+        start("b", SECOND_RELEASE)
+        hw = stack.enter_context(headwater.connect(config))
+        assert len(hw.cancel(labels={"customer": "eve"}, timeout=PATIENCE_S)) == len(CANCELLED)
+        submit(FOLLOWED_UP, "Thanks")
+        answer([*QUARTERS[2], *QUARTERS[3]])
+        for number in {*REFUNDS} - {*CANCELLED}:
+            hw.send(f"ticket-{number}", True, topic="approval-1", start="Ticket")
+        results.wait_for(NUMBERS)
+        results.wait_for(FOLLOWED_UP, question=2)
+        check_results(results.read_to_the_end())
+        assert_verified(hw)
 
 
 @pytest.mark.kafka
