@@ -3,6 +3,7 @@
 import json
 import random
 from contextlib import closing
+from datetime import UTC, datetime
 
 import pytest
 
@@ -17,28 +18,35 @@ from headwater import (
     TopicsReplaced,
     Unprovable,
 )
+from headwater.backup.archive import Archive
 from headwater.clock import wall_ms
 from headwater.encryption import new_key
+from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import accept_topics, connect_topics
 from headwater.log.checkpoints import is_held_key
+from headwater.node import sleeping
+from headwater.process.program import heartbeats_of
+from headwater.recovery.bulk import noted_life
 from headwater.recovery.verify import verify
 from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
 from headwater.upgrade.topic_set import TopicSet
-from headwater.wire import MARKER
+from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT
 from streams.rebuild import job, rebuild, replaying, staging
 from streams.snapshots import paging
 from streams.snapshots.skip import skip_records, unreadable_records
 from tests.support.clusters import fresh_config
 from tests.support.damage import delete_events
 from tests.support.fleet import await_compacted
+from tests.support.living import Echo, Sleeper, node_in_process
 from tests.support.processes import eventually
 from tests.support.restoring import hashes, restored
 from tests.support.scheduling import first_by_default
 from tests.support.stage import compacting
-from tests.support.stored import command
+from tests.support.stored import assert_whole, command, installed
+from tools.write_fixture import read_fixture
 
 pytestmark = pytest.mark.kafka
 
@@ -72,9 +80,9 @@ def compact(config):
         await_compacted(config, config.partitions)
 
 
-def back_up(config, place):
+def back_up(config, place, **options):
     with open_tier(place, config) as tier:
-        run_once(config, tier)
+        run_once(config, tier, **options)
 
 
 def prune(config):
@@ -100,9 +108,9 @@ def records(config, name):
         return [(each.key(), each.value()) for batch in batches for each in batch]
 
 
-def produce(config, name, key, value):
+def produce(config, name, key, value, **options):
     producer = clients.producer(config)
-    producer.produce(config.topic(name), value, key, 0)
+    producer.produce(config.topic(name), value, key, 0, **options)
     assert not producer.flush(60)
 
 
@@ -412,3 +420,90 @@ def test_it_runs_alone(config, tmp_path):
     with pytest.raises(Conflict, match="during the rebuild"):
         rebuild(config, advance=back_up_meanwhile)
     assert list(states(config)) == ["chat"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", range(OLDEST_FORMAT, FORMAT + 1))
+def test_the_tables_of_each_format_are_derived_again(headwater_kafka, number):
+    stored = read_fixture(number)["whole"]
+    config = installed(headwater_kafka, stored["topics"])
+    lose(config, ["snapshots"])
+    assert rebuild(config).replaced
+    assert_whole(config, stored)
+
+
+@pytest.mark.long
+def test_sleeping_agents_wake_by_their_messages_and_timers(config, tmp_path, monkeypatch):
+    names = "before", "after", "timer"
+    monkeypatch.setattr(sleeping, "_SHORTEST_S", 2.0)
+    with headwater.connect(config) as hw:
+        with (
+            heartbeats_of(config.with_(node_id="c"), ProcessRole.COMPACTOR),
+            compacting(config),
+            node_in_process(config, "n1", sleep_after_s=0.3),
+        ):
+            for name in names:
+                hw.start(name, kind=Sleeper if name == "timer" else Echo, task=3600)
+            eventually(lambda: all(noted_life(hw._recovery, n).sleep for n in names), 60, "asleep")
+            await_compacted(config, 1)
+        back_up(config, tmp_path)
+        prune(config)
+        hw.send("before", "bye")
+    lose(config)
+    assert rebuild(config).replaced
+    with headwater.connect(config) as hw, compacting(config):
+        with node_in_process(config, "n2"):
+            assert hw.result("before", timeout=90) == ["bye"]
+            hw.send("after", "bye")
+            assert hw.result("after", timeout=90) == ["bye"]
+        assert hw._directory.route("timer") is None
+        monkeypatch.setattr("streams.snapshots.partition.wall_ms", lambda: wall_ms() + DAY_MS)
+        eventually(lambda: hw._directory.route("timer"), 60, "the timer wakes its agent")
+
+
+@pytest.mark.long
+def test_an_unfinished_pass_of_the_backup_is_left_out(config, pruned, tmp_path, monkeypatch):
+    compact(config)
+    back_up(config, tmp_path / "old")
+    with headwater.connect(config) as hw:
+        say(hw, "chat", "four")
+        hw.set_labels("idle", {"is": "labelled"})
+    compact(config)
+    before = states(config)
+    monkeypatch.setattr("consumers.backup.copier.worth_merging", lambda *_: ())
+    back_up(config, tmp_path / "old", segment_bytes=1)
+    with open_tier(tmp_path / "old") as tier:
+        Archive(tier).delete(Archive(tier).chain(0)[-1:])
+    lose(config)
+    assert rebuild(config).replaced
+    assert states(config) == before
+
+
+def events_of_a_chat(config, turns):
+    """A claim, large changes and a release, as written under another prefix."""
+    source = config.with_(prefix=f"source-{config.prefix}")
+    with headwater.connect(source) as hw, hw.agent("chat") as agent:
+        for number in range(turns):
+            with agent.change() as state:
+                state.data["page"] = str(number) * 5000
+    connect_topics(config)
+    return [value for key, value in records(source, "events") if key == b"chat"]
+
+
+def test_versions_of_different_minutes_outlast_older_events(config):
+    began_ms = wall_ms() - DAY_MS
+    for minute, value in zip([0, 0, 9, 4, 20, 30, 30], events_of_a_chat(config, 5), strict=True):
+        produce(config, "events", b"chat", value, timestamp=began_ms + 60_000 * minute)
+    assert rebuild(config).events == 7
+    prune(config)
+    with headwater.connect(config) as hw:
+        assert hw.at("chat", 4).state.data["page"] == "3" * 5000
+        assert hw.at("chat", datetime.fromtimestamp(began_ms / 1000 + 25 * 60, UTC)).version == 4
+
+
+def test_an_agent_with_a_damaged_event_is_named(config):
+    for number, value in enumerate(events_of_a_chat(config, 3)):
+        produce(config, "events", b"chat", b"damaged" if number == 2 else value)
+    done = rebuild(config)
+    assert not done.replaced
+    assert "ends at version 1" in done.unprovable["chat"]

@@ -21,13 +21,14 @@ from examples.support_desk import topics
 from headwater.clock import wall_ms
 from headwater.local import LocalKafka
 from headwater.recovery.bulk import noted_life
+from headwater.recovery.verify import verify
 from headwater.testing import Harness, crash_at_every_point
 from headwater.upgrade.topic_set import TopicSet
 from tests.support.clusters import fresh_config, ours
 from tests.support.fleet import await_compacted
 from tests.support.processes import eventually, programs
 from tests.support.restoring import hashes, once
-from tests.support.stored import assert_verified, command
+from tests.support.stored import command
 
 AGENTS = "examples.support_desk.agents"
 FIRST_RELEASE = [AGENTS]
@@ -296,7 +297,7 @@ def test_through_a_rebuild_after_pruning_that_is_killed_once(tmp_path, monkeypat
         results.wait_for(NUMBERS)
         results.wait_for(FOLLOWED_UP, question=2)
         check_results(results.read_to_the_end())
-        assert_verified(hw)
+        assert [each for each in verify(hw._recovery) if not each.ok] == []
 
 
 @pytest.mark.kafka
