@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import resource
+import sys
 from contextlib import closing
 from typing import Any
 
@@ -73,7 +75,9 @@ def replay(params: dict[str, Any]) -> dict[str, Any]:
     done = rebuild(config_of(params))
     if (done.replaced, done.agents, done.events) != (True, params["agents"], params["events"]):
         raise RuntimeError(f"the rebuild is incomplete: {done}")
-    return per_event(meter.stop(), done.events)
+    unit = 1 if sys.platform == "darwin" else 1024
+    peak_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1e6
+    return per_event(meter.stop(), done.events) | {"peak_mb": peak_mb}
 
 
 def consume(params: dict[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 
 from headwater.backup.exclusive import running_process
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
-from headwater.clock import wall_ms
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import Conflict, TopicsReplaced
@@ -39,6 +40,7 @@ from ..snapshots.store import KafkaStore, Readers
 from .staging import StagedPartition
 
 _INSPECTED = 500
+_CHECK_S = 0.5
 _SCANS = clients.SCANS | {"queued.max.messages.kbytes": 16 << 10, "queued.min.messages": 20_000}
 
 
@@ -178,8 +180,17 @@ class Installation:
                 advance(f"writing the snapshots: partition {part.number + 1} of {self.partitions}")
                 yield from ((part.number, record) for record in part.snapshots)
 
+        checked_s = -math.inf
+
+        def check() -> None:
+            # With slow brokers each check renews the lease, which must not happen for each record.
+            nonlocal checked_s
+            if suspended_clock() - checked_s > _CHECK_S:
+                lock.check()
+                checked_s = suspended_clock()
+
         ranges = [(0, part.snapshots.end) for part in staged]
-        TopicSet(self.config, lock.check).fill("snapshots", ranges, records())
+        TopicSet(self.config, check).fill("snapshots", ranges, records())
 
     def _complete_others(
         self, staged: Sequence[StagedPartition], pins: Mapping[int, BackupPin]

@@ -24,6 +24,7 @@ from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.upgrade.spool import FILLER_KEY, LogRecord
 
 _AGAIN_S = 0.05
+_PORTION_BYTES, _RECORD_BYTES = 4 << 20, 100
 
 Ranges = list[tuple[int, int]]
 """For each partition its first offset and its end."""
@@ -160,10 +161,15 @@ class TopicSet:
             raise Conflict(f"another process wrote to {topic}: stop it, and run the command again")
 
     def _write(self, writer: Writer, topic: str, records: Iterable[tuple[int, LogRecord]]) -> None:
+        """In portions, so that a slow broker neither fills the memory nor lets records expire."""
+        left_bytes = 0
         for partition, record in records:
+            if left_bytes <= 0:
+                writer.settle()
+                left_bytes = _PORTION_BYTES
             self._guard()
             writer.put(topic, partition, record.key, record.value, timestamp_ms=record.timestamp)
-            writer.check()
+            left_bytes -= len(record.value or b"") + _RECORD_BYTES
         writer.settle()
 
 
