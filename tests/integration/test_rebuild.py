@@ -25,6 +25,7 @@ from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import accept_topics, connect_topics
+from headwater.local import LocalKafka
 from headwater.log.checkpoints import is_held_key
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
@@ -38,10 +39,12 @@ from streams.rebuild import job, rebuild, replaying, staging
 from streams.snapshots import paging
 from streams.snapshots.skip import skip_records, unreadable_records
 from tests.support.clusters import fresh_config
+from tests.support.company import company_with
 from tests.support.damage import delete_events
 from tests.support.fleet import await_compacted
 from tests.support.living import Echo, Sleeper, node_in_process
 from tests.support.processes import eventually
+from tests.support.relay import Relay
 from tests.support.restoring import hashes, restored
 from tests.support.scheduling import first_by_default
 from tests.support.stage import compacting
@@ -507,3 +510,46 @@ def test_an_agent_with_a_damaged_event_is_named(config):
     done = rebuild(config)
     assert not done.replaced
     assert "ends at version 1" in done.unprovable["chat"]
+
+
+def compacted_chat(config):
+    with headwater.connect(config) as hw:
+        say(hw, "chat", "one")
+        with compacting(config):
+            await_compacted(config, hw.partitions)
+        return hashes(hw)
+
+
+@pytest.mark.long
+def test_missing_rights_show_before_anything_is_deleted():
+    with company_with(["operator"]) as company:
+        company.carry_out_plan()
+        operator = company.config("operator")
+        config = fresh_config(company.kafka, partitions=None, lease="30s")
+        config = config.with_(prefix=operator.prefix)
+        before = compacted_chat(config)
+        with pytest.raises(ConfigError):
+            rebuild(operator)
+        assert states(operator) == before
+        assert rebuild(config).replaced
+        assert states(operator) == before
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_slow_brokers_get_no_request_for_each_snapshot():
+    with Relay() as relay, LocalKafka(port=relay.broker, advertised=[relay.address]):
+        config = headwater.Config(bootstrap_servers=relay.address, partitions=1, lease="30s")
+        for minute, value in enumerate(events_of_a_chat(config, 100), 1):
+            produce(config, "events", b"chat", value, timestamp=60_000 * minute)
+        before, produced = states(config), {}
+        lose(config)
+        relay.delay(far_s=0.3)  # more than half of the lease
+
+        def count(step):
+            produced[step.partition(":")[0]] = relay.take_traffic().by_kind()["Produce"]
+
+        assert rebuild(config, advance=count).snapshots >= 100
+        relay.delay()
+        assert produced["writing the index"] < 50  # since the snapshots began
+        assert states(config) == before
