@@ -96,6 +96,21 @@ spec:
             - secretRef: {name: headwater-retention, optional: true}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
+          volumeMounts:
+            - {name: retention-cache, mountPath: /data/headwater/retention}
+      volumes:
+        - name: retention-cache
+          persistentVolumeClaim: {claimName: headwater-retention-cache}
+---
+# Without its cache, each new pod of retention would read all snapshots again.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: headwater-retention-cache
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 2Gi}
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -108,6 +108,13 @@ def test_the_manifests_are_accepted_and_their_pods_are_created(kubectl, folder):
     for name in nodes:
         (data,) = (each for each in pods[name]["spec"]["volumes"] if each["name"] == "data")
         assert data["persistentVolumeClaim"]["claimName"] == f"data-{name}"
+    (retention,) = (pod["spec"] for name, pod in pods.items() if "retention" in name)
+    mounts = {
+        each["mountPath"]: each["name"] for each in retention["containers"][0]["volumeMounts"]
+    }
+    assert set(mounts) == {"/data", "/data/headwater/retention", "/tmp"}
+    (cache,) = (v for v in retention["volumes"] if v["name"] == mounts["/data/headwater/retention"])
+    assert cache["persistentVolumeClaim"]["claimName"] in items("pvc")
 
     def covered():
         return sorted(each["status"]["expectedPods"] for each in items("pdb").values())

@@ -12,6 +12,7 @@ from headwater.cli import cli
 from headwater.config.services import VARIABLES
 from headwater.console.access import TOKEN_VARIABLE
 from headwater.kafka import clients
+from headwater.local.paths import retention_dir
 from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 from headwater.process.endpoint import PATHS
@@ -71,6 +72,15 @@ def test_a_node_has_the_name_of_its_pod_and_time_to_drain():
 def test_pods_run_as_the_user_of_the_image():
     security = POD["securityContext"]
     assert f"\nUSER {security['runAsUser']}:{security['runAsGroup']}\n" in CONTAINERFILE
+
+
+def test_the_cache_of_retention_is_on_a_claimed_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_DATA_HOME", re.search(r"XDG_DATA_HOME=(\S+)", CONTAINERFILE)[1])
+    specs = {(each["kind"], each["metadata"]["name"]): each.get("spec") for each in RESOURCES}
+    (volume,) = specs["Deployment", "headwater-retention"]["template"]["spec"]["volumes"]
+    mount = {"name": volume["name"], "mountPath": str(retention_dir())}
+    assert mount in CONTAINERS["retention"]["volumeMounts"]
+    assert ("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]) in specs
 
 
 def test_every_variable_is_known():
