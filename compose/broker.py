@@ -1,22 +1,25 @@
 """``python -m compose.broker NUMBER HOST...``: one broker of those on the hosts, numbered from 1.
 
 It writes its settings, those of ``headwater kafka start --brokers 3`` but more patient, and becomes
-Kafka, so that the container's signals are Kafka's own. Data is in ``/data``.
+Kafka, so that the container's signals are Kafka's own. Data is in ``/data``. If
+``KAFKA_<NUMBER>_PORT`` is set, it also serves clients that come through that port of the host.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 from headwater.local.archive import broker_command, broker_environment
 from headwater.local.brokers import prepare
 from headwater.local.layout import write_node
-from headwater.local.settings import BrokerNode
+from headwater.local.settings import LOOPBACK, BrokerNode, server_properties
 
 DATA = Path("/data")
 PORT, CONTROLLER_PORT = 9092, 9093
+HOST_LISTENER_PORT = 9094
 #: A broker that waits for its turn on a busy machine must not be taken for dead.
 PATIENT = {
     "broker.session.timeout.ms": "3000",
@@ -30,6 +33,20 @@ PATIENT = {
 }
 
 
+def host_listener(node: BrokerNode, environment: Mapping[str, str]) -> dict[str, str]:
+    """The settings that add a listener for the host, which cannot resolve containers' names."""
+    published = int(environment.get(f"KAFKA_{node.id}_PORT") or 0)
+    if not published:
+        return {}
+    added = {
+        "listeners": f"HOST://:{HOST_LISTENER_PORT}",
+        "advertised.listeners": f"HOST://{LOOPBACK}:{published}",
+        "listener.security.protocol.map": "HOST:PLAINTEXT",
+    }
+    internal = server_properties(node, [node], str(DATA), {})
+    return {name: f"{internal[name]},{value}" for name, value in added.items()}
+
+
 def main(number: int, hosts: list[str]) -> None:
     """Become the broker ``number`` of the cluster."""
     nodes = [
@@ -41,7 +58,7 @@ def main(number: int, hosts: list[str]) -> None:
         nodes[number - 1],
         nodes,
         cluster_id=os.environ.get("KAFKA_CLUSTER_ID", "headwater-compose-clst"),
-        extra=PATIENT,
+        extra=PATIENT | host_listener(nodes[number - 1], os.environ),
     )
     runtime = prepare()
     heap_mb = int(os.environ.get("KAFKA_HEAP_MB", "384"))

@@ -5,6 +5,7 @@
 #   docker compose -f compose/compose.yaml logs -f demo
 #   docker compose -f compose/compose.yaml logs console      # the token for http://localhost:8470
 #
+# Programs on this machine connect with HEADWATER_BOOTSTRAP_SERVERS=127.0.0.1:19092,127.0.0.1:19093,127.0.0.1:19094.
 # See docs/deployment.md.
 name: headwater
 
@@ -80,9 +81,9 @@ x-headwater: &headwater
     DEMO_STEPS: ${DEMO_STEPS:-60}
   volumes:
     # Every service recovers agents, so all of them read the backup.
-    - backup:/backup
+    - &backup backup:/backup
     # The configuration file, if there is one, at its own path.
-    - ${HEADWATER_CONFIG:-/dev/null}:${HEADWATER_CONFIG:-/etc/headwater.toml}:ro
+    - &config ${HEADWATER_CONFIG:-/dev/null}:${HEADWATER_CONFIG:-/etc/headwater.toml}:ro
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
@@ -103,6 +104,10 @@ x-kafka: &kafka
   <<: *headwater
   environment:
     KAFKA_HEAP_MB: ${KAFKA_HEAP_MB:-384}
+    # The published ports, which the brokers advertise to clients on the host. Not 9092, which `headwater up` uses.
+    KAFKA_1_PORT: ${KAFKA_1_PORT:-19092}
+    KAFKA_2_PORT: ${KAFKA_2_PORT:-19093}
+    KAFKA_3_PORT: ${KAFKA_3_PORT:-19094}
   depends_on: {}
   healthcheck:
     <<: *healthcheck
@@ -124,16 +129,19 @@ services:
       dockerfile: compose/Containerfile
     hostname: kafka-1
     command: [python, -m, compose.broker, "1", kafka-1, kafka-2, kafka-3]
+    ports: ["127.0.0.1:${KAFKA_1_PORT:-19092}:9094"]
     volumes: ["kafka-1:/data"]
   kafka-2:
     <<: *kafka
     hostname: kafka-2
     command: [python, -m, compose.broker, "2", kafka-1, kafka-2, kafka-3]
+    ports: ["127.0.0.1:${KAFKA_2_PORT:-19093}:9094"]
     volumes: ["kafka-2:/data"]
   kafka-3:
     <<: *kafka
     hostname: kafka-3
     command: [python, -m, compose.broker, "3", kafka-1, kafka-2, kafka-3]
+    ports: ["127.0.0.1:${KAFKA_3_PORT:-19094}:9094"]
     volumes: ["kafka-3:/data"]
 
   compactor-1:
@@ -148,6 +156,11 @@ services:
     <<: *headwater
     hostname: retention
     command: [headwater, -v, retain]
+    # /data has its cache. This list replaces the common one.
+    volumes:
+      - *backup
+      - *config
+      - retention:/data
   detector-1:
     <<: *headwater
     hostname: detector-1
@@ -206,3 +219,4 @@ volumes:
   kafka-1:
   kafka-2:
   kafka-3:
+  retention:

@@ -13,18 +13,21 @@ from typing import Any
 import pytest
 import yaml
 
+from compose.broker import host_listener
 from headwater.cli import COMMANDS
 from headwater.cli.control import node
 from headwater.cli.services import compact, heal
 from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.demo.auditor import Auditor
+from headwater.local.paths import retention_dir
+from headwater.local.ports import FAVOURITE
+from headwater.local.settings import BrokerNode
 from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 
 ROOT = Path(__file__).resolve().parents[2]
-SERVICES: dict[str, dict[str, Any]] = yaml.safe_load((ROOT / "compose/compose.yaml").read_text())[
-    "services"
-]
+FILE = yaml.safe_load((ROOT / "compose/compose.yaml").read_text())
+SERVICES: dict[str, dict[str, Any]] = FILE["services"]
 
 
 @pytest.mark.parametrize("name", SERVICES)
@@ -99,6 +102,51 @@ def test_a_node_has_time_to_drain() -> None:
 def test_the_console_is_published_on_loopback_only() -> None:
     (port,) = SERVICES["console"]["ports"]
     assert port.startswith("127.0.0.1:") and port.endswith(":8470")
+
+
+def test_brokers_advertise_the_loopback_ports_that_the_manual_names() -> None:
+    addresses = []
+    for number in (1, 2, 3):
+        service, variable = SERVICES[f"kafka-{number}"], f"KAFKA_{number}_PORT"
+        published = service["environment"][variable]
+        default = published.removeprefix(f"${{{variable}:-").removesuffix("}")
+        assert int(default) not in range(FAVOURITE, FAVOURITE + 3), "`headwater up` uses it"
+        broker = BrokerNode(id=number, port=9092, controller_port=9093, host="inside")
+        settings = host_listener(broker, {variable: default})
+        target = settings["listeners"].rpartition("HOST://:")[2]
+        assert service["ports"] == [f"127.0.0.1:{published}:{target}"]
+        addresses.append(f"127.0.0.1:{default}")
+        assert settings["advertised.listeners"] == f"PLAINTEXT://inside:9092,HOST://{addresses[-1]}"
+    assert f"SERVERS={','.join(addresses)}\n" in (ROOT / "docs/deployment.md").read_text()
+
+
+def test_a_broker_without_a_published_port_has_no_listener_for_the_host() -> None:
+    """As with a user's copy of an earlier compose.yaml."""
+    assert host_listener(BrokerNode(id=1, port=9092, controller_port=9093), {}) == {}
+
+
+def test_retention_has_the_common_volumes_and_one_for_its_cache(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    containerfile = (ROOT / "compose/Containerfile").read_text()
+    monkeypatch.setenv("XDG_DATA_HOME", re.search(r"XDG_DATA_HOME=(\S+)", containerfile)[1])
+    *common, cache = SERVICES["retention"]["volumes"]
+    assert common == SERVICES["backup"]["volumes"]
+    assert retention_dir().is_relative_to(cache.removeprefix("retention:"))
+
+
+def test_volumes_keep_their_names() -> None:
+    """Under another name, an existing installation would start empty."""
+    assert FILE["name"] == "headwater"
+    assert FILE["volumes"] == dict.fromkeys(
+        ["backup", "kafka-1", "kafka-2", "kafka-3", "retention"]
+    )
+
+
+def test_services_wait_for_healthy_brokers() -> None:
+    brokers = {name: {"condition": "service_healthy"} for name in SERVICES if "kafka" in name}
+    for name, service in SERVICES.items():
+        assert service["depends_on"] == ({} if name in brokers else brokers), name
 
 
 def test_nodes_are_reached_where_they_say() -> None:
