@@ -4,32 +4,41 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
+from confluent_kafka.admin import AdminClient
 
-from tests.support.containers import ROOT, Fleet, engine, fleet, services, until
+import headwater
+from tests.support.containers import ROOT, Fleet, engine, fleet, isolated, until
 from tests.support.manifests import CONTAINERS, POD, command_of, probes_of
 
-pytestmark = [pytest.mark.fault, pytest.mark.alone, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.long, pytest.mark.fault, pytest.mark.alone, pytest.mark.timeout(2400)]
 
-BROKERS = [name for name in services() if name.startswith("kafka")]
-OTHERS = [name for name in services() if name not in (*BROKERS, "demo")]
+SERVICES = list(yaml.safe_load((ROOT / "compose/compose.yaml").read_text())["services"])
+BROKERS = [name for name in SERVICES if name.startswith("kafka")]
+OTHERS = [name for name in SERVICES if name not in (*BROKERS, "demo")]
 NEW_KEY = ("headwater", "encryption", "new-key")
 
 
 @pytest.fixture(scope="module")
 def containers() -> Iterator[Fleet]:
-    """All services but the demo, well."""
-    with fleet(engine()) as made:
-        for group in (BROKERS, OTHERS):
-            for name in group:
-                made.start(name)
-            for name in group:
-                await_well(made, name)
+    """All services, healthy."""
+    with fleet() as made:
+        up(made)
         yield made
+
+
+def up(made: Fleet) -> None:
+    """`docker compose up --detach`, and wait for the health checks."""
+    made.compose.start()
+    for name in (*BROKERS, *OTHERS):
+        await_well(made, name)
 
 
 def await_well(made: Fleet, name: str) -> None:
@@ -40,7 +49,7 @@ def await_well(made: Fleet, name: str) -> None:
 def begin(made: Fleet, round_: str) -> str:
     """Start a round of the demo, and wait until agents are at work; its container's name."""
     name = f"demo-{round_}"
-    made.start("demo", name=name, arguments=(round_,))
+    made.start_demo(name, round_)
     until(lambda: "node-" in made.said(name), 180, lambda: f"work begins\n{made.said(name)}")
     return name
 
@@ -55,7 +64,7 @@ def judged(made: Fleet, name: str) -> dict[str, Any]:
 
 def test_the_main_job(containers: Fleet) -> None:
     """Agents audit the image, on three nodes; every step is done once, and metrics are there."""
-    result = judged(containers, begin(containers, "first"))
+    result = judged(containers, "demo")
     assert result["problems"] == [] and result["steps"] > 100
     until(lambda: "fleet|steps|" in metrics(containers), 60, lambda: "metrics come")
 
@@ -73,6 +82,25 @@ def test_the_image(containers: Fleet) -> None:
     """Nobody is root in it, and it brings no tools to install more."""
     assert containers.run("node-1", "id", "-u") == (0, "10001\n")
     assert containers.run("node-1", "python", "-m", "pip", "--version")[0] != 0
+
+
+def test_the_image_has_the_version_of_the_checkout(containers: Fleet) -> None:
+    code = "from importlib.metadata import version; print(version('headwater'))"
+    assert containers.run("node-1", "python", "-c", code) == (0, f"{headwater.__version__}\n")
+
+
+def test_ports_are_published_on_loopback_only(containers: Fleet) -> None:
+    published = {
+        (binding["HostIp"], int(binding["HostPort"]))
+        for name in (*BROKERS, *OTHERS)
+        for bindings in containers.container(name).ports.values()
+        for binding in bindings or ()
+    }
+    brokers = {("127.0.0.1", port) for port in containers.compose.broker_ports}
+    assert published == brokers | {("127.0.0.1", containers.compose.console_port)}
+    for host, port in brokers:
+        cluster = AdminClient({"bootstrap.servers": f"{host}:{port}"}).list_topics(timeout=60)
+        assert {(each.host, each.port) for each in cluster.brokers.values()} == brokers
 
 
 def test_the_image_has_the_drivers_for_production(containers: Fleet) -> None:
@@ -97,10 +125,9 @@ def test_the_console_needs_the_token_in_its_log(containers: Fleet) -> None:
     until(lambda: status(containers, "console", 8470, "/", token) == "200", 180, lambda: "a page")
 
 
-@pytest.mark.long
 def test_a_node_that_is_stopped_drains(containers: Fleet) -> None:
     name = begin(containers, "drained")
-    containers.stop("node-2", int(services()["node-2"]["stop_grace_period"].removesuffix("s")))
+    containers.compose("stop", "node-2")
     try:
         assert containers.ended("node-2") == 0, containers.said("node-2")[-3000:]
         assert judged(containers, name)["problems"] == []
@@ -111,7 +138,7 @@ def test_a_node_that_is_stopped_drains(containers: Fleet) -> None:
 
 def pod_variables(prefix: str) -> dict[str, str]:
     """For an installation of its own on the fleet's brokers."""
-    brokers = services()["node-1"]["environment"]["HEADWATER_BOOTSTRAP_SERVERS"]
+    brokers = ",".join(f"{name}:9092" for name in BROKERS)
     return {
         "HEADWATER_BOOTSTRAP_SERVERS": brokers,
         "HEADWATER_PREFIX": prefix,
@@ -119,7 +146,6 @@ def pod_variables(prefix: str) -> dict[str, str]:
     }
 
 
-@pytest.mark.long
 def test_the_containers_of_the_manifests_pass_their_probes(containers: Fleet) -> None:
     """With a read-only root, and encrypted. Each then ends cleanly within its grace period."""
     variables = pod_variables("pods.") | {
@@ -145,13 +171,21 @@ def await_probes(made: Fleet, name: str, probes: list[tuple[int, str]]) -> None:
     )
 
 
-@pytest.mark.long
-def test_agents_are_added_as_the_manual_says(containers: Fleet, tmp_path: Path) -> None:
+@pytest.fixture
+def examples(tmp_path: Path) -> Path:
+    """A folder with the files that the manual shows."""
     page = (ROOT / "docs/deployment.md").read_text()
     for text, name in re.findall(r"^```\w+\n(# (\S+)\n.*?)^```", page, re.MULTILINE | re.DOTALL):
         (tmp_path / name).write_text(text)
+    return tmp_path
+
+
+def test_agents_are_added_as_the_manual_says(containers: Fleet, examples: Path) -> None:
     image, _ = engine().images.build(
-        path=str(tmp_path), buildargs={"BASE": containers.image}, network_mode="host", rm=True
+        path=str(examples),
+        buildargs={"BASE": containers.compose.image},
+        network_mode="host",
+        rm=True,
     )
     command = ["headwater", "node", "run", "shop"]
     containers.start_pod("shop", command, pod_variables("shop."), image.id)
@@ -163,7 +197,67 @@ def test_agents_are_added_as_the_manual_says(containers: Fleet, tmp_path: Path) 
     containers.kill("shop")
 
 
-@pytest.mark.long
+def on_host(made: Fleet, *arguments: str) -> str:
+    """The output of Python on this machine, connected to the published brokers."""
+    brokers = ",".join(f"127.0.0.1:{port}" for port in made.compose.broker_ports)
+    command = [*isolated(HEADWATER_BOOTSTRAP_SERVERS=brokers), sys.executable, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def offline(made: Fleet, service: str, *command: str) -> str:
+    """The output of a command in a new container, with the service's volumes and no brokers."""
+    options = ("--rm", "-T", "--no-deps", "--env=HEADWATER_BOOTSTRAP_SERVERS=")
+    return made.compose("run", *options, service, *command)
+
+
+def is_backed_up(agent: dict[str, Any], verified: str) -> bool:
+    """Whether the output of `backup verify` has the state that `show` printed."""
+    return any(
+        all(each[field] == agent[field] for field in ("agent_id", "version", "state_hash"))
+        for each in json.loads(verified)["agents"]
+    )
+
+
+def test_an_agent_on_the_host_outlives_a_broker_and_all_containers(
+    containers: Fleet, examples: Path
+) -> None:
+    counter, show = str(examples / "counter.py"), ("-m", "headwater", "show", "counter", "--json")
+    verify = ("headwater", "backup", "verify", "--json")
+    list_cache = ("ls", "/data/headwater/retention")
+    assert judged(containers, "demo")["problems"] == []
+    assert on_host(containers, counter) == "1\n"
+    containers.compose("kill", "kafka-1")
+    try:
+        assert on_host(containers, counter) == "2\n"
+        assert containers.ended("kafka-1") == 137
+        before = json.loads(on_host(containers, *show))
+        until(
+            lambda: is_backed_up(before, offline(containers, "backup", *verify)),
+            180,
+            lambda: f"the backup has the agent\n{containers.said('backup')[-3000:]}",
+        )
+        containers.down()
+        assert containers.compose.get_containers(include_all=True) == []
+        # Before `up`, after which the services would derive both from Kafka again.
+        assert is_backed_up(before, offline(containers, "backup", *verify))
+        assert ".sqlite" in offline(containers, "retention", *list_cache)
+    finally:
+        up(containers)
+    assert json.loads(on_host(containers, *show))["state_hash"] == before["state_hash"]
+    assert judged(containers, "demo")["problems"] == []
+    assert on_host(containers, counter) == "3\n"
+    after = json.loads(on_host(containers, *show))
+    until(
+        lambda: is_backed_up(after, offline(containers, "backup", *verify)),
+        180,
+        lambda: f"the backup continues\n{containers.said('backup')[-3000:]}",
+    )
+    await_probes(containers, "retention", [(19400, "/readyz")])
+    assert "rebuilding" not in containers.said("retention")
+
+
 @pytest.mark.parametrize("victim", [*BROKERS, *OTHERS])
 def test_one_is_killed(containers: Fleet, victim: str) -> None:
     """The work is finished without it."""
@@ -177,10 +271,9 @@ def test_one_is_killed(containers: Fleet, victim: str) -> None:
     await_well(containers, victim)
 
 
-@pytest.mark.long
 def test_the_demo_is_killed(containers: Fleet) -> None:
     """The agents go on, and another demo judges what came of them."""
     name = begin(containers, "unwatched")
     containers.kill(name)
-    containers.start("demo", name="demo-again", arguments=("unwatched",))
+    containers.start_demo("demo-again", "unwatched")
     assert judged(containers, "demo-again")["problems"] == []

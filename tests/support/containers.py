@@ -1,28 +1,32 @@
-"""The services of compose.yaml as containers, by whichever engine speaks Docker's interface."""
+"""compose.yaml, run by Docker Compose on any engine with Docker's API."""
 
 from __future__ import annotations
 
 import os
-import re
+import secrets
+import shutil
+import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 import docker
 import pytest
-import yaml
-from testcontainers.core.config import testcontainers_config
-from testcontainers.core.container import DockerContainer
-from testcontainers.core.network import Network
+from docker.models.containers import Container
+from testcontainers.compose import DockerCompose
+
+from headwater.local.ports import choose_nodes
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-_VARIABLE = re.compile(r"\$\{(\w+):-([^}]*)\}")
 _IMAGE = "localhost/headwater:test"
+_SETTINGS = ("HEADWATER_", "EXTERNAL_KAFKA", "AWS_", "COMPOSE_")
+_TUNING = {"HEADWATER_PARTITIONS", "HEADWATER_HEARTBEAT", "HEADWATER_LEASE"}
+"""Settings that are passed on, to fit the fleet on a small machine."""
 
 
-def engine() -> Any:
+def engine() -> docker.DockerClient:
     """A client of the container engine; skips the test where none answers."""
     try:
         client = docker.from_env(timeout=1200)
@@ -30,130 +34,161 @@ def engine() -> Any:
     except docker.errors.DockerException as error:
         where = os.environ.get("DOCKER_HOST", "its usual place")
         pytest.skip(f"no container engine answers at {where}: {error}")
-    # Whatever a test starts, it removes; the reaper's image may be out of reach.
-    testcontainers_config.ryuk_disabled = True
     return client
 
 
-def image(client: Any) -> str:
-    """The image: the one that HEADWATER_IMAGE names, or one that is built from the checkout."""
-    if named := os.environ.get("HEADWATER_IMAGE"):
-        return named
-    client.images.build(
-        path=str(ROOT),
-        dockerfile="compose/Containerfile",
-        tag=_IMAGE,
-        network_mode="host",
-        rm=True,
-    )
-    return _IMAGE
+def compose_program() -> list[str]:
+    """Docker's plugin, or else the standalone program; skips the test without either."""
+    for program in (["docker", "compose"], ["docker-compose"]):
+        if shutil.which(program[0]):
+            command = [*program, "version", "--short"]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            if done.returncode == 0 and not done.stdout.startswith("1."):
+                return program
+    pytest.skip("needs Compose 2 or newer, as `docker compose` or `docker-compose`")
 
 
-def services() -> dict[str, dict[str, Any]]:
-    """The services of compose.yaml, with the defaults of its variables, except ``DEMO_*``."""
-    sizes = {name: value for name, value in os.environ.items() if name.startswith("DEMO_")}
-    text = (ROOT / "compose" / "compose.yaml").read_text()
-    read = yaml.safe_load(_VARIABLE.sub(lambda found: sizes.get(found[1]) or found[2], text))
-    found: dict[str, dict[str, Any]] = read["services"]
-    return found
+def isolated(**variables: str) -> list[str]:
+    """A command prefix that replaces the developer's settings, which may name a real cluster or
+    backup, with these.
+    """
+    unset = [f"-u{name}" for name in os.environ.keys() - _TUNING if name.startswith(_SETTINGS)]
+    return ["env", *unset, *(f"{name}={value}" for name, value in variables.items())]
+
+
+class ComposeProject(DockerCompose):
+    """compose.yaml with its own name and ports, so that it can run beside the developer's."""
+
+    def __init__(self, program: list[str]) -> None:
+        # `up --wait` fails if a container ends, as the demo's does.
+        super().__init__(ROOT / "compose", wait=False)
+        self._program = program
+        self.name = f"headwater-test-{secrets.token_hex(4)}"
+        self.image = os.environ.get("HEADWATER_IMAGE") or _IMAGE
+        self.console_port, *self.broker_ports = (node.port for node in choose_nodes(4))
+
+    @cached_property
+    def compose_command_property(self) -> list[str]:
+        ports = {f"KAFKA_{n}_PORT": str(port) for n, port in enumerate(self.broker_ports, start=1)}
+        return [
+            *isolated(HEADWATER_IMAGE=self.image, CONSOLE_PORT=str(self.console_port), **ports),
+            *self._program,
+            f"--file={ROOT / 'compose/compose.yaml'}",
+            f"--project-name={self.name}",
+            f"--env-file={os.devnull}",  # instead of the developer's compose/.env
+        ]
+
+    def __call__(self, *arguments: str) -> str:
+        """The standard output of a Compose command, which must succeed."""
+        command = [*self.docker_compose_command(), *arguments]
+        done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"compose {' '.join(arguments)}\n{done.stdout}{done.stderr}"
+        return done.stdout
 
 
 class Fleet:
-    """Containers on a network of their own."""
+    """The containers of a Compose project, by service, and those that a test adds, by name."""
 
-    def __init__(self, network: Network, image: str) -> None:
-        self._network = network
-        self.image = image
-        self._all: dict[str, DockerContainer] = {}
+    def __init__(self, client: docker.DockerClient, compose: ComposeProject) -> None:
+        self._client = client
+        self.compose = compose
+        self._added: dict[str, Container] = {}
 
-    def start(self, service: str, *, name: str = "", arguments: tuple[str, ...] = ()) -> None:
-        """Start a service's container, under another name and with more arguments if need be."""
-        told = services()[service]
-        container = DockerContainer(self.image).with_command([*told["command"], *arguments])
-        for variable, value in told["environment"].items():
-            if value is not None:
-                container.with_env(variable, str(value))
-        container.with_network(self._network).with_network_aliases(name or service)
-        container.with_kwargs(
-            hostname=told["hostname"],
-            cap_drop=told["cap_drop"],
-            security_opt=["no-new-privileges"],
-        )
-        self._all[name or service] = container.start()
+    def start_demo(self, name: str, round_: str) -> None:
+        """Start another round of the demo."""
+        full_name = f"{self.compose.name}-{name}"
+        command = ("python", "-m", "compose.demo", round_)
+        self.compose("run", "-dT", "--no-deps", f"--name={full_name}", "demo", *command)
+        self._added[name] = self._client.containers.get(full_name)
 
     def start_pod(
         self, name: str, command: list[str], variables: dict[str, str], image: str = ""
     ) -> None:
         """Start a container as compose/kubernetes does: it can write to /data and /tmp only."""
-        container = (
-            DockerContainer(image or self.image).with_command(command).with_envs(**variables)
-        )
-        container.with_network(self._network).with_network_aliases(name)
-        container.with_tmpfs_mount("/tmp").with_kwargs(
+        network = f"{self.compose.name}_default"
+        self._added[name] = self._client.containers.create(
+            image or self.compose.image,
+            command,
+            environment=variables,
+            network=network,
+            networking_config={network: self._client.api.create_endpoint_config(aliases=[name])},
             hostname=name,
             cap_drop=["ALL"],
             security_opt=["no-new-privileges"],
             read_only=True,
+            tmpfs={"/tmp": ""},
             mounts=[docker.types.Mount("/data", "")],  # a tmpfs there would belong to root
         )
-        self._all[name] = container.start()
+        self._added[name].start()
 
     def stop(self, service: str, grace_s: int) -> None:
         """SIGTERM, and SIGKILL after the grace period."""
-        self._of(service).stop(timeout=grace_s)
+        self.container(service).stop(timeout=grace_s)
 
     def again(self, service: str) -> None:
         """Start a container that was killed."""
-        self._of(service).start()
+        self.container(service).start()
 
     def kill(self, service: str) -> None:
-        """SIGKILL to what runs in it."""
-        self._of(service).kill()
+        """SIGKILL to what runs in it. The restart policy does not apply to this."""
+        self.container(service).kill()
 
     def is_well(self, service: str) -> bool:
-        """What its health check says. One that has ended is started again, as `restart` says."""
-        if self.ended(service) is not None:
-            self.again(service)
-            return False
-        test = services()[service]["healthcheck"]["test"]
-        return self.run(service, *test[1:])[0] == 0
+        """Whether it runs, and the engine reports it as healthy."""
+        container = self.container(service)
+        return (container.status, container.health) == ("running", "healthy")
 
     def run(self, service: str, *command: str) -> tuple[int, str]:
         """Run something in a container; its exit code and what it said."""
-        done = self._of(service).exec_run(list(command))
+        done = self.container(service).exec_run(list(command))
         return int(done.exit_code or 0), done.output.decode(errors="replace")
 
     def ended(self, service: str) -> int | None:
         """Its exit code, None while it runs."""
-        container = self._of(service)
-        container.reload()
-        state = container.attrs["State"]
+        state = self.container(service).attrs["State"]
         return None if state["Running"] else int(state["ExitCode"])
 
     def said(self, service: str, *, log: bool = True) -> str:
         """All that it wrote; without its ``log``, only standard output."""
-        text: bytes = self._of(service).logs(stderr=log)
+        text: bytes = self.container(service).logs(stderr=log)
         return text.decode(errors="replace")
 
-    def _of(self, service: str) -> Any:
-        return self._all[service].get_wrapped_container()
+    def container(self, service: str) -> Container:
+        """With its present attributes."""
+        added = self._added.get(service)
+        return self._client.containers.get(
+            added.id if added else f"{self.compose.name}-{service}-1"
+        )
 
-    def close(self) -> None:
-        """Remove everything."""
-        for container in self._all.values():
-            container.stop(force=True)
+    def down(self, *options: str) -> None:
+        """Remove all containers, and the network."""
+        try:
+            while self._added:
+                self._added.popitem()[1].remove(force=True, v=True)
+        finally:
+            self.compose("down", "--remove-orphans", *options)
 
 
 @contextmanager
-def fleet(client: Any) -> Iterator[Fleet]:
-    """An empty fleet, whose containers go with the block."""
-    made = image(client)
-    with Network() as network:
-        containers = Fleet(network, made)
+def fleet() -> Iterator[Fleet]:
+    """A fleet that is not up yet; its containers and volumes go with the block."""
+    with closing(engine()) as client:
+        compose = ComposeProject(compose_program())
+        if not os.environ.get("HEADWATER_IMAGE"):
+            # Not by Compose, which needs BuildKit. It builds no image that already exists.
+            build = compose.get_config()["services"]["kafka-1"]["build"]
+            client.images.build(
+                path=build["context"],
+                dockerfile=build["dockerfile"],
+                tag=compose.image,
+                network_mode="host",
+                rm=True,
+            )
+        containers = Fleet(client, compose)
         try:
             yield containers
         finally:
-            containers.close()
+            containers.down("--volumes", "--timeout=1")
 
 
 def until(true: Callable[[], bool], timeout_s: float, what: Callable[[], str]) -> None:
