@@ -87,7 +87,7 @@ class ComposeProject(DockerCompose):
 
 
 class Fleet:
-    """The containers of a Compose project, by service, and those that a test adds, by name."""
+    """The containers of a Compose project, by service, and additional ones, by name."""
 
     def __init__(self, client: docker.DockerClient, compose: ComposeProject) -> None:
         self._client = client
