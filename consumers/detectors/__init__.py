@@ -4,7 +4,9 @@
 and one of them reports each failure.
 """
 
+from headwater.fleet.records import FailureEvent, FailureType, Severity
+
 from .detector import Detector, Finding
 from .service import DetectionService
 
-__all__ = ["DetectionService", "Detector", "Finding"]
+__all__ = ["DetectionService", "Detector", "FailureEvent", "FailureType", "Finding", "Severity"]

@@ -7,19 +7,35 @@ from functools import partial
 
 from headwater._compat import former_name
 from headwater.fleet.commands import AgentReplies
+from headwater.fleet.records import (
+    Command,
+    CommandKind,
+    FailureEvent,
+    FailureType,
+    RecoveryItem,
+    Severity,
+)
 
 from .context import HandedOver, RecoveryContext
+from .fleet_view import FleetView
 from .node_failure import NodeFailureStrategy
 from .service import RecoveryService, ServiceSettings
 from .strategy import Strategy, StrategyResult, choose
 
 __all__ = [
     "AgentReplies",
+    "Command",
+    "CommandKind",
+    "FailureEvent",
+    "FailureType",
+    "FleetView",
     "HandedOver",
     "NodeFailureStrategy",
     "RecoveryContext",
+    "RecoveryItem",
     "RecoveryService",
     "ServiceSettings",
+    "Severity",
     "Strategy",
     "StrategyResult",
     "choose",

@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from headwater import _compat
+from headwater import _checkout, _compat
 from headwater._version import __version__ as __version__
 from headwater.errors import (
     AgentCancelled,
@@ -208,6 +208,7 @@ _HOMES = {
 prints its help does not load Kafka's client."""
 
 sys.meta_path.append(_compat.FormerModules())
+sys.meta_path.append(_checkout.CheckoutApps())
 
 if not TYPE_CHECKING:  # a type checker would accept any name
     globals()["__all__"] = [*__all__, *_compat.NAMES[__name__]]  # for import *

@@ -14,6 +14,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
+import headwater
 from headwater.config import Config
 from headwater.errors import ConfigError
 from headwater.fleet.records import ProcessRole
@@ -79,7 +80,7 @@ def _command(scratch: Path, windows: Windows) -> list[str]:
 
 def _environment(config: Config, environ: Mapping[str, str]) -> dict[str, str]:
     # The worker must import this package from the same place.
-    root = Path(__file__).resolve().parents[__package__.count(".") + 1]
+    root = Path(headwater.__file__).resolve().parents[1]
     paths = filter(None, (environ.get("PYTHONPATH"), str(root)))
     return {
         **environ,

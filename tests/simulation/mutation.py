@@ -20,6 +20,12 @@ class Mutation:
     machine: str = ""
     """The state machine of ``tests/property/test_api_model.py`` that finds it, too."""
 
+    @property
+    def runs_as(self) -> str:
+        """The name under which the module is loaded: the apps' folders are below ``headwater``."""
+        is_app = self.module.startswith(("streams.", "consumers."))
+        return f"headwater.{self.module}" if is_app else self.module
+
     def apply(self, source: str) -> str:
         """The module's source with the defect. Each text must occur exactly once."""
         for old, new in self.replace.items():

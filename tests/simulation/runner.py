@@ -21,8 +21,11 @@ from tests.simulation import broker, eventloop, kernel, machine, stdlib, steps
 from tests.simulation.mutations import Mutation
 from tests.simulation.scenario import Scenario, draw
 
-PACKAGES = ("headwater", "streams", "consumers")
-PURE = ("headwater.state.", "headwater.log.", "headwater.wire", "headwater.checking.")
+PACKAGES = ("headwater",)
+PURE = (
+    *("headwater.state.", "headwater.log.", "headwater.wire", "headwater.checking."),
+    "headwater._checkout",  # runs under the import lock, where no thread may be preempted
+)
 """Functions of their arguments alone: where they are interrupted makes no difference."""
 CPU_LIMIT_S = 120
 WARM_UP = replace(
@@ -65,7 +68,7 @@ def prepare(mutation: Mutation | None = None) -> None:
     gc.disable()  # passes over the syntax trees would take longer than instrumenting them
     for layer in (stdlib, machine, eventloop, broker):
         layer.install()
-    steps.install(PACKAGES, PURE, {mutation.module: mutation.apply} if mutation else {})
+    steps.install(PACKAGES, PURE, {mutation.runs_as: mutation.apply} if mutation else {})
     result = _simulate(WARM_UP)
     if result["problem"] and mutation is None:
         raise RuntimeError(f"the warm-up failed: {result['problem']}\n{result['details']}")

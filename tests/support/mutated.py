@@ -67,7 +67,7 @@ ALL = MUTATIONS | {mutation.name: mutation for mutation in _OUTSIDE_THE_SIMULATO
 
 def install(name: str) -> None:
     """Give this process the defect, before its module is imported."""
-    steps.install((), edits={ALL[name].module: ALL[name].apply})
+    steps.install((), edits={ALL[name].runs_as: ALL[name].apply})
 
 
 def mutated(name: str) -> dict[str, str]:

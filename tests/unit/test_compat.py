@@ -28,7 +28,9 @@ def test_the_guard_notices_removals_and_accepts_additions():
     assert interface.lost(["f:", "g:"], ["g:", "h:"]) == ["f"]
 
 
-@pytest.mark.parametrize("package", ["headwater", "headwater.tiers", "consumers.strategies"])
+@pytest.mark.parametrize(
+    "package", ["headwater", "headwater.tiers", "headwater.consumers.strategies"]
+)
 def test_a_former_name_warns_in_the_callers_file(package):
     module = importlib.import_module(package)
     for name, path in _compat.NAMES[package.removeprefix("headwater.")].items():
