@@ -87,14 +87,22 @@ ADAPTERS = {
 STRATEGIES = {
     "Strategy": "*",
     "StrategyResult": "*",
+    "RecoveryItem": "*",
     "FailureEvent": "*",
+    "FailureType": "*",
+    "Severity": "*",
     "RecoveryContext": "client lease_s cleared check step begun note measure must_finish "
     "require_acknowledgement escalate sleep wait_for wait_for_person command send ask",
     "FleetView": "nodes processes instances route routes metric outcome escalations",
     "AgentReplies": "",
     "HandedOver": "",
 }
+DETECTORS = {
+    "Detector": "*",
+    "Finding": "type component mark description first_symptom_at context severity subject",
+}
 PARSED = (
+    "consumers/detectors/detector.py",
     *("src/headwater/ext/**/*.py", "consumers/strategies/*.py"),
     *("src/headwater/fleet/commands.py", "src/headwater/fleet/records.py"),
 )
@@ -107,9 +115,13 @@ Each needs its [extra](installation.md). The guides are [LangGraph](langgraph.md
 framework calls are left out."""
 
 STRATEGIES_INTRODUCTION = """\
-For [recoveries](recovery.md) of your own. `headwater.loader.load_app("consumers.strategies")`
-returns the module that has `StrategyResult`. A strategy is given a `FailureEvent` and a
-`RecoveryContext`, whose `fleet` is a `FleetView`."""
+For [recoveries](recovery.md#strategies-of-your-own) of your own. Import these from
+`headwater.consumers.strategies`. A strategy is given a `FailureEvent` and a `RecoveryContext`,
+whose `fleet` is a `FleetView`."""
+
+DETECTORS_INTRODUCTION = """\
+For a [new detector](detection.md#adding-a-detector). Import these from
+`headwater.consumers.detectors`."""
 
 
 @cache
@@ -291,7 +303,7 @@ def describe_parsed(path: str, wanted: str) -> Iterator[str]:
 def paragraphs() -> Iterator[str]:
     """The page, with some empty paragraphs."""
     yield INTRODUCTION
-    titles = [*SECTIONS, "Adapters", "Strategies", "Errors"]
+    titles = [*SECTIONS, "Adapters", "Strategies", "Detectors", "Errors"]
     yield "\n".join(f"- [{title}](#{title.lower().replace(' ', '-')})" for title in titles)
     for title, names in SECTIONS.items():
         yield f"## {title}"
@@ -302,6 +314,9 @@ def paragraphs() -> Iterator[str]:
         yield from describe_parsed(f"headwater.ext.{path}", wanted)
     yield from ("## Strategies", STRATEGIES_INTRODUCTION)
     for name, wanted in STRATEGIES.items():
+        yield from describe_parsed(name, wanted)
+    yield from ("## Detectors", DETECTORS_INTRODUCTION)
+    for name, wanted in DETECTORS.items():
         yield from describe_parsed(name, wanted)
     yield "## Errors"
     yield "Import them from `headwater`. [What to do](agents.md#errors-and-what-to-do)."

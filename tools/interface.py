@@ -39,10 +39,22 @@ NOT_EXPORTED = (
 )
 """Classes that calls take or return."""
 
+FOR_PLUGINS = {
+    "headwater.consumers.detectors": "Detector FailureEvent FailureType Finding Severity",
+    "headwater.consumers.strategies": "AgentReplies Command CommandKind FailureEvent FailureType "
+    "FleetView HandedOver NodeFailureStrategy RecoveryContext RecoveryItem Severity Strategy "
+    "StrategyResult",
+    "headwater.loader": "load_app",
+    "headwater.streams.snapshots": "Decision SnapshotStrategy",
+}
+"""The apps export their services, too, which are internal."""
+
 
 def public_names() -> Iterator[str]:
     """What the packages export or once did, and what the documentation imports."""
     yield from NOT_EXPORTED
+    for module, names in FOR_PLUGINS.items():
+        yield from (f"{module}.{name}" for name in names.split())
     for package in PACKAGES:
         former = _compat.NAMES.get(package.removeprefix("headwater."), ())
         for name in (*importlib.import_module(package).__all__, *former):
