@@ -186,7 +186,7 @@ import consumers
 from headwater.consumers import backup, detectors, retention, strategies
 from headwater.streams import insights, snapshots
 from headwater.loader import load_app
-import streams
+import consumers, streams
 print(streams.OWNER, consumers.OWNER, load_app("consumers.strategies") is strategies)
 """
     assert run(installed / "python", "-c", script, cwd=tmp_path) == "user user True\n"

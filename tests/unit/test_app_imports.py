@@ -65,7 +65,7 @@ import consumers.strategies
 from headwater.consumers.strategies import Strategy
 from headwater.loader import load_app
 print(Strategy.__name__, load_app("streams.snapshots").Compactor.__name__)
-import streams.snapshots
+import consumers.strategies, streams.snapshots
 print(consumers.strategies.OWNER, streams.snapshots.OWNER)
 """
 
