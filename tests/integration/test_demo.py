@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from headwater import __version__
 from headwater.local import ExistingKafka, LocalKafka
 from tests.support.mutated import mutated
 
@@ -73,6 +74,7 @@ def test_nothing_is_lost_and_nothing_done_twice(headwater_kafka: Kafka, tmp_path
     assert result["problems"] == [], said
     assert status == 0
     assert (result["repeated"], result["lost"], result["hash_equal"]) == (0, 0, True)
+    assert result["versions"]["headwater"] == __version__ and f"version {__version__}" in said
     kills = {kill["who"]: kill for kill in result["kills"]}
     assert kills.keys() == {"compactor-1", "worker-2"}
     orphans = set(kills["worker-2"]["agents"])

@@ -23,6 +23,7 @@ try:
 except ModuleNotFoundError:
     sys.exit(f"headwater's command line needs an extra: {install_hint('cli')}")
 
+from headwater._version import __version__
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
 from headwater.errors import HeadwaterError
@@ -194,13 +195,7 @@ def _report(error: OSError) -> None:
 def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if not wanted or ctx.resilient_parsing:
         return
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        number = version("headwater")
-    except PackageNotFoundError:
-        number = "(not installed)"
-    echo(f"headwater {number}")
+    echo(f"headwater {__version__}")
     ctx.exit()
 
 

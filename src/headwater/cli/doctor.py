@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater._version import __version__
 from headwater.cli import apps
 from headwater.cli.connection import explained, load_config, reading, silence_client_logs
 from headwater.cli.encryption import describe_keys
@@ -54,7 +55,6 @@ _HANDLING_MS = 30_000
 """How long a failure may wait for a strategy."""
 _OPEN_MS = 15_000
 """How long a transaction may take; usually it is a fraction of a second."""
-_LIBRARIES = ("headwater", "confluent-kafka", "fastavro", "msgspec")
 _COLOURS = {"ok": "green", "warning": "yellow", "problem": "red"}
 
 
@@ -321,7 +321,8 @@ def _versions() -> CheckResult:
     from confluent_kafka import libversion
 
     found = {"python": platform.python_version(), "librdkafka": libversion()[0]}
-    for name in _LIBRARIES:
+    found["headwater"] = __version__
+    for name in ("confluent-kafka", "fastavro", "msgspec"):
         try:
             found[name] = version(name)
         except PackageNotFoundError:

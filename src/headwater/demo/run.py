@@ -6,20 +6,19 @@ import platform
 import secrets
 import tempfile
 import time
-import tomllib
 import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import confluent_kafka
 import msgspec
 
+from headwater._version import __version__
 from headwater.client import Client
 from headwater.client.connection import connect
 from headwater.config import Config
@@ -95,6 +94,7 @@ def run(settings: Settings, narrator: Narrator) -> Result:
     """
     began = time.monotonic()
     narrator.heading("Start Kafka, the nodes and the services")
+    narrator.say("Headwater", f"version {__version__}")
     plan = make_plan(installed_packages(), settings.agents, settings.steps)
     stretch = stretch_for(_slowdown(), settings.workers, cpu_limit())
     with (
@@ -310,7 +310,7 @@ def _details(
         "workers": settings.workers,
         "snapshots": sum(agent.snapshots for agent in recovered.values()),
         "versions": {
-            "headwater": _version(),
+            "headwater": __version__,
             "python": platform.python_version(),
             "kafka": VERSION if isinstance(kafka, LocalKafka) else None,
             "confluent_kafka": confluent_kafka.__version__,
@@ -321,15 +321,3 @@ def _details(
 
 
 _TOTALS = ("files", "verified", "size_bytes", "problems")
-
-
-def _version() -> str | None:
-    """`./dev demo` runs the checkout without installing it."""
-    with suppress(metadata.PackageNotFoundError):
-        return metadata.version("headwater")
-    with (
-        suppress(OSError, KeyError),
-        (Path(__file__).parents[3] / "pyproject.toml").open("rb") as file,
-    ):
-        return str(tomllib.load(file)["project"]["version"])
-    return None
