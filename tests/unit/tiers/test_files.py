@@ -83,20 +83,20 @@ def test_everything_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     """A save has the file on the disk before it has its name, and then its folder and every
     folder that it had to make.
     """
-    synced: list[str] = []
+    synced: list[tuple[int, bool]] = []
     fsync = os.fsync
 
     def note(descriptor: int) -> None:
-        synced.append(Path(f"/proc/self/fd/{descriptor}").readlink().as_posix())
+        synced.append((os.fstat(descriptor).st_ino, (tmp_path / "a/b/c.value").exists()))
         fsync(descriptor)
 
     with open_tier(tmp_path) as tier:
         tier.save("first", b"1")
         monkeypatch.setattr(os, "fsync", note)
         tier.save("a/b/c", b"1")
-        root = tmp_path.as_posix()
-        assert synced[0].startswith(f"{root}/{PARTIAL}/")
-        assert synced[1:] == [root, f"{root}/a", f"{root}/a/b"]
+        inodes = [(tmp_path / name).stat().st_ino for name in ("a/b/c.value", ".", "a", "a/b")]
+        assert [inode for inode, _ in synced] == inodes
+        assert (synced[0], synced[-1]) == ((inodes[0], False), (inodes[-1], True))
 
 
 def test_files_of_others(tmp_path: Path) -> None:
