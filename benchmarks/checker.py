@@ -12,7 +12,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.child import ROOT
 from benchmarks.measure import Meter
 from benchmarks.report import Report, Target, say
 from headwater import STRONG, Config
@@ -20,7 +19,7 @@ from headwater.agent.operations import OperationRecorder
 from headwater.agent.publisher import Publisher
 from headwater.checking import MODELS, Answer, Operation, Outcome, check, read_history
 
-HISTORIES = Path(os.environ.get("HEADWATER_HISTORIES") or ROOT.parent / "shared" / "histories")
+NO_HISTORIES = "no recorded histories: set HEADWATER_HISTORIES to the folder of expected.json"
 ROUNDS = 3
 CLIENTS = 10
 VALUES = 5
@@ -40,8 +39,11 @@ class RecordedHistory(NamedTuple):
     linearizable: bool
 
 
-def recorded_histories(folder: Path = HISTORIES) -> Iterator[RecordedHistory]:
-    """The histories that ``expected.json`` lists; none if there is no such file."""
+def recorded_histories() -> Iterator[RecordedHistory]:
+    """The histories that ``expected.json`` in ``HEADWATER_HISTORIES`` lists; none without it."""
+    if not (named := os.environ.get("HEADWATER_HISTORIES")):
+        return
+    folder = Path(named)
     expected = folder / "expected.json"
     listed: dict[str, Any] = json.loads(expected.read_text()) if expected.exists() else {}
     for each in listed.get("histories", {}).values():
@@ -88,7 +90,7 @@ def run(*, quick: bool) -> Report:
     )
     etcd = [each for each in recorded_histories() if each.path.name.startswith("etcd")]
     if not etcd:
-        report.notes.append(f"no recorded histories in {HISTORIES}; set HEADWATER_HISTORIES")
+        report.notes.append(NO_HISTORIES)
     for number in range(1, 2 if quick else ROUNDS + 1):
         say(f"round {number}")
         if etcd:

@@ -10,7 +10,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from benchmarks.child import ROOT
 from benchmarks.cluster import (
     Cluster,
     cluster,
@@ -70,10 +69,9 @@ def run(*, quick: bool) -> Report:
 
 
 def data_path() -> Path | None:
-    """The recorded runs: in ``HEADWATER_DATA``, or beside the checkout."""
-    folder = Path(os.environ.get("HEADWATER_DATA") or ROOT.parent / "shared" / "data")
-    path = folder / FILE
-    return path if path.is_file() else None
+    """The recorded runs, if the folder ``HEADWATER_DATA`` has them."""
+    folder = os.environ.get("HEADWATER_DATA")
+    return Path(folder, FILE) if folder and Path(folder, FILE).is_file() else None
 
 
 def _round(

@@ -19,7 +19,7 @@ from headwater.kafka import clients
 from headwater.local import kafka_or_existing
 from headwater.local.settings import running_properties
 
-pytest_plugins = ["tests.support.scheduling"]
+pytest_plugins = ["tests.support.scheduling", "tests.support.ci"]
 
 # Machines are shared: how long an example takes says nothing about the code.
 EXAMPLES = 100 if os.environ.get("HEADWATER_TEST_ALL") else 40

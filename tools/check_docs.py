@@ -27,7 +27,7 @@ ENTRY = re.compile(r"- \[([^\]]+)\]\(([^)#]+)\)")
 INDENTED = re.compile(r"(?<=\n\n) {4}.*(\n+ {4}.*)*")
 TABLE_ROW = re.compile(r"^ *\|.*", re.MULTILINE)
 COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[0-9a-f]{7}|[0-9a-f]{40})\b")
-FORMAT_ROW = re.compile(r"^\| \d+ \|.*", re.MULTILINE)
+VERSION_ROW = re.compile(r"^\| \d+\.\d+\.\d+ \|.*", re.MULTILINE)
 
 
 def links(text: str) -> list[str]:
@@ -123,11 +123,11 @@ def wordy_guides(root: Path) -> Iterator[str]:
 
 
 def named_commits(page: Path) -> Iterator[str]:
-    """One sentence for each commit that a page names outside of the table of formats."""
+    """One sentence for each commit that a page names outside of the table of versions."""
     text = FENCE.sub("", page.read_text())
-    text = INDENTED.sub("", FORMAT_ROW.sub("", text) if page.name == "upgrading.md" else text)
-    for commit in COMMIT.findall(text) if page.name != "CHANGELOG.md" else ():
-        yield f"names the commit {commit}: describe the present, or link to upgrading.md"
+    text = INDENTED.sub("", VERSION_ROW.sub("", text) if page.name == "upgrading.md" else text)
+    for commit in COMMIT.findall(text):
+        yield f"names the commit {commit}: name its version, from upgrading.md"
 
 
 def problems(root: Path) -> Iterator[str]:

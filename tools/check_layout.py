@@ -73,16 +73,8 @@ REPLAY = "src/headwater/recovery/replay.py"
 BORROWERS = ("src/headwater/kafka/", "src/headwater/recovery/log_reader.py")
 """They alone borrow a reader from a pool."""
 
-AUDITOR = "src/headwater/demo/auditor.py"
-"""It alone defines the agent of the demos, on this machine and in containers."""
-
 THREADS = "src/headwater/threads.py"
 """It alone reads the frames of other threads, which can freeze Python 3.11."""
-
-DEMO_SCHEDULER = tuple(
-    f"src/headwater/demo/{name}.py" for name in ("direct", "record", "stage", "worker")
-)
-"""They must not exist: the demo runs on nodes, and has no workers of its own."""
 
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
@@ -154,16 +146,6 @@ def invented_offsets(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
             yield node.lineno, "replaces a missing offset: use offset_of"
 
 
-def second_demo(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """Line and complaint for each part of a demo that does not use nodes and the one `Auditor`."""
-    if path in DEMO_SCHEDULER:
-        yield 1, "schedules the demo's agents: use nodes"
-    if path.startswith(("src/", "compose/")) and path != AUDITOR:
-        for node in tree.body:
-            if isinstance(node, ast.ClassDef) and node.name == "Auditor":
-                yield node.lineno, "defines an Auditor: use that of demo/auditor.py"
-
-
 def problems(path: str, source: str) -> Iterator[str]:
     """Everything that is wrong with the shape of one module; `path` is relative to the checkout."""
     if (count := source.count("\n")) > MODULE_LINES and path != CLIENT:
@@ -174,7 +156,6 @@ def problems(path: str, source: str) -> Iterator[str]:
         *second_ways(path, tree),
         *unsafe_frames(path, tree),
         *invented_offsets(path, tree),
-        *second_demo(path, tree),
     ):
         yield f"{path}:{line}: {problem}"
     if path.startswith(("streams/", "consumers/")) and path.endswith("/__main__.py"):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import check_docs, check_language, check_layout
+from tools import check_docs, check_layout
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -88,12 +88,14 @@ def test_docs_check_limits_the_prose_of_first_guides_only(tmp_path: Path) -> Non
     assert only.startswith("docs/b.md: has 301 words of prose and 2 examples")
 
 
-def test_docs_check_finds_commits_outside_of_the_table_of_formats(tmp_path: Path) -> None:
+def test_docs_check_finds_commits_outside_of_the_table_of_versions(tmp_path: Path) -> None:
     """Numbers, words and the output of commands are not taken for commits."""
-    row = "| 2 | commit `78f022e` |\n"
+    row = "| 0.2.0 | `78f022e` |\n"
     pages = {"upgrading.md": row, "a.md": row + "1048576 defaced\n\n    hash 19e1f4c\n"}
     (only,) = manual(tmp_path, pages)
     assert only.startswith("docs/a.md: names the commit 78f022e")
+    (tmp_path / "CHANGELOG.md").write_text(row)
+    assert manual(tmp_path, pages)[0].startswith("CHANGELOG.md: names the commit")
 
 
 @pytest.mark.parametrize(
@@ -116,8 +118,6 @@ def test_docs_check_finds_commits_outside_of_the_table_of_formats(tmp_path: Path
         ("consumers/x.py", "import headwater.fleet.records\nreply.results", "use AgentReplies"),
         ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),
         ("consumers/x/__main__.py", "def main(): ...\n", "use process/services.py"),
-        ("src/headwater/demo/worker.py", "", "use nodes"),
-        ("compose/x.py", "class Auditor: ...\n", "use that of demo/auditor.py"),
     ],
 )
 def test_layout_check_finds(path: str, source: str, problem: str) -> None:
@@ -130,18 +130,3 @@ def test_layout_check_allows_the_arrows() -> None:
     """What the layout allows is not reported: relative imports, and names that only begin alike."""
     assert not list(check_layout.problems("streams/x.py", "from . import y\nimport headwater\n"))
     assert not list(check_layout.problems("src/headwater/state/x.py", "import timeit\n"))
-
-
-def test_warning_words_are_listed_in_new_text_only() -> None:
-    """With their place; removed lines and other words are not."""
-    diff = """\
---- a/src/a.py
-+++ b/src/a.py
-@@ -3,1 +7,2 @@ def f():
--    # Nobody reads this.
-+    # The lease expires.
-+    # Whoever reads this is told.
-"""
-    assert list(check_language.warnings(diff)) == [
-        "src/a.py:8: 'Whoever': # Whoever reads this is told."
-    ]

@@ -11,19 +11,17 @@ from typing import Any
 import pytest
 
 from headwater.state.model import Document
-from tests.support.processes import ROOT
 
 FILE = "tau-bench-airline.json.gz"
 Run = dict[str, Any]
 
 
 def find_runs() -> Path:
-    """The file of recorded runs, in HEADWATER_DATA or beside the checkout; else a skip."""
-    place = Path(os.environ.get("HEADWATER_DATA") or ROOT.parent / "shared" / "data")
-    path = place / FILE
-    if not path.is_file():
-        pytest.skip(f"the recorded runs are not there: no {path} (HEADWATER_DATA names the folder)")
-    return path
+    """The file of recorded runs in the folder HEADWATER_DATA; else a skip."""
+    folder = os.environ.get("HEADWATER_DATA")
+    if not (folder and Path(folder, FILE).is_file()):
+        pytest.skip(f"no recorded runs: set HEADWATER_DATA to the folder of {FILE}")
+    return Path(folder, FILE)
 
 
 def read_runs(path: Path) -> list[Run]:

@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks.checker import HISTORIES, recorded_histories, register_history
+from benchmarks.checker import NO_HISTORIES, recorded_histories, register_history
 from headwater.checking import (
     ILLEGAL,
     MODELS,
@@ -66,7 +66,7 @@ def test_recorded_histories_have_the_known_verdicts() -> None:
     """Those of etcd and of key-value stores that porcupine is tested with."""
     recorded = [*recorded_histories()]
     if not recorded:
-        pytest.skip(f"the recorded histories are not there: no {HISTORIES}")
+        pytest.skip(NO_HISTORIES)
     for path, model, linearizable in recorded:
         history = parse_history(path.read_text().splitlines())
         verdict = check(history, model=MODELS[model])
