@@ -134,6 +134,9 @@ class RLock:
 
     # What threading.Condition asks of it.
 
+    def locked(self) -> bool:
+        return self._lock.locked()
+
     def _is_owned(self) -> bool:
         return self._owner == get_ident()
 
@@ -165,6 +168,33 @@ def start_new_thread(
     sim = kernel.sim
     name = getattr(getattr(run, "__self__", None), "_name", None) or "thread"
     return sim.spawn(sim.running().proc, lambda: run(*args, **(kwargs or {})), name).number
+
+
+class ThreadHandle:
+    """In place of _thread._ThreadHandle, by which Python 3.13 and later start and join threads."""
+
+    def __init__(self, ident: int = 0) -> None:
+        self.ident = ident
+        self._running: Lock | None = None
+
+    def run(self, function: Callable[[], object]) -> None:
+        self._running = _set_sentinel()
+        self._running.acquire()
+        function()
+
+    def is_done(self) -> bool:
+        return self._running is not None and not self._running.locked()
+
+    def join(self, timeout: float | None = None) -> None:
+        if self._running is not None and self._running.acquire(timeout=timeout):
+            self._running.release()
+
+
+def start_joinable_thread(run: Any, handle: ThreadHandle, daemon: bool) -> ThreadHandle:
+    """In place of _thread.start_joinable_thread."""
+    sim = kernel.sim
+    handle.ident = sim.spawn(sim.running().proc, lambda: handle.run(run), run.__self__.name).number
+    return handle
 
 
 def _set_sentinel() -> Lock:
@@ -269,6 +299,8 @@ def _install_threads() -> None:
     names.get_ident = get_ident
     names._start_new_thread = start_new_thread
     names._set_sentinel = _set_sentinel
+    names._start_joinable_thread, names._set_name = start_joinable_thread, None
+    names._ThreadHandle = names._make_thread_handle = ThreadHandle
     names._active_limbo_lock, names._shutdown_locks_lock = RLock(), Lock()
     names.excepthook = _thread_died
     names.Thread.__hash__ = numbered_hash
