@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from headwater import AgentNotFound, ConfigError, Done, HostedAgent, Migrations, TooLarge, Wait
-from headwater.config.cron import Cron
+from headwater.config.cron import Cron, _zone_names
 from headwater.node.schedules import ScheduleAgent
 from headwater.state.values import pack
 from headwater.testing import Harness, crash_at_every_point
@@ -294,3 +294,8 @@ def test_bad_input_is_refused_and_stores_nothing(harness, given, message):
     with pytest.raises((ConfigError, TooLarge), match=message):
         harness.hw.schedule(**{"name": "job", "kind": Quick, "cron": "@daily", **given})
     assert not harness._cluster.agents
+
+
+def test_the_machines_own_zone_is_not_offered_under_another_name(monkeypatch):
+    monkeypatch.setattr("zoneinfo.available_timezones", lambda: {"build/etc/localtime", "UTC"})
+    assert _zone_names.__wrapped__() == {"utc": "UTC"}

@@ -88,4 +88,6 @@ def _zone_name(zone: object) -> str:
 def _zone_names() -> dict[str, str]:
     from zoneinfo import available_timezones
 
-    return {name.lower(): name for name in sorted(available_timezones() - {"localtime"})}
+    # Not the machine's own zone, which conda's database has as build/etc/localtime.
+    names = sorted(name for name in available_timezones() if not name.endswith("localtime"))
+    return {name.lower(): name for name in names}
