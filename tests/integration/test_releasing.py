@@ -105,7 +105,8 @@ if child:
 
 def test_a_program_that_ends_releases_its_agents(config: Config, other: Client) -> None:
     """Even if it closes nothing. The child that it forks ends as usual."""
-    command = [sys.executable, "-c", ENDS, config.bootstrap_servers, config.prefix]
+    quiet = "-Wignore:This process:DeprecationWarning"  # Python 3.12 warns of a fork with threads
+    command = [sys.executable, quiet, "-c", ENDS, config.bootstrap_servers, config.prefix]
     done = subprocess.run(command, timeout=60, check=False, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
     with other.agent("left-open", claim="refuse") as agent:

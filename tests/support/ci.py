@@ -8,6 +8,7 @@ import pytest
 from tests.support.scheduling import SEARCHES
 
 EXPECTED_SKIPS = (
+    "MCP needs `fastmcp`",  # an optional part of Pydantic AI's conformance tests
     "for the lowest versions",  # test_lowest.py runs these in another environment
     "no recorded histories",  # they cannot be downloaded in our format
     "the machine is too busy to tell",

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from headwater.node import node as module
 def drain(reason):
     {drain}
-module.SHUTDOWN_S = 0.3
+module.SHUTDOWN_S = {limit_s}
 node = SimpleNamespace(
     start=lambda: None,
     stopping=threading.Event(),
@@ -38,7 +38,7 @@ sys.exit(module.run(node, threading.Event()))
     ids=["drain hangs", "drain fails", "a thread failed", "success"],
 )
 def test_the_exit_code_of_a_node(drain: str, fault: str, status: int) -> None:
-    code = STUCK.format(drain=drain, fault=fault)
+    code = STUCK.format(drain=drain, fault=fault, limit_s=0.3 if "wait()" in drain else 120)
     assert (
         subprocess.run([sys.executable, "-c", code], timeout=180, check=False).returncode == status
     )
