@@ -18,9 +18,12 @@ from headwater.fleet.records import Escalation, FailureType
 from headwater.kafka.topics import connect_fleet
 from headwater.kafka.writer import Writer
 from headwater.recovery.checkpoints import find_checkpoint
+from streams.snapshots.strategy import ChainLength
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
 from tests.support.healing import failure
+from tests.support.pruned import live
+from tests.support.stage import Stage, compacting
 
 pytestmark = pytest.mark.kafka
 
@@ -54,20 +57,28 @@ def checkpoint_id(hw, config):
     """A checkpoint of agent "a", whose newest snapshot does not need the checkpoint's records."""
     write(hw, "a")
     made = hw.checkpoint("a")
-    write(hw, "a", text="later")
-    hw.restore("a", 2)
-    compact(config)
+    with closing(Stage(config)) as stage, compacting(config, strategy=ChainLength(longest=1)):
+        stage.await_end()
+        for _ in range(4):
+            write(hw, "a", text="later")
+            stage.await_end()
     return made.checkpoint_id
 
 
 def test_a_wrong_state_never_replaces_a_checkpoints_records(hw, config, checkpoint_id, monkeypatch):
-    decode = hold.decode_checkpoint
+    def snapshots():
+        """Without those that have a tombstone, which stay readable until the broker compacts."""
+        with closing(Stage(config)) as stage:
+            return set(live(stage, "snapshots"))
+
+    decode, oldest = hold.decode_checkpoint, min(snapshots())
     with monkeypatch.context() as patch:
         patch.setattr(hold, "decode_checkpoint", lambda v: replace(decode(v), state_hash=bytes(32)))
         done = prune(config)
     assert done.held == 0 and checkpoint_id in [each[1] for each in done.failed]
+    assert oldest in snapshots()
     assert prune(config).failed == []
-    assert first_event(config) > 0
+    assert oldest not in snapshots()
     assert hw.at("a", checkpoint_id).state.messages == ["paid"]
 
 
