@@ -26,10 +26,11 @@ from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import accept_topics, connect_topics
 from headwater.local import LocalKafka
-from headwater.log.checkpoints import is_held_key
+from headwater.log.checkpoints import decode_state, is_held_key, state_key
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
+from headwater.recovery.partition_states import partition_states
 from headwater.recovery.verify import verify
 from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
@@ -340,6 +341,7 @@ def test_a_checkpoint_outlasts_its_events_before_and_after_its_backup(config, tm
                 mark = hw.checkpoint("chat", self_contained=True)
     compact(config)
     for is_copied in (False, True):
+        produce(config, "snapshots", b"!gap", None)  # so that the rebuild changes later offsets
         back_up(config, tmp_path / str(is_copied))
         assert retain(config, days=2).held == 1
         retain(config, days=2)
@@ -348,7 +350,9 @@ def test_a_checkpoint_outlasts_its_events_before_and_after_its_backup(config, tm
             retain(config, days=2)
         lose(config)
         assert rebuild(config).from_backup == [0] * is_copied
-        assert any(is_held_key(key) for key, _ in records(config, "snapshots")) == is_copied
+        held = [at for at, (key, _) in enumerate(records(config, "snapshots")) if is_held_key(key)]
+        state = dict(records(config, "checkpoints"))[state_key("chat", mark.checkpoint_id)]
+        assert (held == [decode_state(state).offset]) if is_copied else (held, state) == ([], None)
         with headwater.connect(config) as hw:
             found = hw.at("chat", mark.checkpoint_id)
         assert (found.state.data["page"], found.warnings) == ("1" * 5000, ())
@@ -480,6 +484,7 @@ def test_an_unfinished_pass_of_the_backup_is_left_out(config, pruned, tmp_path, 
     lose(config)
     assert rebuild(config).replaced
     assert states(config) == before
+    assert partition_states(config, 1)[0].stale == 0  # no event met an entry that was ahead of it
 
 
 def events_of_a_chat(config, turns):
