@@ -107,7 +107,8 @@ def parse_keys(text: str) -> list[bytes] | None:
 def _parse_key(word: str) -> bytes | None:
     if _HEX.fullmatch(word):
         return bytes.fromhex(word)
-    return base64.urlsafe_b64decode(word[:43] + "=") if _BASE64.fullmatch(word) else None
+    standard = word[:43].replace("-", "+").replace("_", "/")  # either alphabet is accepted
+    return base64.b64decode(standard + "=") if _BASE64.fullmatch(word) else None
 
 
 def without_keys(text: str) -> str:
