@@ -419,9 +419,9 @@ def test_it_runs_alone(config, tmp_path):
         if "proving" in text:
             back_up(config, tmp_path)
 
-    with headwater.connect(config) as hw, hw.agent("chat"):
-        with pytest.raises(Conflict, match="client .* runs"):
-            rebuild(config)
+    running = pytest.raises(Conflict, match=r"client .* runs")
+    with headwater.connect(config) as hw, hw.agent("chat"), running:
+        rebuild(config)
     with locked(config, 5), pytest.raises(Conflict, match="another `headwater rebuild`"):
         rebuild(config)
     with pytest.raises(Conflict, match="during the rebuild"):

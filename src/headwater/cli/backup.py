@@ -304,10 +304,15 @@ def _location(config: Config, url: str | None) -> str:
 
 def _existing(config: Config, url: str | None) -> str:
     """Like :func:`_location`, but also asks the cluster where its backup is."""
+    from headwater.backup.discover import why_unreadable
     from headwater.backup.pin import read_pins
 
     if not (url or config.backup) and config.bootstrap_servers != NO_SERVER:
         url = next((pin.address for pin in read_pins(config, range(check_topics(config)))), None)
+        if url and why_unreadable(config, url):
+            say(
+                f"the backup was last written to {url}, perhaps on another machine or in a container"
+            )
     return _location(config, url)
 
 
