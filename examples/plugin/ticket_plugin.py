@@ -11,8 +11,7 @@ from headwater.consumers.strategies import (
     RecoveryContext,
     StrategyResult,
 )
-from headwater.log.snapshots import Pointer
-from headwater.streams.snapshots import Decision
+from headwater.streams.snapshots import Decision, Pointer
 
 
 class TicketAndMove:

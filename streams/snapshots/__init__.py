@@ -3,6 +3,8 @@
 ``python -m streams.snapshots`` runs one instance. Several instances share the partitions.
 """
 
+from headwater.log.snapshots import Pointer
+
 from .compactor import Compactor, CompactorStats, PartitionStats, to_json
 from .partition import Bounds, Timing
 from .strategy import (
@@ -23,6 +25,7 @@ __all__ = [
     "Decision",
     "Outweigh",
     "PartitionStats",
+    "Pointer",
     "SnapshotStrategy",
     "Timing",
     "make_strategy",
