@@ -14,7 +14,7 @@ from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Topic
 from headwater.log.chain import record_digest
-from headwater.log.checkpoints import is_held_key
+from headwater.log.checkpoints import decode_checkpoint, decode_state, is_held_key, is_state_key
 from headwater.log.deadletters import DeadLetter, decode_letter
 from headwater.log.records import parse
 from headwater.log.skips import Skip
@@ -29,7 +29,18 @@ def load_checkpoints(store: ScratchStore, topic: Topic, end: int) -> None:
     """Take the partition's checkpoints and deletions, up to offset ``end``."""
     messages = topic.scan(store.events.partition, None, end)
     records = (Kept(0, offset_of(m), 0, m.key() or b"!", m.value()) for m in messages)
-    store.checkpoints.load((each for each in records if not each.key.startswith(b"!")), end)
+    store.checkpoints.load(filter(_is_readable, records), end)
+
+
+def _is_readable(record: Kept) -> bool:
+    """Whether it is an agent's, and not damaged: one such record must not prevent a rebuild."""
+    if record.key.startswith(b"!"):
+        return False
+    with suppress(UndecodableRecord):
+        if record.value is not None:
+            (decode_state if is_state_key(record.key) else decode_checkpoint)(record.value)
+        return True
+    return False
 
 
 def load_letters(store: ScratchStore, topic: Topic, end: int) -> None:

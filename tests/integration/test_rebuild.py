@@ -30,7 +30,7 @@ from headwater.log.checkpoints import decode_state, is_held_key, state_key
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
-from headwater.recovery.partition_states import partition_states
+from headwater.recovery.partition_states import partition_states, truncated_tables
 from headwater.recovery.verify import verify
 from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
@@ -41,7 +41,7 @@ from streams.snapshots import paging
 from streams.snapshots.skip import skip_records, unreadable_records
 from tests.support.clusters import fresh_config
 from tests.support.company import company_with
-from tests.support.damage import delete_events
+from tests.support.damage import delete_events, erase_partition, spoil_snapshots
 from tests.support.fleet import await_compacted
 from tests.support.living import Echo, Sleeper, node_in_process
 from tests.support.processes import eventually
@@ -371,6 +371,7 @@ def test_damaged_tables_are_replaced_and_skips_and_dead_letters_stay(config):
     for key in (b"chat", b"!partition", b"!life/chat"):
         produce(config, "index", key, b"damaged")
     produce(config, "snapshots", b"chat\x007-9", b"damaged")
+    produce(config, "checkpoints", b"other\0manual", b"damaged")
 
     assert not rebuild(config).warnings
 
@@ -558,3 +559,18 @@ def test_slow_brokers_get_no_request_for_each_snapshot():
         relay.delay()
         assert produced["writing the index"] < 50  # since the snapshots began
         assert states(config) == before
+
+
+@pytest.mark.long
+def test_doctor_recommends_a_rebuild_of_a_truncated_table(config, tmp_path):
+    before = compacted_chat(config)
+    back_up(config, tmp_path)
+    spoil_snapshots(config, 0, dict(records(config, "snapshots")), lambda _: None)
+    assert truncated_tables(config, 1) == []  # compaction is no truncation
+    erase_partition(config, 0)
+    found = json.loads(command(config, "doctor", "--json").stdout)["findings"]
+    assert "headwater rebuild" in next(
+        each["advice"] for each in found if each["check"] == "tables"
+    )
+    assert rebuild(config).replaced
+    assert (truncated_tables(config, 1), states(config)) == ([], before)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater._version import __version__
 from headwater.cli import apps
 from headwater.cli.connection import explained, load_config, reading, silence_client_logs
 from headwater.cli.encryption import describe_keys
@@ -21,6 +19,7 @@ from headwater.cli.kafka_tools import KafkaTools
 from headwater.cli.options import json_option
 from headwater.cli.output import age, counted, echo, emit_json, record_json, say, size
 from headwater.cli.topics import ROLE, fix_settings
+from headwater.cli.versions import installed_versions
 from headwater.clock import wall_ms
 from headwater.errors import (
     AuthenticationFailed,
@@ -316,17 +315,7 @@ def _lacking_rights(config: Config, role: Role) -> Iterator[CheckResult]:
 
 
 def _versions() -> CheckResult:
-    from importlib.metadata import PackageNotFoundError, version
-
-    from confluent_kafka import libversion
-
-    found = {"python": platform.python_version(), "librdkafka": libversion()[0]}
-    found["headwater"] = __version__
-    for name in ("confluent-kafka", "fastavro", "msgspec"):
-        try:
-            found[name] = version(name)
-        except PackageNotFoundError:
-            found[name] = "not installed"
+    found = installed_versions()
     return _ok("versions", ", ".join(f"{name} {number}" for name, number in found.items()), **found)
 
 
@@ -494,11 +483,14 @@ def _min_insync_replicas(config: Config, client: AdminClient, names: list[str]) 
 
 def _compactor(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     from headwater.kafka.binding import check_positions
-    from headwater.recovery.partition_states import partition_states
+    from headwater.recovery.partition_states import partition_states, truncated_tables
 
     instances = _compactor_instances(config)
     count = min(len(cluster.topics[config.topic(each)].partitions) for each in ("events", "index"))
     check_positions(config, count)
+    if truncated := truncated_tables(config, count):
+        advice = "if states are missing, stop all processes and run `headwater rebuild`"
+        yield _warning("tables", f"the oldest records were deleted: {', '.join(truncated)}", advice)
     states = partition_states(config, count)
     behind = [each for each in states if each.lag and each.blocked_by is None]
     for pause_s in _PROGRESS_S if instances else ():

@@ -51,6 +51,22 @@ def partition_states(config: Config, partitions: int) -> list[PartitionState]:
         return [_partition_state(scans, points, number) for number in range(partitions)]
 
 
+def truncated_tables(config: Config, partitions: int) -> list[str]:
+    """The partitions of the changelog tables that do not begin at offset 0. Compaction does not
+    move their start, and neither does Headwater.
+    """
+    from headwater.kafka import clients
+    from headwater.kafka.guard import TABLES
+    from headwater.kafka.offsets import EARLIEST, list_offsets
+
+    admin, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
+    found: list[str] = []
+    for topic in map(config.topic, TABLES):
+        starts = list_offsets(admin, topic, range(partitions), EARLIEST, timeout_s)
+        found += (f"{topic}[{number}]" for number in range(partitions) if starts[number])
+    return found
+
+
 def _partition_state(scans: ReaderPool, points: ReaderPool, number: int) -> PartitionState:
     stored, skips = _read_position(scans, number)
     first, end = points.topic("events").range(number)

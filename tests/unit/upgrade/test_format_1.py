@@ -85,4 +85,4 @@ def test_no_other_module_imports_the_package_when_it_is_loaded():
             top = [n for n in ast.parse(source).body if isinstance(n, ast.Import | ast.ImportFrom)]
             if any("headwater.upgrade" in name for _, name in imported(ast.Module(top, []))):
                 importers.add(path.parent.name)
-    assert importers == {"upgrade"}
+    assert importers == {"upgrade", "rebuild"}  # which only its own command loads
