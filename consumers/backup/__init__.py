@@ -13,7 +13,7 @@ from .job import (
     to_json,
     yield_to_others,
 )
-from .source import Source, local_place, location_conflict
+from .source import OtherTopics, Source, local_place, location_conflict
 from .status import BackupStatus, PartitionStatus, cluster_versions, status
 
 __all__ = [
@@ -23,6 +23,7 @@ __all__ = [
     "BackupStatus",
     "Copier",
     "Copies",
+    "OtherTopics",
     "PartitionStatus",
     "Source",
     "cluster_versions",

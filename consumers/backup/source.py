@@ -232,13 +232,21 @@ def location_conflict(config: Config, partitions: int) -> str | None:
     return None
 
 
+class OtherTopics(ConfigError):
+    """A location has the backup of other topics."""
+
+
 def _compare(theirs: Manifest, ours: Manifest) -> None:
-    if replace(theirs, format=ours.format) != ours:
-        raise ConfigError(
+    if replace(theirs, format=ours.format, created_at=ours.created_at) != ours:
+        raise OtherTopics(
             f"this URL has the backup of topics {theirs.prefix}* in cluster {theirs.cluster_id} "
             f"({theirs.partitions} partitions), not of {ours.prefix}* in cluster {ours.cluster_id} "
-            f"({ours.partitions} partitions), or those were recreated since, as "
-            "`headwater upgrade` does: choose another location"
+            f"({ours.partitions} partitions): choose another location"
+        )
+    if theirs.created_at != ours.created_at:
+        raise OtherTopics(
+            f"this URL has the backup of topics {theirs.prefix}* from before they were recreated, "
+            "as `headwater rebuild` and `headwater upgrade` do: choose another location"
         )
 
 

@@ -23,7 +23,7 @@ from .installation import Installation
 from .loading import load_backup, load_checkpoints, load_letters
 from .replaying import TableReplay
 from .scratch import ScratchStore, scratch_store
-from .sources import PartitionEvents, backup_of
+from .sources import PartitionEvents, backup_of, last_location
 from .staging import StagedPartition, stage
 
 LEASE_S = 2.0
@@ -92,7 +92,7 @@ def rebuild(
             )
         work = _Derivation(target, archive, stack.enter_context(open_spool(config)), advance)
         staged, result = [work.derive(each) for each in logs], work.result
-        result.refused = _refusal(target, result, partial)
+        result.refused = _refusal(target, result, partial, last_location(pins.values()))
         if lock is not None and result.refused is None:
             work.check_unchanged()
             crash_point("rebuild.proved")
@@ -102,13 +102,13 @@ def rebuild(
     return result
 
 
-def _refusal(target: Installation, result: RebuiltTables, partial: bool) -> str | None:
+def _refusal(target: Installation, result: RebuiltTables, partial: bool, hint: str) -> str | None:
     if result.is_whole:
         return None
     if not partial:
         return (
             "not every agent can be proved. Pass a newer backup with --from URL, or accept the "
-            "loss with --partial"
+            f"loss with --partial.{hint}"
         )
     if target.has_records("snapshots") and not target.was_interrupted:
         return (
@@ -176,7 +176,7 @@ class _Derivation:
         if reached < events.first:
             self.result.gaps.append(
                 f"{events.topic.name}[{number}]: offsets {reached} to {events.first - 1} were "
-                "deleted, and no backup has them"
+                f"deleted, and {'this backup lacks them' if self._archive else 'no backup was read'}"
             )
         load_checkpoints(store, read("checkpoints"), self._checkpoints[number][1])
         if target.has("dead-letters", 0):

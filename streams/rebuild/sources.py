@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from confluent_kafka import Message
 
@@ -12,7 +12,7 @@ from headwater.backup.moment import EventTail, PartitionCut, gaps, load_tail, ta
 from headwater.backup.names import START
 from headwater.backup.pin import BackupPin
 from headwater.config import Config
-from headwater.errors import ConfigError, CorruptData
+from headwater.errors import ConfigError, CorruptData, PointNotFound, Unavailable
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Topic
 from headwater.text import without_password
@@ -56,6 +56,11 @@ class PartitionEvents:
         return older | self.topic.get_many(self.partition, kept, strict=True)
 
 
+def last_location(pins: Collection[BackupPin]) -> str:
+    """A sentence to append to an error, if the cluster knows where its backup is."""
+    return next((f" The last backup was written to {p.address}" for p in pins if p.address), "")
+
+
 @contextmanager
 def backup_of(
     config: Config, pins: Collection[BackupPin], cluster: str, identities: Collection[int]
@@ -69,9 +74,16 @@ def backup_of(
     if address is None:
         yield None
         return
-    with open_tier(address, config, must_exist=True) as tier:
-        archive = Archive(tier)
-        manifest = archive.manifest()
+    with ExitStack() as stack:
+        try:
+            archive = Archive(stack.enter_context(open_tier(address, config, must_exist=True)))
+            manifest = archive.manifest()
+        except (Unavailable, PointNotFound) as error:
+            cause = str(error).partition("; ")[0]  # a tier's advice is for its writer
+            raise type(error)(
+                f"old events were deleted, so the backup is needed, but {cause}. Mount it, or pass "
+                f"its location with --from URL.{last_location(pins)}"
+            ) from error
         is_here = (manifest.prefix, manifest.cluster_id) == (config.prefix, cluster)
         if not is_here or manifest.created_at not in identities:
             raise ConfigError(

@@ -33,8 +33,10 @@ SAID = ["one", "two", "three", "four"]
 
 
 def way_out(*lost):
-    remedy = "headwater rebuild" if set(lost) <= {"snapshots", "index"} else "restore-cluster"
-    return f"{remedy}.*docs/disasters.md"
+    are_tables = set(lost) <= {"snapshots", "index"}
+    return (
+        "headwater rebuild.*docs/replay.md" if are_tables else "restore-cluster.*docs/disasters.md"
+    )
 
 
 def say(hw, *texts, name="chat"):

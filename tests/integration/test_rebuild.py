@@ -244,7 +244,11 @@ def test_the_former_backup_is_not_continued_but_stays_usable(config, pruned, tmp
         with pytest.raises(ConfigError, match="choose another location"):
             back_up(config, tmp_path / "old")
         retain(config, days=2)
+    former = command(config, "backup", "verify")
+    assert (former.returncode, "Keep it until" in former.stderr) == (1, True)
+    assert "from before they were recreated" in command(config, "doctor").stdout
     back_up(config, tmp_path / "new")
+    assert command(config, "backup", "verify").returncode == 0
     prune(config)
     lose(config)
     assert rebuild(config).replaced
@@ -263,7 +267,7 @@ def test_a_dry_run_and_an_unreadable_backup_change_nothing(config, pruned, tmp_p
     assert (found["agents"], found["replaced"], found["refused"]) == (2, False, None)
     assert records(config, "layout") == kept.pop("layout")
     (tmp_path / "old").rename(tmp_path / "moved")
-    assert command(config, "rebuild", "--yes", "--partial").returncode != 0
+    assert "last backup was written to" in command(config, "rebuild", "--yes", "--partial").stderr
     assert {name: records(config, name) for name in kept} == kept
     assert "index" not in TopicSet(config).existing()
     assert command(config, "rebuild", "--yes", "--from", str(tmp_path / "moved")).returncode == 0

@@ -11,6 +11,8 @@ from headwater.backup.moment import tail_names
 from headwater.config import Config
 from headwater.errors import HeadwaterError, KeyUnavailable
 from headwater.kafka import clients
+from headwater.kafka.binding import identities_in
+from headwater.kafka.layout import read_layout
 from headwater.kafka.reader import Reader
 from headwater.local import backup_dir
 from headwater.text import shell_word, without_password
@@ -35,6 +37,11 @@ def restore_advice(config: Config, partitions: int) -> str | None:
         "services and, before any agent starts, run "
         f"`headwater restore-cluster --from {shell_word(without_password(place))}`"
     )
+
+
+def precedes_rebuild(config: Config, archive: Archive) -> bool:
+    """Whether a backup is of this cluster's tables as they were before a rebuild."""
+    return archive.manifest().created_at in identities_in(read_layout(config))[:-1]
 
 
 def why_unreadable(config: Config, address: str) -> str:

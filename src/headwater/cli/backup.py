@@ -48,6 +48,10 @@ if TYPE_CHECKING:
 _COMPARE_TIMEOUT = timedelta(seconds=3)
 _VERIFY_CACHE_BYTES = 128 << 20
 _RESTORE_CACHE_BYTES = 256 << 20
+_FORMER = (
+    "this backup is from before `headwater rebuild`, and gets no further changes. Keep it until a "
+    "backup at a new location has been verified"
+)
 _MAX_LISTED = 10
 _EMPTY = "the backup is EMPTY: it has no agents; run `headwater backup once`"
 _LOSSES = {
@@ -180,8 +184,8 @@ def verify(url: str | None, as_json: bool) -> Exit:
     """Read the whole backup, and verify every agent in it.
 
     Needs no Kafka. If the cluster answers, also reports how many versions each agent in the backup
-    is behind. Exits with 1 if a segment is damaged or missing, an agent cannot be verified, or
-    the backup is empty and the cluster is not known to be.
+    is behind. Exits with 1 if a segment is damaged or missing, an agent cannot be verified, the
+    backup is from before a rebuild, or it is empty and the cluster is not known to be.
     """
     from headwater.backup.archive import Archive
     from headwater.backup.hosted import load_hosted
@@ -239,16 +243,21 @@ def verify(url: str | None, as_json: bool) -> Exit:
     else:
         say(f"cannot compare with the cluster: {not_compared}")
     lacks_agents = not agents and (bool(versions) or not_compared is not None)
-    return Exit.FAILED if failed or damaged or lacks_agents else Exit.OK
+    is_former = not_compared == _FORMER
+    return Exit.FAILED if failed or damaged or lacks_agents or is_former else Exit.OK
 
 
 def _cluster_versions(config: Config, archive: Archive) -> tuple[dict[str, int], str | None]:
     """Each agent's version in the cluster; or none, and why they are unknown."""
+    from headwater.backup.discover import precedes_rebuild
+
     if config.bootstrap_servers == NO_SERVER:
         return {}, "no Kafka is configured"
     config = config.with_(read_timeout=min(config.read_timeout, _COMPARE_TIMEOUT))
     try:
         return apps.backup.cluster_versions(config, archive), None
+    except apps.backup.OtherTopics as error:
+        return {}, _FORMER if precedes_rebuild(config, archive) else str(error)
     except HeadwaterError as error:
         return {}, str(error)
 

@@ -627,9 +627,10 @@ def _backup(config: Config, partitions: int, *, runs: bool) -> CheckResult:
     from headwater.backup.discover import why_unreadable
     from headwater.backup.pin import read_pins
 
-    if conflict := apps.backup.location_conflict(config, partitions):
-        return _problem("backup", conflict, "change HEADWATER_BACKUP, then start the backup")
     pins = read_pins(config, range(partitions))
+    place = config.backup or next((pin.address for pin in pins if pin.address and not runs), None)
+    if conflict := apps.backup.location_conflict(config.with_(backup=place), partitions):
+        return _problem("backup", conflict, "change HEADWATER_BACKUP, then start the backup")
     if not pins:
         advice = "run `headwater up`, or `headwater backup run --to URL`"
         return _warning("backup", "none", advice)

@@ -331,7 +331,8 @@ class Config:
         if not merged["bootstrap_servers"]:
             raise ConfigError(
                 "no Kafka is configured: set HEADWATER_BOOTSTRAP_SERVERS=host:port, "
-                "or start a local one with `headwater up`"
+                "or start a local one with `headwater up`, "
+                "or without services by `headwater kafka start`"
             )
         return cls(**merged)
 

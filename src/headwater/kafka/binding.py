@@ -141,8 +141,12 @@ def check_rebuildable(records: list[Message], here: TopicBinding) -> TopicBindin
     others = {name: each for name, each in here.ids.items() if name not in TABLES}
     if cause := mismatch(bound, msgspec.structs.replace(here, ids=others)):
         raise TopicsReplaced(f"{cause}. {RECOVER}. {_ACCEPT}")
-    found = (at for each in map(_binding_in, records) if each for at in each.identities)
-    return msgspec.structs.replace(bound, identities=tuple(found))
+    return msgspec.structs.replace(bound, identities=identities_in(records))
+
+
+def identities_in(records: list[Message]) -> tuple[int, ...]:
+    """The identities in the records of the layout, oldest first; none without a rebuild."""
+    return tuple(sorted({at for b in map(_binding_in, records) if b for at in b.identities}))
 
 
 def check_positions(config: Config, partitions: int) -> None:
@@ -211,7 +215,7 @@ def _check_not_rebuilding(bound: TopicBinding) -> None:
     if bound.is_rebuilding:
         raise TopicsReplaced(
             f"a rebuild of topics {bound.prefix}* is running, or was interrupted. To recover, wait "
-            "for it to end, or run `headwater rebuild` again; see docs/disasters.md"
+            "for it to end, or run `headwater rebuild` again; see docs/replay.md"
         )
 
 

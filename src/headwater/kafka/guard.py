@@ -31,7 +31,7 @@ RECOVER = (
 )
 REBUILD = (
     "To recover, stop all processes and run `headwater rebuild`, which derives snapshots and index "
-    "from the events again; see docs/disasters.md"
+    "from the events again; see docs/replay.md"
 )
 TABLES = ("snapshots", "index")
 """The changelog tables, which a rebuild derives again."""
