@@ -174,9 +174,10 @@ class _Derivation:
             reached = events.extend_back(self._archive, position)
             self.result.from_backup.append(number)
         if reached < events.first:
+            why = "this backup lacks them" if self._archive else "no backup was read"
             self.result.gaps.append(
                 f"{events.topic.name}[{number}]: offsets {reached} to {events.first - 1} were "
-                f"deleted, and {'this backup lacks them' if self._archive else 'no backup was read'}"
+                f"deleted, and {why}"
             )
         load_checkpoints(store, read("checkpoints"), self._checkpoints[number][1])
         if target.has("dead-letters", 0):

@@ -319,9 +319,7 @@ def _existing(config: Config, url: str | None) -> str:
     if not (url or config.backup) and config.bootstrap_servers != NO_SERVER:
         url = next((pin.address for pin in read_pins(config, range(check_topics(config)))), None)
         if url and why_unreadable(config, url):
-            say(
-                f"the backup was last written to {url}, perhaps on another machine or in a container"
-            )
+            say(f"the backup at {url} may be on another machine, or in a container")
     return _location(config, url)
 
 
