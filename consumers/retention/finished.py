@@ -17,11 +17,13 @@ from functools import cached_property
 
 from headwater.agent.steps import is_asked_again
 from headwater.client import Client
+from headwater.client.hosting import lifecycle_of
 from headwater.config import Config
 from headwater.config.durations import format_duration
 from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, RetryableError, Unprovable
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component
+from headwater.life.lifecycle import Lifecycle
 from headwater.log.inboxes import inbox_id
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
@@ -91,13 +93,13 @@ class _Expirer(ExitStack):
         self.expired = 0
 
     @cached_property
-    def _client(self) -> Client:
+    def _life(self) -> Lifecycle:
         # Its heartbeats are a client's, and must not pass for the service's.
         own = self._config.with_(node_id=f"{self._config.node_id}-expiry")
-        return self.enter_context(closing(Client(own, follow_index=True)))
+        return lifecycle_of(self.enter_context(closing(Client(own, follow_index=True))))
 
     def _look(self, agent_id: str) -> Recovered:
-        return self._client._recovery.look(agent_id)
+        return self._life.recovery.look(agent_id)
 
     def list_attached(self, owner: str) -> None:
         """Note what an agent has attached, which no state but its own says."""
@@ -132,13 +134,13 @@ class _Expirer(ExitStack):
         # The lease of a dead owner has to expire.
         lease = timedelta(milliseconds=root.head.lease_ms if root.head.owned else 0)
         timeout = max(_CLAIM_TIMEOUT, 2 * lease)
-        self._client._deleter.delete(root.agent_id, True, timeout, root.version)
+        self._life.deleter.delete(root.agent_id, True, timeout, root.version)
         actor, message = (
             f"retention:{self._config.node_id}",
             f"expired after {format_duration(keep)}",
         )
         component = agent_component(root.agent_id)
-        self._client._publisher.audit(
+        self._life.context.publisher.audit(
             audit_record(actor, "agent.erased", component, message=message)
         )
         self.expired += 1
@@ -174,18 +176,18 @@ class _Expirer(ExitStack):
                     yield found, is_child
 
     def _is_finished(self, found: Recovered) -> bool:
-        life, document = noted_life(self._client._recovery, found.agent_id), found.agent.document
+        life, document = noted_life(self._life.recovery, found.agent_id), found.agent.document
         # The status DONE outlives a restore of an unfinished version.
         is_current = life.epoch == found.head.epoch and not start_of(document)
-        if is_asked_again(self._client._context, found.agent_id, document, found.next_offset):
+        if is_asked_again(self._life.context, found.agent_id, document, found.next_offset):
             return False
         return bool(has_finished(life) and (outcome_of(document) or is_current))
 
     def _is_idle(self, found: Recovered, before_ms: int) -> bool:
-        life = noted_life(self._client._recovery, found.agent_id)
+        life = noted_life(self._life.recovery, found.agent_id)
         if has_finished(life) is not None or start_of(found.agent.document):
             return False
-        inbox = self._look(inbox_id(found.agent_id, self._client.partitions)).head
+        inbox = self._look(inbox_id(found.agent_id, self._life.recovery.partitions)).head
         return max(life.labels_at, inbox.updated_at if inbox.exists else 0) <= before_ms
 
     def _has_host(self, thread: Recovered) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 
 from headwater._compat import former_attribute
 from headwater.client import Client
+from headwater.client.hosting import lifecycle_of
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
@@ -31,6 +32,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.sizes import pieces
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.lifecycle import Lifecycle
 
 from .fleet_view import FleetView
 from .journal import CLEARED, MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded
@@ -82,6 +84,11 @@ class ServiceContext:
             if self._client is None:
                 self._client = self._connect()
             return self._client
+
+    @property
+    def lifecycle(self) -> Lifecycle:
+        """The lifecycle objects of :attr:`client`."""
+        return lifecycle_of(self.client)
 
     def close(self) -> None:
         """Close the client."""
@@ -353,7 +360,9 @@ class RecoveryContext:
     def publish_route(self, route: Route) -> None:
         """Note a route's status in the agent's log, write the route, and wait for both."""
         self.check()
-        self.client._directory.set_route(msgspec.structs.replace(route, updated_at=wall_ms()))
+        self._shared.lifecycle.directory.set_route(
+            msgspec.structs.replace(route, updated_at=wall_ms())
+        )
 
 
 def unanswered(commands: Sequence[Command], replies: Mapping[str, Sequence[CommandReply]]) -> str:

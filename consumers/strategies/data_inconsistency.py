@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
+from headwater.client.hosting import lifecycle_of
 from headwater.errors import AgentNotFound, RetryableError
 from headwater.fleet.components import agent_of, agent_with_effects
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
@@ -100,7 +101,7 @@ class DataInconsistencyStrategy:
     @staticmethod
     def _rewrite(context: RecoveryContext, agent: str) -> int:
         client = context.client
-        return client._rewrite(client.recover(agent, upgrade=False))
+        return lifecycle_of(client).repairer.rewrite(client.recover(agent, upgrade=False))
 
     @staticmethod
     def _prove(context: RecoveryContext, agent: str, node_id: str) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from headwater.agent.transaction import end_transaction, transactional_prefix
+from headwater.client.hosting import lifecycle_of
 from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.components import SERVICES, role_of
 from headwater.fleet.nodes import NodeProcess
@@ -343,7 +344,7 @@ def _tell_parent(context: RecoveryContext, agent: str, error: str) -> None:
     # An agent whose state cannot be read is quarantined all the same.
     with suppress(TerminalError):
         document = context.client.recover(agent, upgrade=False).agent.document
-        context.client._lives.report(agent, document, error)
+        lifecycle_of(context.client).lives.report(agent, document, error)
 
 
 def _is_paused(context: RecoveryContext, agent: str) -> bool:

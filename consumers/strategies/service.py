@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from headwater.client import Client
-from headwater.client.selecting import resting
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
@@ -37,6 +36,7 @@ from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet
+from headwater.life.selecting import resting
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import MetricFamily, gauge, loop_problem
 from headwater.text import Content
@@ -182,8 +182,8 @@ class RecoveryService:
         self._admission = RecoveryAdmission(self._settings.limits, suspended_clock())
         self._fleet.on_outcome = lambda partition, result: self._news.put((partition, result))
         self._fleet.on_escalation = self._news.put
-        self._fleet.resting = lambda name: resting(self._shared.client._recovery, name)
-        self._fleet.exists = lambda name: self._shared.client._recovery.look(name).head.exists
+        self._fleet.resting = lambda name: resting(self._shared.lifecycle.recovery, name)
+        self._fleet.exists = lambda name: self._shared.lifecycle.recovery.look(name).head.exists
         self._fleet.on_receipt = escalator.receipts.take
         self._detectors = DetectorWatch(self._config, self._fleet)
         self._member = self._join()

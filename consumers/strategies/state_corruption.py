@@ -13,13 +13,14 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from headwater.client.repair import Repaired
+from headwater.client.hosting import lifecycle_of
 from headwater.errors import (
     AgentNotFound,
     Unprovable,
 )
 from headwater.fleet.components import agent_of
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType
+from headwater.life.repair import Repaired
 from headwater.recovery.layers import (
     BACKUP,
     LOG,
@@ -120,7 +121,7 @@ class StateCorruptionStrategy:
             context.note("layer.failed", str(error), layer=name)
             return None
         # In full, it does not depend on anything before it.
-        version = context.client._rewrite(found, timeout=_CLAIM)
+        version = lifecycle_of(context.client).repairer.rewrite(found, _CLAIM)
         said = f"{agent}: recovered version {found.version} from the {name}, and wrote it in full"
         return _outcome(name, version, 0, said)
 

@@ -72,12 +72,12 @@ if TYPE_CHECKING:
     from headwater.client.aio import AsyncClient
     from headwater.client.connection import connect
     from headwater.client.migrations import Migrations
-    from headwater.client.schedules import Schedule
     from headwater.client.signals import checkpoint_on_signals
     from headwater.client.watching import Update
     from headwater.config import Config
     from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
     from headwater.fleet.status import LifeStatus
+    from headwater.life.schedules import Schedule
     from headwater.node.hosted import DONE, HostedAgent
     from headwater.node.sources import Source, SourceRecord
     from headwater.recovery import Recovered
@@ -194,7 +194,7 @@ _HOMES = {
     "Limit": "headwater.agent.limit",
     "RetryAfter": "headwater.agent.retry_after",
     "HostedAgent": "headwater.node.hosted",
-    "Schedule": "headwater.client.schedules",
+    "Schedule": "headwater.life.schedules",
     "Source": "headwater.node.sources",
     "SourceRecord": "headwater.node.sources",
     "Recovered": "headwater.recovery",

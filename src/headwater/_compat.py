@@ -26,7 +26,13 @@ T = TypeVar("T")
 
 _NOT_CALLERS = ("headwater.", "contextlib", "dataclasses", "importlib")
 
+_OF_LIFE = (
+    *("arguments", "cancelling", "children", "deleting", "delivering", "lives", "repair"),
+    *("reporting", "restoring", "results", "schedules", "selecting", "settling", "status"),
+)
+
 MODULES = {
+    **{f"client.{name}": (f"life.{name}",) for name in _OF_LIFE},
     "access": ("kafka.access",),
     "agent.threads": ("threads",),
     "aio": ("client.aio",),
@@ -44,7 +50,7 @@ MODULES = {
     "printing": ("text",),
     "program": ("process.program",),
     "reads": ("client.reads",),
-    "repair": ("client.repair",),
+    "repair": ("life.repair",),
     "replica": ("recovery.follower",),
     "signals": ("client.signals",),
     "supervise": ("process.supervise",),
@@ -68,10 +74,10 @@ NAMES = {
         "Moment": "recovery.travel.Moment",
         "Opened": "agent.session.Opened",
         "Prediction": "recovery.predict.Prediction",
-        "Reconstructed": "client.repair.Reconstructed",
+        "Reconstructed": "life.repair.Reconstructed",
         "RecordedEvent": "recovery.rehearse.RecordedEvent",
         "Rehearsed": "recovery.rehearse.Rehearsed",
-        "Repaired": "client.repair.Repaired",
+        "Repaired": "life.repair.Repaired",
         "Restored": "agent.session.Restored",
         "Route": "fleet.records.Route",
         "Settled": "agent.pending.Settled",

@@ -19,7 +19,7 @@ from operator import itemgetter
 from confluent_kafka import Message
 
 from headwater.client import Client
-from headwater.client.settling import settle_life
+from headwater.client.hosting import lifecycle_of
 from headwater.clock import back_off, jittered
 from headwater.config import Config
 from headwater.errors import HeadwaterError
@@ -31,6 +31,8 @@ from headwater.kafka import clients
 from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.settling import settle_life
 from headwater.log.chain import partition_of
 from headwater.log.lists import OWING, LifeStage, stage_prefix
 from headwater.log.lives import Duty, LifeEntry
@@ -361,12 +363,19 @@ class Reconciler:
         owner_s = self._config.timing.lease_ms / 1000 + self._grace_s - GRACE_S
         is_early = now_s < self._suspects[agent_id].since_s + owner_s
         patient = is_early and life.owed == (Duty.SPAWN,)
-        job = self._client, agent_id, ledger, life, self._recorded.of(agent_id), patient
+        job = (
+            lifecycle_of(self._client),
+            agent_id,
+            ledger,
+            life,
+            self._recorded.of(agent_id),
+            patient,
+        )
         self._working[agent_id] = self._pool.submit(self._settle, *job)
 
     def _settle(
         self,
-        client: Client,
+        lifecycle: Lifecycle,
         agent_id: str,
         ledger: Ledger,
         life: LifeEntry,
@@ -376,7 +385,7 @@ class Reconciler:
         def propose(after: LifeEntry, offset: int) -> None:
             ledger.lives.propose(agent_id.encode(), life, after, offset)
 
-        settle_life(client, agent_id, life, recorded, propose, leave_to_owner=patient)
+        settle_life(lifecycle, agent_id, life, recorded, propose, leave_to_owner=patient)
 
     def _collect(self, now_s: float) -> None:
         """An agent stays a suspect until a comparison clears it."""

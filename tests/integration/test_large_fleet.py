@@ -11,12 +11,12 @@ from click.testing import CliRunner
 import headwater
 from headwater.cli import cli, options
 from headwater.cli.metrics import _stored_states
-from headwater.client import status
 from headwater.console import listing
 from headwater.drill import sandbox
 from headwater.fleet.deriving import labels_record, route_without_node
 from headwater.fleet.records import ProcessRole, RouteStatus
 from headwater.fleet.routes import LABELS
+from headwater.life import status
 from headwater.log.lists import LifeStage
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
@@ -73,7 +73,7 @@ def fleet(headwater_kafka):
         counts = {LifeStage.IDLE: 61, LifeStage.DONE: 1, LifeStage.ASLEEP: 1, LifeStage.OWNED: 1}
 
         def is_settled():
-            is_counted = hw._statuses.finder.counts(listed_only=True) == counts
+            is_counted = hw._life.statuses.finder.counts(listed_only=True) == counts
             return is_counted and hw._directory.recorded() == ({}, {})
 
         eventually(is_settled, 60, "the routes are retired", step_s=0.1)

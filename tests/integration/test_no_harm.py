@@ -13,9 +13,9 @@ from consumers.strategies.state_corruption import StateCorruptionStrategy
 from headwater.backup import Archive
 from headwater.backup.names import MANIFEST_KEY, encode_manifest
 from headwater.backup.pin import read_pins
-from headwater.client.repair import Repairer
 from headwater.errors import ConfigError, CorruptData, TerminalError, Unavailable, UnsupportedFormat
 from headwater.fleet.records import FailureType, RecoveryStatus
+from headwater.life.repair import Repairer
 from headwater.log.deadletters import decode_letter
 from headwater.recovery.layers import EVENTS, SourceUnanswered
 from headwater.tiers import Tier, open_tier

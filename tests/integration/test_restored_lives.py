@@ -126,7 +126,7 @@ def test_whoever_comes_next_sends_what_a_restore_owes(hw, other, monkeypatch):
         hw.restore(family.id, 1)
     assert hw.inbox(family.id) == []
     for client in (other, hw):
-        client._lives.children.complete(client.recover(family.id))
+        client._life.lives.children.complete(client.recover(family.id))
     assert family.take() == ["A"]
 
 
@@ -218,7 +218,7 @@ def test_an_overtaken_undoing_of_a_deletion_is_taken_back(hw, config, monkeypatc
     family = Family(hw)
     hw.delete(family.id)
     with monkeypatch.context() as patched, pytest.raises(Unavailable):
-        patched.setattr("headwater.client.restoring.crash_point", fail)
+        patched.setattr("headwater.life.restoring.crash_point", fail)
         hw.restore(family.id, family.spawned)
     assert family.a in tasks()
     if is_deleted:
@@ -241,7 +241,7 @@ def test_an_erasure_reaches_what_an_overtaken_undoing_has_returned(hw, monkeypat
     family = Family(hw)
     hw.delete(family.id)
     with monkeypatch.context() as patched, pytest.raises(Unavailable):
-        patched.setattr("headwater.client.restoring.crash_point", fail)
+        patched.setattr("headwater.life.restoring.crash_point", fail)
         hw.restore(family.id, family.spawned)
     assert family.a in hw.agents()
     with hw.agent(family.id) as agent, agent.change() as state:
@@ -257,7 +257,7 @@ def test_the_compactor_sends_what_a_restore_owes(hw, config, monkeypatch):
     family = Family(hw)
     family.finish(family.a, "A")
     family.take()
-    monkeypatch.setattr("headwater.client.restoring.try_owed_reports", lambda *_: None)
+    monkeypatch.setattr("headwater.life.restoring.try_owed_reports", lambda *_: None)
     hw.restore(family.id, 1)
     assert hw.inbox(family.id) == []
     with compacting(config):
@@ -290,7 +290,7 @@ def test_a_repair_repeats_the_reports_of_the_changes_that_it_leaves_out(headwate
 
 def test_a_quarantined_child_is_reported_again(hw):
     family = Family(hw)
-    hw._lives.report(family.a, hw.recover(family.a).agent.document, "it is quarantined")
+    hw._life.lives.report(family.a, hw.recover(family.a).agent.document, "it is quarantined")
     family.take()
     hw.restore(family.id, 1)
     assert family.take() == ["it was quarantined"]

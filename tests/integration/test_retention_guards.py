@@ -10,13 +10,13 @@ import headwater
 from consumers.retention import Retention, RetentionPolicy, hold, job, traces
 from consumers.retention.kafka import Broker
 from headwater import Conflict, Unavailable
-from headwater.client import deleting
 from headwater.clock import wall_ms
 from headwater.fleet.audit import audit, read_audit
 from headwater.fleet.feed import Sender, partitions_of
 from headwater.fleet.records import Escalation, FailureType
 from headwater.kafka.topics import connect_fleet
 from headwater.kafka.writer import Writer
+from headwater.life import deleting
 from headwater.recovery.checkpoints import find_checkpoint
 from streams.snapshots.strategy import ChainLength
 from tests.integration.test_no_harm import compact, write

@@ -15,12 +15,12 @@ import headwater
 import headwater.node.reclaim
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
-from headwater.client.selecting import resting
 from headwater.errors import AgentNotFound, PointNotFound
 from headwater.fleet.deriving import labels_in
 from headwater.fleet.feed import decoded
 from headwater.fleet.records import Route
 from headwater.fleet.routes import LABELS, RouteTable
+from headwater.life.selecting import resting
 from headwater.state.belongings import attached_to
 from headwater.state.life import children_of, outcome_of, start_of
 from headwater.state.model import new_document

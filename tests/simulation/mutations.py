@@ -390,7 +390,7 @@ _ALL = (
     Mutation(
         name="outcome-without-key",
         # A child that is repeated after its report sends it again.
-        module="headwater.client.reporting",
+        module="headwater.life.reporting",
         replace={"key=report_key(self.child, round_),": ""},
         seeds=60,
         only=("children", "crashes", "pauses", "slow"),
@@ -401,14 +401,14 @@ _OF_LIVES = (
     # Only the caller completes an act.
     Mutation(
         name="spawn-left-to-caller",
-        module="headwater.client.settling",
+        module="headwater.life.settling",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
         only=("lives", "transactions", "crashes"),
     ),
     Mutation(
         name="deletion-left-to-caller",
-        module="headwater.client.deleting",
+        module="headwater.life.deleting",
         replace={
             "while stopped.belongings or parent_of(session._document) is not None:": "while False:"
         },
@@ -418,7 +418,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="inbox-left-to-caller",
-        module="headwater.client.settling",
+        module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
         only=("lives", "erasures", "crashes"),
@@ -448,14 +448,14 @@ _OF_LIVES = (
     # Several callers complete it, unfenced.
     Mutation(
         name="spawn-repeated",
-        module="headwater.client.children",
+        module="headwater.life.children",
         replace={"if not child.head.sequence:": "if True:"},
         seeds=100,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
         name="spawn-outlives-parent",
-        module="headwater.client.deleting",
+        module="headwater.life.deleting",
         replace={"self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
         only=("lives", "transactions", "erasures", "pauses"),
@@ -479,7 +479,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="route-outlives-agent",
-        module="headwater.client.settling",
+        module="headwater.life.settling",
         replace={
             "records = recorded.corrections(life, head)": (
                 "records = recorded.corrections(life, head) if life.kind else {}"
@@ -508,28 +508,28 @@ _OF_LIVES = (
     # A restore rewinds part of a life.
     Mutation(
         name="restore-loses-reports",
-        module="headwater.client.restoring",
+        module="headwater.life.restoring",
         replace={"if not (children := children_of(document) | children_of(past)):": "if True:"},
         seeds=100,
         only=("lives", "restores"),
     ),
     Mutation(
         name="undone-deletion-repeats-work",
-        module="headwater.client.restoring",
+        module="headwater.life.restoring",
         replace={"present = last.agent.document if last and is_same_life else": "present ="},
         seeds=100,
         only=("lives", "restores", "deletions"),
     ),
     Mutation(
         name="undoing-left-to-caller",
-        module="headwater.client.settling",
+        module="headwater.life.settling",
         replace={"if Duty.UNDO in life.owed and": "if False and"},
         seeds=100,
         only=("lives", "restores", "deletions", "attachments", "crashes"),
     ),
     Mutation(
         name="cancellation-left-to-caller",
-        module="headwater.client.settling",
+        module="headwater.life.settling",
         replace={"if life.cancel is not None:": "if False:"},
         seeds=30,
         only=("lives", "cancellations", "crashes"),

@@ -27,7 +27,6 @@ from headwater.agent.publisher import Publisher
 from headwater.agent.session import Session
 from headwater.agent.transaction import NamedWriter, Transaction, TransactionWriters
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.client.restoring import restore_owned
 from headwater.config import Config
 from headwater.errors import Unavailable, Unprovable
 from headwater.kafka import clients
@@ -35,6 +34,7 @@ from headwater.kafka.follower import Follower
 from headwater.kafka.guard import TopicGuard
 from headwater.kafka.outcomes import HEADER
 from headwater.kafka.reader import Topic
+from headwater.life.restoring import restore_owned
 from headwater.log.fold import Head, fold, new_agent
 from headwater.log.records import StateChange, parse
 from headwater.recovery import Recovered

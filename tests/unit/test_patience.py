@@ -10,12 +10,12 @@ import pytest
 
 from consumers.strategies.context import RecoveryContext
 from consumers.strategies.journal import RecoveryJournal
-from headwater.client import results
 from headwater.client.aio import AsyncClient
 from headwater.config import Config
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import AgentResult, CommandKind, CommandReply, Route
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life import results
 from headwater.node import starting
 from headwater.node.hosted import kind_of
 from headwater.recovery import index

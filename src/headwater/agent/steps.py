@@ -218,7 +218,7 @@ class StepCycle:
     def begin(self) -> bool:
         """Whether to call the agent's step; else an earlier one has only to be completed."""
         session = self._session
-        self._called = self._idle and self._may_step() and not self._is_outdated()
+        self._called = self._idle and self.may_step() and not self._is_outdated()
         if self._called:
             wake = WakeRequest() if self._wait is None else session._wake_request()
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
@@ -226,7 +226,8 @@ class StepCycle:
             session._ended_wait = runtime_of(session._document).get(NEXT)
         return self._called
 
-    def _may_step(self) -> bool:
+    def may_step(self) -> bool:
+        """Whether the agent has neither finished nor used up its attempts."""
         return not self._failure and outcome_of(self._session._document) is None
 
     def _is_outdated(self) -> bool:
@@ -308,7 +309,7 @@ class StepCycle:
     def _lacks_mark(self) -> bool:
         return (
             self._cleans_up and CLEANS not in runtime_of(self._session._document)
-        ) and self._may_step()
+        ) and self.may_step()
 
     def _look(self) -> bool:
         """Take in the stored wait; whether there is anything to catch up on."""
@@ -320,7 +321,7 @@ class StepCycle:
         return not (self._idle or session.ended)
 
     def _needs_upgrade(self) -> bool:
-        return self._is_outdated() and self._may_step()
+        return self._is_outdated() and self.may_step()
 
     def _catch_up(self) -> None:
         complete_step(self._session)

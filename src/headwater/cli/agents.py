@@ -129,9 +129,9 @@ def _rows(
     after: str,
     predicting: bool,
 ) -> tuple[list[_Row], FleetPrediction | None]:
-    from headwater.client.selecting import Selection
-    from headwater.client.status import StatusReader
     from headwater.fleet.status import stages_of
+    from headwater.life.selecting import Selection
+    from headwater.life.status import StatusReader
     from headwater.recovery.calibrate import Predictor
     from headwater.state.life import as_selector
 

@@ -284,8 +284,8 @@ def _without_nodes(
 
 def _routes(config: Config, agent_ids: Iterable[str]) -> dict[str, Route]:
     """The routes of those agents that a node ever ran."""
-    from headwater.client.selecting import route_by_log
     from headwater.fleet.routes import read_routes
+    from headwater.life.selecting import route_by_log
 
     table = read_routes(config)
     routes = {agent_id: table.get(agent_id) for agent_id in agent_ids}

@@ -92,7 +92,7 @@ def _updates(config: Config, *, follow: bool) -> Iterator[list[MetricSummary]]:
 
 
 def _stored_states(config: Config) -> int:
-    from headwater.client.selecting import AgentFinder
+    from headwater.life.selecting import AgentFinder
 
     with reading(config) as recovery:
         return AgentFinder.of(recovery).counts().total()

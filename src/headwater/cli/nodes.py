@@ -105,7 +105,7 @@ def _print_others(processes: list[ProcessView], *, any_node: bool) -> None:
 
 def _print_sleeping() -> None:
     """Nodes are worth listing also while the index cannot be read."""
-    from headwater.client.selecting import AgentFinder
+    from headwater.life.selecting import AgentFinder
     from headwater.log.lists import LifeStage
 
     with suppress(HeadwaterError), reading(load_config(read_timeout=_COUNT_TIMEOUT)) as recovery:

@@ -97,7 +97,7 @@ def complete_agent_ids(ctx: click.Context, _: click.Parameter, incomplete: str) 
     """Agent ids for the shell's completion; none if Kafka does not answer within seconds. Ids that
     a terminal cannot show unescaped are left out.
     """
-    from headwater.client.selecting import AgentFinder, Selection
+    from headwater.life.selecting import AgentFinder, Selection
 
     try:
         with reading(load_config(ctx, read_timeout=COMPLETION_TIMEOUT)) as recovery:

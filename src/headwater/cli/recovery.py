@@ -59,8 +59,8 @@ from headwater.errors import (
 from headwater.text import suggested
 
 if TYPE_CHECKING:
-    from headwater.client.repair import Repaired
     from headwater.config import Config
+    from headwater.life.repair import Repaired
     from headwater.log.deadletters import DeadLetter
     from headwater.recovery import Failed, Recovered, Recovery
     from headwater.recovery.rehearse import Rehearsed

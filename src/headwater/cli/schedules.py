@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from headwater.client import Client
-    from headwater.client.schedules import Schedule
+    from headwater.life.schedules import Schedule
 
 _names_argument = click.argument("names", metavar="NAME...", nargs=-1, required=True)
 
@@ -104,7 +104,7 @@ def _change(
     options: dict[str, Any],
 ) -> None:
     """``call`` returns False if there was nothing to do. An unknown name is raised last."""
-    from headwater.client.schedules import agent_of
+    from headwater.life.schedules import agent_of
 
     ids = {name: agent_of(name) for name in names}
     what = f"{verb} schedule{'s' * (len(ids) > 1)} {', '.join(ids)}"

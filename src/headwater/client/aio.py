@@ -21,16 +21,16 @@ from headwater.agent.notes import Emergency, Metadata
 from headwater.agent.receiving import on_node_loop
 from headwater.agent.session import Restored
 from headwater.client import Client
-from headwater.client.arguments import CLAIM_TIMEOUT, EMERGENCY_TIMEOUT
 from headwater.client.reads import ReadOptions, ReadResult
-from headwater.client.repair import Reconstructed, Repaired
-from headwater.client.schedules import MissedPolicy, OverlapPolicy, Schedule
 from headwater.client.watching import Update
 from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
 from headwater.config.convert import DurationLike
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Route
 from headwater.fleet.status import LifeStatus, StatusLike
+from headwater.life.arguments import CLAIM_TIMEOUT, EMERGENCY_TIMEOUT
+from headwater.life.repair import Reconstructed, Repaired
+from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.records import IdLike
 from headwater.recovery import Failed, Recovered

@@ -29,31 +29,11 @@ from headwater.agent.releasing import Claims
 from headwater.agent.session import Opened, Restored, Session
 from headwater.agent.transaction import Transaction, TransactionWriters
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.client.arguments import (
-    CLAIM_POLICIES,
-    CLAIM_TIMEOUT,
-    EMERGENCY_TIMEOUT,
-    as_ids,
-    cancel_ids,
-    claimant,
-    optional_ids,
-    optional_timeout,
-    wake_ids,
-)
-from headwater.client.cancelling import Cancellation, cancel_all
-from headwater.client.deleting import AgentDeleter
-from headwater.client.delivering import Deliveries, first_start
 from headwater.client.green import check_real_threads
 from headwater.client.history import AgentHistories
 from headwater.client.lifetime import WeakRegistry, follow_process, never_free
-from headwater.client.lives import AgentLives
 from headwater.client.migrations import Migrations, upgrade_session
 from headwater.client.reads import ReadOptions, ReadResult, Reads
-from headwater.client.repair import Reconstructed, Repaired, Repairer
-from headwater.client.results import ResultWatch
-from headwater.client.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules
-from headwater.client.selecting import Selection
-from headwater.client.status import StatusReader
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
@@ -80,6 +60,25 @@ from headwater.fleet.routes import follow_routes
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, stages_of
 from headwater.kafka.clients import flush_log
 from headwater.kafka.topics import connect_topics
+from headwater.life.arguments import (
+    CLAIM_POLICIES,
+    CLAIM_TIMEOUT,
+    EMERGENCY_TIMEOUT,
+    as_ids,
+    cancel_ids,
+    claimant,
+    optional_ids,
+    optional_timeout,
+    wake_ids,
+)
+from headwater.life.cancelling import Cancellation, cancel_all
+from headwater.life.delivering import first_start
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.repair import Reconstructed, Repaired
+from headwater.life.results import ResultWatch
+from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules
+from headwater.life.selecting import Selection
+from headwater.life.status import StatusReader
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import Head
 from headwater.log.lists import LifeStage
@@ -146,11 +145,8 @@ class Client:
         self._inboxes = Inboxes(lambda: self._context)
         self._permits = Permits(lambda: self._context)
         self._directory = AgentDirectory(config, self._recovery.scans, self.partitions)
-        self._statuses = StatusReader(self._recovery, self._directory)
-        self._lives = AgentLives(lambda: self._context)
-        self._deliveries = Deliveries(lambda: self._context, self._lives)
-        self._schedules = Schedules(self)
-        self._deleter = AgentDeleter(lambda: self._context)
+        self._life = Lifecycle(lambda: self._context, StatusReader(self._recovery, self._directory))
+        self._schedules = Schedules(self._life, self._check)
         self._context: Context = Context(
             config=config,
             recovery=self._recovery,
@@ -160,19 +156,18 @@ class Client:
             claimer=Claimer(self._recovery, self._lease, self._claims),
             claims=self._claims,
             directory=self._directory,
-            lives=self._lives,
+            lives=self._life.lives,
             inboxes=self._inboxes,
             permits=self._permits,
             operations=OperationRecorder(config, self._lease.incarnation, self._publisher),
-            delete=self._deleter.delete_owned,
-            restore=self._deleter.restore_owned,
+            delete=self._life.deleter.delete_owned,
+            restore=self._life.deleter.restore_owned,
             state_version=migrations.current if migrations is not None else None,
         )
         self._context.claimer.before_revival = self._inboxes.renew
         self._writers = TransactionWriters(self._context)
         self._reads = Reads(self._context, migrations)
-        self._repairer = Repairer(self._context)
-        self._recovery.rebuild = self._repairer.rebuild
+        self._recovery.rebuild = self._life.repairer.rebuild
         self._history = AgentHistories(self._context, partial(self._own, timeout=None))
         self._sessions = WeakRegistry[Session | UnclaimedSession]()
         self._shared = SharedStates(self, self._read_shared)
@@ -258,9 +253,6 @@ class Client:
         tracker that the caller feeds; without one, the owners' leases count from now. ``ours``:
         only agents that this process owns by the log, ``owner``: that this incarnation owns.
         """
-        # For nodes: `replicas` were read before; this call takes them over. `heartbeats` is a
-        # tracker that the caller feeds; without one, the owners' leases count from now. `ours`:
-        # only agents that this process owns by the log; `owner`: that this incarnation owns.
         self._check()
         names = dict.fromkeys(map(check_agent_id, as_ids(agent_ids)))
         takeover = Takeover(
@@ -382,7 +374,7 @@ class Client:
         self._check()
         agent_id = check_agent_id(agent_id)
         if (first := first_start(start, task, labels)) is not None:
-            return self._deliveries.send(agent_id, first, payload, topic, key, sender)
+            return self._life.deliveries.send(agent_id, first, payload, topic, key, sender)
         return self._inboxes.send(agent_id, payload, topic=topic, key=key, sender=sender)
 
     def inbox(self, agent_id: IdLike) -> list[Message]:
@@ -397,7 +389,9 @@ class Client:
         """Give an agent's messages that are set aside, or those with these ids, one more attempt.
         Returns their ids; a repeated call finds none. Raises :class:`AgentNotFound`.
         """
-        return self._lives.redeliver(check_agent_id(agent_id), self.inbox(agent_id), message_ids)
+        return self._life.deliveries.redeliver(
+            check_agent_id(agent_id), self.inbox(agent_id), message_ids
+        )
 
     def transaction(self) -> Transaction:
         """``with hw.transaction() as tx``: changes of several agents, records for other topics and
@@ -506,7 +500,7 @@ class Client:
         self._check()
         start = StartRecord(kind_name(kind), as_labels(labels))
         version, former = state_version_of(kind), former_names(kind)
-        return self._lives.start(check_agent_id(agent_id), start, task, version, former)
+        return self._life.lives.start(check_agent_id(agent_id), start, task, version, former)
 
     def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
         """Have the step of waiting agents called, by id or all of a ``kind``. Returns the ids that
@@ -519,11 +513,11 @@ class Client:
         self._check()
         names = wake_ids(agent_ids, kind)
         if kind is None:
-            return self._lives.wake_all(names)
+            return self._life.lives.wake_all(names)
         unfinished = LifeStage.ROUTED, LifeStage.ASLEEP
         selection = Selection(kinds={kind_name(kind), *former_names(kind)}, stages=unfinished)
-        found = list(self._statuses.finder.sorted(selection))
-        return self._lives.wake_all(found, missing_ok=True)
+        found = list(self._life.statuses.finder.sorted(selection))
+        return self._life.lives.wake_all(found, missing_ok=True)
 
     def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT
@@ -534,7 +528,7 @@ class Client:
         """
         self._check()
         timeout_s = as_duration(timeout, "timeout").total_seconds()
-        self._lives.stop(check_agent_id(agent_id), timeout_s, as_id(reason, "reason"))
+        self._life.lives.stop(check_agent_id(agent_id), timeout_s, as_id(reason, "reason"))
 
     def cancel(
         self,
@@ -563,7 +557,7 @@ class Client:
         note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
         timeout_s = as_duration(timeout, "timeout").total_seconds()
         return cancel_all(
-            lambda name: Cancellation(self._lives, name, note, timeout_s),
+            lambda name: Cancellation(self._life.lives, name, note, timeout_s),
             names,
             missing_ok=missing_ok,
         )
@@ -586,12 +580,12 @@ class Client:
         ``state.status``, which its own code sets. Raises :class:`AgentNotFound`.
         """
         self._check()
-        return self._statuses.status(check_agent_id(agent_id))
+        return self._life.statuses.status(check_agent_id(agent_id))
 
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""
         self._check()
-        return self._statuses.finder.labels(check_agent_id(agent_id))
+        return self._life.statuses.finder.labels(check_agent_id(agent_id))
 
     def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
         """Replace the labels of any agent: hosted, owned by a program, or not written yet."""
@@ -626,9 +620,9 @@ class Client:
             built_in=False,
         )
         start = "" if after is None else as_id(after, "after")
-        parts = self._statuses.finder.by_partition(selection, start)
+        parts = self._life.statuses.finder.by_partition(selection, start)
         if statuses is not None:
-            parts = [self._statuses.having(statuses, part) for part in parts if statuses]
+            parts = [self._life.statuses.having(statuses, part) for part in parts if statuses]
         if selection.labels or limit is not None:
             return iter(list(islice(heapq.merge(*parts), limit)))
         return chain(*parts) if after is None else heapq.merge(*parts)
@@ -942,7 +936,7 @@ class Client:
         """
         self._check()
         agent_id, timeout = check_agent_id(agent_id), as_duration(timeout, "timeout")
-        return self._repairer.repair(agent_id, dry_run=dry_run, reason=reason, timeout=timeout)
+        return self._life.repairer.repair(agent_id, dry_run=dry_run, reason=reason, timeout=timeout)
 
     def _rewrite(self, found: Recovered, *, timeout: DurationLike = CLAIM_TIMEOUT) -> int:
         """Write a recovered state again in full, so that nothing before it is needed; returns the
@@ -950,7 +944,7 @@ class Client:
         lead to the chain hash in the log.
         """
         self._check()
-        return self._repairer.rewrite(found, as_duration(timeout, "timeout"))
+        return self._life.repairer.rewrite(found, as_duration(timeout, "timeout"))
 
     def derive(
         self,
@@ -968,7 +962,7 @@ class Client:
         this connection. Raises :class:`ConfigError` where states would derive from each other.
         """
         self._check()
-        self._repairer.declare(
+        self._life.repairer.declare(
             Derivation(
                 agent_id=check_agent_id(agent_id),
                 agents=as_ids(agents),
@@ -985,7 +979,7 @@ class Client:
         not hold up agents that do not derive from the failed one.
         """
         self._check()
-        return self._repairer.reconstruct(optional_ids(agent_ids))
+        return self._life.repairer.reconstruct(optional_ids(agent_ids))
 
     def locate(self, agent_id: IdLike) -> Route:
         """Where an agent runs: node, its address and the epoch in which it has the agent.
@@ -995,7 +989,7 @@ class Client:
         that no node ever ran.
         """
         self._check()
-        if (route := self._statuses.finder.route(check_agent_id(agent_id))) is None:
+        if (route := self._life.statuses.finder.route(check_agent_id(agent_id))) is None:
             raise AgentNotFound(f"agent {agent_id!r}: no node has run it")
         return route
 
@@ -1006,7 +1000,7 @@ class Client:
         nothing has changed for ``timeout`` (None: without end).
         """
         self._check()
-        resting, patience = self._statuses.finder.resting_routes, optional_timeout(timeout)
+        resting, patience = self._life.statuses.finder.resting_routes, optional_timeout(timeout)
         return follow_routes(self.config, follow=follow, timeout=patience, resting=resting)
 
     def delete(
@@ -1021,7 +1015,7 @@ class Client:
         """
         self._check()
         timeout = optional_timeout(timeout) or timedelta(0)
-        self._deleter.delete(check_agent_id(agent_id), as_switch(erase, "erase"), timeout)
+        self._life.deleter.delete(check_agent_id(agent_id), as_switch(erase, "erase"), timeout)
 
     def close(self) -> None:
         """Wait for what is in flight, and disconnect. The leases of open agents expire."""

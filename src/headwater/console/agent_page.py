@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from headwater.client.status import StatusReader
 from headwater.config.convert import as_choice
 from headwater.console.chat import chat_of
 from headwater.console.cluster import ClusterWatch
@@ -19,6 +18,7 @@ from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
 from headwater.fleet.components import agent_component, effects_component
 from headwater.fleet.effects import STARTED, effect_status
+from headwater.life.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.records import check_agent_id
 from headwater.recovery import Recovered

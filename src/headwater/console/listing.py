@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple, Self
 
-from headwater.client.selecting import Selection
-from headwater.client.status import ListedAgent, StatusReader
 from headwater.config.convert import as_count
 from headwater.console.markup import PAGE_ROWS, PageAddress
 from headwater.console.tables import FleetTables
@@ -18,6 +16,8 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, Route
 from headwater.fleet.status import LifeStatus, as_statuses, stages_of
+from headwater.life.selecting import Selection
+from headwater.life.status import ListedAgent, StatusReader
 from headwater.log.fold import Head
 from headwater.log.lists import LifeStage
 from headwater.recovery import Recovery

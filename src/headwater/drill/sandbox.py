@@ -18,7 +18,7 @@ from typing import Self
 import msgspec
 
 from headwater.client import Client
-from headwater.client.selecting import Selection
+from headwater.client.hosting import lifecycle_of
 from headwater.clock import wall_ms
 from headwater.drill.observer import FleetObserver
 from headwater.drill.shadow_agent import (
@@ -38,6 +38,7 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import CommandKind, EscalationStatus, FailureEvent
 from headwater.fleet.tables import read_tables
+from headwater.life.selecting import Selection
 from headwater.local.ports import choose_nodes
 from headwater.local.process import Child, Identity
 from headwater.process.supervise import ChildProcesses
@@ -279,7 +280,7 @@ def delete_shadows(client: Client, agents: Iterable[str]) -> None:
 
 def abandoned_shadows(client: Client, observer: FleetObserver) -> list[str]:
     """Shadows of drills that were killed: their nodes send no heartbeats, or they never got one."""
-    reader = client._statuses
+    reader = lifecycle_of(client).statuses
     shadows = list(reader.in_order(reader.finder.sorted(Selection(prefix=SHADOW_PREFIX))))
     known = [*(each.route for each in shadows if each.route), *observer.routes.all()]
     routes = {route.agent_id: route for route in known if is_shadow(route.agent_id)}

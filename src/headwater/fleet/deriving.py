@@ -81,7 +81,7 @@ def derived_routes(agent_id: str, life: LifeEntry, epoch: int) -> dict[str, Rout
     route = None
     if life.kind and life.sleep is None:
         route = route_without_node(agent_id, life.kind, _status(life), epoch, _reason(life))
-    mark = set_aside_record(agent_id, life.kind) if _is_marked(life) else None
+    mark = set_aside_record(agent_id, life.kind) if life.needs_redelivery else None
     labels = labels_record(agent_id, life.labels)
     return {agent_id: route, LABELS + agent_id: labels, SET_ASIDE + agent_id: mark}
 
@@ -110,10 +110,6 @@ def _status(life: LifeEntry) -> RouteStatus:
 
 def _reason(life: LifeEntry) -> str:
     return (FAILED_REASON if life.outcome == FAILED else "") if life.outcome else life.reason
-
-
-def _is_marked(life: LifeEntry) -> bool:
-    return life.has_set_aside and not life.outcome
 
 
 def _belongs(route: Route, life: LifeEntry) -> bool:
@@ -193,7 +189,7 @@ class RecordedRoutes:
         agreeing = {
             agent_id: _agrees(get(agent_id), life) and agent_id not in self._shadowed,
             labels: labels not in self._current or labels_in(get(labels)) == life.labels,
-            mark: (mark in self._current) == _is_marked(life),
+            mark: (mark in self._current) == life.needs_redelivery,
         }
         return [key for key, agrees in agreeing.items() if not agrees]
 

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from headwater.errors import UndecodableRecord
+from headwater.log.causes import Cause
 from headwater.log.deletions import ERASES
 from headwater.log.fold import Head
 from headwater.log.records import StateChange
@@ -76,6 +77,7 @@ class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: str
     epoch: int
     reason: str = ""
+    cause: Cause | None = None
     by_owner: bool = False
 
 
@@ -159,6 +161,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     kind: str = ""
     status: str = ""
     reason: str = ""
+    cause: Cause | None = None
     epoch: int = 0
     has_start: bool = False
     is_child: bool = False
@@ -188,6 +191,11 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     def needs_route(self) -> bool:
         """Whether ``routes`` has to have it."""
         return bool(self.kind) and not self.is_finished and self.sleep is None
+
+    @property
+    def needs_redelivery(self) -> bool:
+        """Whether ``routes`` has to mark it for a message that is set aside."""
+        return self.has_set_aside and not self.outcome
 
     def awake(self) -> LifeEntry:
         """Without its sleep."""
@@ -280,7 +288,7 @@ def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -
 
 def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
     life = replace(life, kind=note.kind, status=note.status, reason=note.reason, epoch=note.epoch)
-    life = life.awake()
+    life = replace(life.awake(), cause=note.cause)
     return life.owing(Duty.REPORT) if life.is_child and note.status == _QUARANTINED else life
 
 
@@ -339,7 +347,8 @@ def after_release(life: LifeEntry) -> LifeEntry:
     """The status of a finished agent stays DONE when a restore removes the outcome: it then waits
     for a start.
     """
-    return replace(life, status=_FINISHED, reason="") if life.outcome and life.kind else life
+    has_finished = life.outcome and life.kind
+    return replace(life, status=_FINISHED, reason="", cause=None) if has_finished else life
 
 
 def after_restore(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:

@@ -10,19 +10,17 @@ import inspect
 import math
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from headwater.agent.current import as_current
+from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
 from headwater.agent.tickets import Ticket
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
-from headwater.config.levels import EVENTUAL
 from headwater.errors import (
     CodeMismatch,
     EffectUnknown,
-    HeadwaterError,
     SessionClosed,
     StateTooNew,
     UpgradeFailed,
@@ -67,7 +65,8 @@ class AgentRun:
     """
 
     __slots__ = (
-        "_agent", "_make", "cycle", "handle", "interrupted", "place", "session", "task", "timer",
+        "_agent", "_make", "control", "cycle", "handle", "interrupted", "place", "session", "task",
+        "timer",
     )  # fmt: skip
 
     def __init__(
@@ -79,6 +78,7 @@ class AgentRun:
     ) -> None:
         self.cycle = cycle or StepCycle(session)
         self.session = session
+        self.control = SessionControl(session)
         self.handle = handle
         self.interrupted = False
         self.place: RunningPlace | None = None
@@ -99,14 +99,11 @@ class AgentRun:
             with as_current(self.session):
                 result = self._call_step() if self.cycle.begin() else None
         except Exception:
-            if self._has_notes():  # the failure that ended the step is not to be replayed
-                with suppress(HeadwaterError):
-                    self.session.effect._writer.write(level=EVENTUAL)
+            self.control.fail_effects()
             raise
         # In this order: a step whose result is lost is repeated, and must find its effects.
         result = self.cycle.end(result)
-        if (keys := self._spent_effects()) or self._has_notes():
-            self.session.effect._end_step(keys)
+        self.control.end_effects()
         return result
 
     async def _step_async(self) -> Any:
@@ -114,21 +111,11 @@ class AgentRun:
             with as_current(self.session):
                 result = await self._call_step() if self.cycle.begin() else None
         except Exception:
-            if self._has_notes():
-                with suppress(HeadwaterError):
-                    await self.session.effect._writer.write_async(level=EVENTUAL)
+            await self.control.fail_effects_async()
             raise
         result = await self.cycle.end_async(result)
-        if (keys := self._spent_effects()) or self._has_notes():
-            await self.session.effect._end_step_async(keys)
+        await self.control.end_effects_async()
         return result
-
-    def _spent_effects(self) -> list[str]:
-        return [] if self.cycle.is_deleted else self.session.effect._returned_in_step()
-
-    def _has_notes(self) -> bool:
-        is_over = self.cycle.is_deleted or self.session.ended
-        return not is_over and self.session._ledger_writer().lacks_notes()
 
     def _call_step(self) -> Any:
         if self._agent is None:
@@ -501,7 +488,7 @@ class AgentSlot:
             if self.abandon(run) is None:
                 return False
             # Within the lock: the agent is claimed again at once.
-            run.session._invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
+            run.control.invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
             self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
             self.next_step_s = self._retry_s = self._clock() + seconds
             self.deferred_steps += 1

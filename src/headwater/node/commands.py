@@ -35,7 +35,6 @@ from headwater.node.replicas import WarmReplicas
 from headwater.recovery import Recovered
 from headwater.state.life import cancel_reason
 from headwater.state.model import state_hash
-from headwater.state.values import copy_value
 from headwater.text import clean_text
 
 _CLAIM_S = 30.0
@@ -191,7 +190,7 @@ class CommandExecutor:
         with suppress(HeadwaterError):
             for agent, known in routes.items():
                 if known is not None and (explicit or known.status is RouteStatus.PAUSED):
-                    directory = self._host.client._directory
+                    directory = self._host.life.directory
                     routes[agent] = directory.route(agent, suspended_clock() - began_s) or known
         return routes
 
@@ -245,7 +244,7 @@ class CommandExecutor:
 
         def release(slot: AgentSlot) -> AgentResult:
             run = slot.run if command.arguments.get("unless_cancelled") else None
-            if run is not None and cancel_reason(run.session._document) is not None:
+            if run is not None and cancel_reason(run.control.document) is not None:
                 return done(slot)  # the command is late, and must not interrupt the clean-up
             self._host.release(slot, grace_s, status, command.reason)
             if handover and not command.failure_id:
@@ -353,7 +352,7 @@ class CommandExecutor:
         label = str(command.arguments.get("label", ""))
         slots = {slot.agent_id: slot for slot in self._slots(command, reply)}
         notes = [Sent(agent_id, new_note(type_, label, None)) for agent_id in slots]
-        context = self._host.client._context
+        context = self._host.life.context
         send_notes(context, notes, context.config.send_timeout.total_seconds())
         for sent in notes:
             slot = slots[sent.agent_id]
@@ -402,8 +401,7 @@ class CommandExecutor:
             run = slot.run
             if run is None or run.session.ended:
                 return absent(slot.agent_id)
-            run.session.flush()
-            run.session._put(run.session._read(copy_value))
+            run.control.rewrite()
             return done(slot)
 
     def _write_replica(self, agent_id: str, timeout_s: float) -> AgentResult:
@@ -412,7 +410,7 @@ class CommandExecutor:
             return absent(agent_id)
         self._check_accepts_agents()
         try:
-            version = self._host.client._rewrite(replica, timeout=timedelta(seconds=timeout_s))
+            version = self._host.life.repairer.rewrite(replica, timedelta(seconds=timeout_s))
         except Unprovable as error:
             return absent(agent_id, clean_text(str(error)))
         return AgentResult(agent_id=agent_id, ok=True, version=version)

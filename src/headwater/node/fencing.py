@@ -15,8 +15,8 @@ import threading
 from collections.abc import Callable
 from functools import cache
 
+from headwater.agent.hosting import SessionControl
 from headwater.agent.lease import Lease, Term
-from headwater.agent.notes import new_note
 from headwater.agent.session import Session
 from headwater.clock import wall_ms
 from headwater.encryption import Keyring, keyring_of
@@ -25,12 +25,10 @@ from headwater.errors import HeadwaterError, SessionClosed, Unavailable
 from headwater.kafka.quotas import quota_clause
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.exports import encode_export
-from headwater.log.notes import CheckpointType
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
 from headwater.recovery import Recovery
-from headwater.state.model import state_hash
 from headwater.tiers.store import ByteStore
 
 log = logging.getLogger("headwater.node")
@@ -231,13 +229,10 @@ def emergency_checkpoint(session: Session, label: str) -> tuple[Checkpoint, byte
     """A checkpoint of a session's state, including unacknowledged changes, and its file."""
     for _ in range(_COPY_ATTEMPTS):
         try:
-            document = session._copy_document()
+            made, document = SessionControl(session).emergency_copy(label)
             break
         except RuntimeError as error:  # the abandoned step still changes the state
             log.debug("agent %s changed during a copy: %s", session.agent_id, error)
     else:
         raise Unavailable(f"agent {session.agent_id!r} changed during every copy")
-    digest = state_hash(session.agent_id, document)
-    note = new_note(CheckpointType.EMERGENCY.value, label, None, session.version, digest)
-    made = session._made(note, session.version, session._sequence, session._hash, wall_ms())
     return made, encode_export(made, document)

@@ -15,13 +15,13 @@ from types import MappingProxyType
 from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
+from headwater.agent.hosting import SessionControl
 from headwater.agent.owning import undo_claim
 from headwater.agent.session import Session
 from headwater.client import Client
 from headwater.client.aio import AsyncSession
-from headwater.client.lives import done_reason
+from headwater.client.hosting import claim_many, lifecycle_of
 from headwater.clock import suspended_clock, wall_ms
-from headwater.config.levels import EVENTUAL
 from headwater.errors import (
     AgentNotFound,
     AgentOwned,
@@ -35,6 +35,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.fleet.records import NodeMode, Route, RouteStatus
+from headwater.life.lives import done_reason
 from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentRun, AgentSlot, needs_other_code
 from headwater.node.background import TaskPool
@@ -47,7 +48,7 @@ from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
 from headwater.state.life import BLOCKS, outcome_of, parent_of
-from headwater.state.runtime import runtime_of, set_runtime
+from headwater.state.runtime import runtime_of
 from headwater.text import Content, clean_text, error_text
 
 log = logging.getLogger("headwater.node")
@@ -92,6 +93,7 @@ class AgentHost:
         max_agents: int = 0,
     ) -> None:
         self.client = client
+        self.life = lifecycle_of(client)
         self.kinds = kinds
         self.kinds_by_name = by_every_name(kinds) | built_in_kinds(kinds)
         self.outbox = outbox
@@ -111,7 +113,7 @@ class AgentHost:
         self.lease_holds: Callable[[], bool] = lambda: True
         self.strained: Callable[[], bool] = lambda: False
         self.admit: Callable[[AgentSlot], bool] = lambda _: True
-        self.routes = RouteChecks(client, self.kinds_by_name, tasks)
+        self.routes = RouteChecks(self.life, self.kinds_by_name, tasks)
         self._heartbeats = heartbeats
         self._tasks = tasks
         self.wakes = TaskPool(1)
@@ -245,10 +247,11 @@ class AgentHost:
             return self.routes.objection(head)
 
         try:
-            receivers = [name for name, slot in slots.items() if self._receives(slot)]
-            _inboxes = self.client._inboxes.prefetch(receivers, young)  # during the claims
-            opened = self.client._open_many(
+            opened = claim_many(
+                self.client,
                 list(slots),
+                [name for name, slot in slots.items() if self._receives(slot)],
+                young,
                 timeout=timedelta(seconds=timeout_s),
                 replicas={**young, **self.replicas(slots)},
                 heartbeats=self._heartbeats,
@@ -298,7 +301,7 @@ class AgentHost:
         if epoch is None or (not explicit and route is not None and route.epoch == epoch):
             return None  # the route is checked
         try:
-            if self.client._lives.has_epoch(session.recovered, epoch):
+            if self.life.lives.has_epoch(session.recovered, epoch):
                 return None
             undo_claim(session)
         except HeadwaterError as error:
@@ -312,8 +315,8 @@ class AgentHost:
         session = slot.abandoned if run is None else run.session
         if session is not None and session.epoch <= epoch:
             return False
-        found = self.client._recovery.look(slot.agent_id) if session is None else session.recovered
-        return not self.client._lives.has_epoch(found, epoch)
+        found = self.life.recovery.look(slot.agent_id) if session is None else session.recovered
+        return not self.life.lives.has_epoch(found, epoch)
 
     def _check_life(
         self, slot: AgentSlot, session: Session, heads: Mapping[str, Head], *, is_kept: bool
@@ -327,7 +330,7 @@ class AgentHost:
             if route is not None:
                 slot.noted = route.status if route.kind == slot.kind.name else None
                 return None
-            if is_kept and self.client._lives.has_epoch(found, session.epoch - 1):
+            if is_kept and self.life.lives.has_epoch(found, session.epoch - 1):
                 return None
             undo_claim(session)
         except HeadwaterError as error:
@@ -340,14 +343,16 @@ class AgentHost:
         handle = AsyncSession(session) if slot.kind.is_async else session
         self._count_blocks(slot, session)
         cycle = slot.kind.cycle(session, slot.failure)
-        if _is_too_new(session) and not slot.paused and slot.ending is None:
+        if SessionControl(session).is_too_new and not slot.paused and slot.ending is None:
             return self._leave_to_newer(slot, session)
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
         if slot.kind.max_running:
-            run.place = RunningPlace(self.client._permits, slot.kind, partial(self._wake, slot))
-        session._on_message(partial(self._wake, slot))
+            run.place = RunningPlace(
+                self.life.context.permits, slot.kind, partial(self._wake, slot)
+            )
+        run.control.on_message(partial(self._wake, slot))
         if self._receives(slot):
-            session._inbox.feed.arrived()  # loads it together with others, and not in the step
+            run.control.arrived()  # loads it together with others, and not in the step
         if not slot.start_run(run):
             self._tasks.submit(session.release)
             return ClaimResult(agent_id=slot.agent_id, error="it was released during the claim")
@@ -367,7 +372,8 @@ class AgentHost:
 
     def _leave_to_newer(self, slot: AgentSlot, session: Session) -> ClaimResult:
         """Release an agent whose state is too new, with a route that newer nodes pick up."""
-        reason = self.outbox.leave_to_newer(slot, session.epoch, session._state_version or 0)
+        version = SessionControl(session).state_version
+        reason = self.outbox.leave_to_newer(slot, session.epoch, version)
         log.warning("agent %s is left to newer nodes: %s", slot.agent_id, reason)
         self.remove(slot)
         slot.claim_failed()
@@ -378,17 +384,16 @@ class AgentHost:
         """Keep in the state how often the agent has cost a node its event loop, since the count
         in its slot ends with the process; and give up on it once that is too often.
         """
-        stored = runtime_of(session._document).get(BLOCKS, 0)
+        stored = runtime_of(SessionControl(session).document).get(BLOCKS, 0)
         if not (blocks := stored + slot.has_blocked):
             return
         slot.restarts, slot.last_error = max(slot.restarts, blocks), slot.last_error or _BLOCKED
         if blocks >= min(slot.kind.max_attempts or _MOST_BLOCKS, _MOST_BLOCKS) and not slot.paused:
-            self._give_up(slot, blocks, _BLOCKED, is_child=parent_of(session._document) is not None)
+            self._give_up(slot, blocks, _BLOCKED, is_child=_is_child(session))
         elif not slot.paused:
             slot.yield_loop()
         try:
-            with session.change(level=EVENTUAL) as state:
-                set_runtime(state._recorder, BLOCKS, None if slot.paused else blocks)
+            SessionControl(session).store_blocks(None if slot.paused else blocks)
             slot.has_blocked = False
         except HeadwaterError as error:
             log.warning("agent %s: its blocking step was not counted: %s", slot.agent_id, error)
@@ -464,7 +469,7 @@ class AgentHost:
             left = slot.abandoned
             for claimed in self.reclaim([slot]):
                 if claimed.unprovable and left is not None:
-                    left._release_claims()  # so that it can be repaired
+                    SessionControl(left).release_unread()  # so that it can be repaired
                     return
                 if claimed.error:
                     raise Unavailable(f"agent {slot.agent_id!r}: {claimed.error}")
@@ -527,7 +532,7 @@ class AgentHost:
     ) -> None:
         """Refuse all further changes of abandoned runs, and cancel their steps."""
         for _, run in ended:
-            run.session._invalidate(error)
+            run.control.invalidate(error)
         for driver in (self.async_steps, self.thread_steps):
             driver.forget(*(run for slot, run in ended if self.driver(slot) is driver))
             driver.cancel(*(r for s, r in ended if r.interrupted and self.driver(s) is driver))
@@ -570,11 +575,11 @@ class AgentHost:
         if run.cycle.is_deleted:
             self.remove(slot)
             return False
-        if slot.waiting and run.session._inbox.is_used:
+        if slot.waiting and run.control.uses_inbox:
             self._receiving.add(slot.kind.name)
         (self.changed if slot.waiting else self.stepped).add(slot)
         if pause_s is None:
-            slot.kind.statistics.finished(run.session._document)
+            slot.kind.statistics.finished(run.control.document)
             self._release_soon(slot, RouteStatus.DONE)
             return False
         return True
@@ -587,7 +592,7 @@ class AgentHost:
             log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))
             return
         self.changed.add(slot)
-        run.session._invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
+        run.control.invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
         if retry_s is not None:
             again = "agent %s: its step is repeated in %.1f s: %s"
             log.info(again, slot.agent_id, retry_s, Content(text))
@@ -602,7 +607,7 @@ class AgentHost:
         if isinstance(cause, EffectUnknown):
             self._stop_undecided(slot, cause)
             return
-        if isinstance(cause, StateTooNew) and _is_too_new(run.session):
+        if isinstance(cause, StateTooNew) and run.control.is_too_new:
             return  # it was paused when it was claimed; the next claim leaves it to newer nodes
         log.warning("agent %s: its step failed: %s", slot.agent_id, Content(text), exc_info=problem)
         self._restart_or_pause(slot, text, terminal=isinstance(cause, TerminalError))
@@ -648,8 +653,9 @@ class AgentHost:
         slot.ending = status
         session = slot.run.session if slot.run is not None else slot.abandoned
         slot.end_reason = slot.pause_reason
-        if status is RouteStatus.DONE and session is not None and outcome_of(session._document):
-            slot.noted, slot.end_reason = status, done_reason(session._document)
+        document = None if session is None else SessionControl(session).document
+        if status is RouteStatus.DONE and document is not None and outcome_of(document):
+            slot.noted, slot.end_reason = status, done_reason(document)
         self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.end_reason))
 
     def _restart_or_pause(self, slot: AgentSlot, error: str, *, terminal: bool) -> None:
@@ -658,8 +664,7 @@ class AgentHost:
         if attempts is None:
             self.outbox.agent_restarted(slot, error)
             return
-        is_child = slot.abandoned is not None and parent_of(slot.abandoned._document) is not None
-        self._give_up(slot, attempts, error, is_child=is_child)
+        self._give_up(slot, attempts, error, is_child=_is_child(slot.abandoned))
 
     def _give_up(self, slot: AgentSlot, attempts: int, error: str, *, is_child: bool) -> None:
         """Pause an agent, or let a child fail with its next run."""
@@ -676,8 +681,8 @@ class AgentHost:
         log.warning("agent %s is paused: %s", slot.agent_id, Content(reason))
 
 
-def _is_too_new(session: Session) -> bool:
-    return (session._state_version or 0) > (session._code_version or 0)
+def _is_child(session: Session | None) -> bool:
+    return session is not None and parent_of(SessionControl(session).document) is not None
 
 
 def _terminal_cause(problem: BaseException) -> TerminalError | None:

@@ -13,6 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from headwater.agent.hosting import SessionControl
 from headwater.agent.limit import as_most
 from headwater.agent.session import Session
 from headwater.agent.steps import DONE as DONE
@@ -21,14 +22,13 @@ from headwater.agent.steps import StepCycle
 from headwater.client import Client
 from headwater.client.migrations import Migrations, is_fresh, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration
-from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.node.sources import Source, sources_of
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import STRICT, cancel_reason, former_names, kind_name, outcome_of
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of, set_runtime
+from headwater.state.runtime import runtime_of
 from headwater.text import clean_text, error_text
 
 LONGEST_PAUSE_S: Final = 365_000 * 86_400.0
@@ -163,20 +163,20 @@ class AgentKind:
 
         Without migrations it ignores a version that only programs have given the state.
         """
-        if self.migrations is None and STRICT not in runtime_of(session._document):
+        control = SessionControl(session)
+        if self.migrations is None and STRICT not in runtime_of(control.document):
             return StepCycle(session, self.pause_s, failure, cleans_up=self.cleans_up)
         migrations = self.migrations or Migrations()
-        session._use_code_version(migrations.current)
+        control.use_code_version(migrations.current)
         upgrade = partial(_upgrade, migrations)
         return StepCycle(session, self.pause_s, failure, upgrade, cleans_up=self.cleans_up)
 
 
 def _upgrade(migrations: Migrations, session: Session) -> None:
-    if migrations.current > 1 and STRICT not in runtime_of(session._document):
-        with session.change(level=EVENTUAL) as state:
-            if is_fresh(session._document, session.version):
-                session._expect_version(migrations.current)
-            set_runtime(state._recorder, STRICT, True)
+    control = SessionControl(session)
+    if migrations.current > 1 and STRICT not in runtime_of(control.document):
+        is_new = is_fresh(control.document, session.version)
+        control.mark_strict(migrations.current if is_new else None)
     upgrade_session(session, migrations)
 
 

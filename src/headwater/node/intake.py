@@ -202,7 +202,7 @@ class SourceIntake:
     # Decoding.
 
     def _map(self, until_s: float) -> None:
-        types = self._host.client._recovery.types
+        types = self._host.life.recovery.types
         for partition, held in list(self._unmapped.items()):
             while held.records and held.stall.retry_s <= suspended_clock() < until_s:
                 record = held.records[0]
@@ -241,7 +241,7 @@ class SourceIntake:
                 return None
             letters = self._by_agent[agent_id].letters
             placed = [(e.message, SourcePosition(p.stream, e.record.offset)) for p, e in letters]
-            deliver = self._host.client._deliveries.deliver
+            deliver = self._host.life.deliveries.deliver
             try:
                 return deliver(agent_id, self.kind.cls, placed, letters[0][1].labels)
             except Exception as error:  # noqa: BLE001 - it holds up only this agent's records

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from headwater.client import Client
+from headwater.client.hosting import share_heartbeats
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import RetryableError, SessionClosed
@@ -121,7 +122,7 @@ class Node:
             threads=settings.threads,
             max_agents=settings.max_agents,
         )
-        self.client._lives.state_versions = {
+        self.host.life.lives.state_versions = {
             name: kind.state_version for name, kind in self.host.kinds_by_name.items()
         }
         self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
@@ -130,7 +131,7 @@ class Node:
         self.orphans = OrphanClaimer(
             self.host,
             self.fleet,
-            lambda agent_id: self.client._recovery.look(agent_id).head,
+            lambda agent_id: self.host.life.recovery.look(agent_id).head,
             config.node_id,
         )
         self.guard = LeaseGuard(
@@ -215,9 +216,9 @@ class Node:
             [condition for intake in intakes for condition in intake.conditions()]
         )
         loops.start("resources", self._measure)
-        loops.start("topics", self.client._recovery.guard.watch)
-        self.watchdog.watch_waits(self.client._permits)
-        self.client._permits.heartbeats = self.fleet.heartbeats
+        loops.start("topics", self.host.life.recovery.guard.watch)
+        self.watchdog.watch_waits(self.host.life.context.permits)
+        share_heartbeats(self.client, self.fleet.heartbeats)
         loops.start("watchdog", self.watchdog.run)
         self.lease.may_beat = self.watchdog.may_beat
         self.lease.start()
@@ -231,7 +232,7 @@ class Node:
         for intake in intakes:
             loops.start("source", intake.run)
         if self._store is not None:
-            loops.start("erased", partial(remove_erased, self._store, self.client._recovery))
+            loops.start("erased", partial(remove_erased, self._store, self.host.life.recovery))
         self.tasks.submit(self.orphans.claim_at_start)
         log.info(
             "node %s started at %s, for agents of kind %s",

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, suppress
 from types import FrameType
 from typing import Any
 
+from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.agent.traces import step_parent
 from headwater.clock import wall_ms
@@ -29,24 +30,23 @@ _BEGINNING = 2000
 class ObservedStep:
     """The block of one step."""
 
-    __slots__ = ("_kind", "_session", "_span")
+    __slots__ = ("_control", "_kind", "_session", "_span")
 
     def __init__(self, session: Session, kind: str) -> None:
-        self._session, self._kind = session, kind
+        self._session, self._control, self._kind = session, SessionControl(session), kind
         self._span: AbstractContextManager[None] | None = None
 
     def __enter__(self) -> None:
-        session = self._session
-        session._step_marks.begin(wall_ms())
+        session, control = self._session, self._control
+        control.step_marks.begin(wall_ms())
         if is_tracing():
             # The inbox is followed by now if the agent has waited for a message.
-            arrived = session._inbox.feed.arrived() if session._inbox.is_used else None
-            parent = step_parent(session._document, arrived or ())
+            parent = step_parent(control.document, control.arrived() if control.uses_inbox else ())
             self._span = step_span(session.agent_id, self._kind, parent)
             self._span.__enter__()
 
     def __exit__(self, *raised: Any) -> None:
-        self._session._step_marks.end(wall_ms())
+        self._control.step_marks.end(wall_ms())
         if self._span is not None:
             self._span.__exit__(*raised)
 
@@ -65,7 +65,7 @@ class FailureNotes:
         if not 0 <= now_ms - self._since_ms < TRACEBACKS_MS:
             self._counts, self._since_ms = Counter(), now_ms
         self._counts[session.agent_id] += cause is not None
-        marks, text = session._step_marks, ""
+        marks, text = SessionControl(session).step_marks, ""
         if self._counts[session.agent_id] <= MOST_TRACEBACKS:
             with suppress(Exception):  # an exception's own code runs, and a stack may change
                 text = _bounded(_format(cause))

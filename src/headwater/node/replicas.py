@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from math import inf
 
 from headwater.client import Client
+from headwater.client.hosting import lifecycle_of
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.placement import replica_node
@@ -35,10 +36,10 @@ class WarmReplicas:
 
     def __init__(self, client: Client, fleet: FleetFollower, limit: int, limit_bytes: int) -> None:
         self._client = client
-        self._recovery = client._recovery
+        self._recovery = lifecycle_of(client).recovery
         self._fleet = fleet
         self._limit = limit
-        self._replica = Replica(client._recovery, limit_bytes, standby=True)
+        self._replica = Replica(self._recovery, limit_bytes, standby=True)
         self._lock = threading.Lock()
         self._wanted_since: dict[str, float] = {}
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from headwater.client import Client
 from headwater.fleet.records import Route, RouteStatus
+from headwater.life.lifecycle import Lifecycle
 from headwater.log.fold import Head
 from headwater.node.background import TaskPool
 from headwater.node.hosted import AgentKind
@@ -18,8 +18,10 @@ from headwater.state.life import start_of
 class RouteChecks:
     """``known`` returns the last route that the node has read. Thread-safe."""
 
-    def __init__(self, client: Client, kinds: Mapping[str, AgentKind], tasks: TaskPool) -> None:
-        self._client = client
+    def __init__(
+        self, lifecycle: Lifecycle, kinds: Mapping[str, AgentKind], tasks: TaskPool
+    ) -> None:
+        self._life = lifecycle
         self._kinds = kinds
         self.known: Callable[[str], Route | None] = lambda _: None
         self._tasks = tasks
@@ -35,7 +37,7 @@ class RouteChecks:
             return ""
         route = self.known(head.agent_id)
         if route is None or route.epoch < head.epoch or not route.needs_node:
-            route = self._client._directory.route(head.agent_id)
+            route = self._life.directory.route(head.agent_id)
         return "was stopped" if route and not (route.node_id or route.needs_node) else ""
 
     def route_for(self, found: Recovered, kind: AgentKind, before: Head | None) -> Route | None:
@@ -44,7 +46,7 @@ class RouteChecks:
         """
         route = self.known(found.agent_id)
         if not self._fits(route, found, kind, before):
-            route = self._client._directory.route(found.agent_id)
+            route = self._life.directory.route(found.agent_id)
             if not self._fits(route, found, kind, before):
                 return None
         return None if route is None or self._was_stopped(route, found, before) else route
@@ -56,7 +58,7 @@ class RouteChecks:
         start = start_of(found.agent.document)
         if _names_owner(route, before) or (start and start.epoch == found.head.epoch - 1):
             return False
-        life = noted_life(self._client._recovery, found.agent_id)
+        life = noted_life(self._life.recovery, found.agent_id)
         is_halted = life.status in (RouteStatus.STOPPED, RouteStatus.QUARANTINED)
         return is_halted and max(life.epoch, life.born_epoch) >= route.epoch
 
@@ -68,11 +70,11 @@ class RouteChecks:
         document = found.agent.document
         if _names_owner(route, before) and document["session_id"] and start_of(document) is None:
             return True  # the route's process had it until this claim, and has not deleted it
-        return self._client._lives.is_routed(found, route)
+        return self._life.lives.is_routed(found, route)
 
     def remove_if_void(self, agent_id: str) -> None:
         """Soon: remove an agent's route if it is that of a deleted life."""
-        self._tasks.submit(partial(self._client._lives.forget, agent_id, with_labels=False))
+        self._tasks.submit(partial(self._life.lives.forget, agent_id, with_labels=False))
 
 
 def _names_owner(route: Route, head: Head | None) -> bool:

@@ -14,13 +14,14 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from headwater.agent.context import Context
+from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.agent.steps import Wait
-from headwater.client.schedules import CHANGES, SchedulePlan, name_of, run_id
+from headwater.client.hosting import lifecycle_of
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
 from headwater.errors import AgentExists, Fenced, SessionClosed, TerminalError, Unavailable
+from headwater.life.schedules import CHANGES, SchedulePlan, name_of, run_id
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.recovery import Recovered
 from headwater.state.ids import SCHEDULE_KIND
@@ -42,7 +43,8 @@ class ScheduleAgent(HostedAgent):
     def step(self, agent: Session) -> Wait | None:
         """Raises no terminal error of its own, for which a node would pause it for good."""
         try:
-            return self._step(agent, SchedulePlan.of(agent._document), name_of(agent.agent_id))
+            plan = SchedulePlan.of(SessionControl(agent).document)
+            return self._step(agent, plan, name_of(agent.agent_id))
         except (Fenced, SessionClosed):
             raise
         except TerminalError as error:
@@ -50,7 +52,7 @@ class ScheduleAgent(HostedAgent):
 
     def _step(self, agent: Session, plan: SchedulePlan, name: str) -> Wait | None:
         if plan.is_starting and plan.last_s is not None:
-            self._start(agent._context, plan, run_id(name, plan.last_s))
+            self._start(plan, run_id(name, plan.last_s))
             crash_point("schedule.after_start")
             _store(agent, is_starting=False)
         elif agent.state.inbox.peek(CHANGES):
@@ -66,7 +68,7 @@ class ScheduleAgent(HostedAgent):
         if due_s > now_s:
             return _wait_until(due_s)
         before = "" if plan.last_s is None or plan.overlap == "allow" else run_id(name, plan.last_s)
-        if not (before and _is_unfinished(agent._context.recovery.look(before))):
+        if not (before and _is_unfinished(lifecycle_of(self.hw).recovery.look(before))):
             _store(agent, after_s=due_s, last_s=due_s, is_starting=True)
         elif plan.overlap == "skip":
             log.info("run %s is skipped: %s has not finished", run_id(name, due_s), before)
@@ -76,13 +78,13 @@ class ScheduleAgent(HostedAgent):
             return _wait_until(now_s + min(max(late_s // 10, _CHECKS_S[0]), _CHECKS_S[1]))
         return None
 
-    def _start(self, context: Context, plan: SchedulePlan, agent_id: str) -> None:
-        if context.recovery.look(agent_id).head.epoch:
+    def _start(self, plan: SchedulePlan, agent_id: str) -> None:
+        life = lifecycle_of(self.hw)
+        if life.recovery.look(agent_id).head.epoch:
             return  # it has been claimed; if that was to stop it, a start would resume it
         with suppress(AgentExists):
             start, task = StartRecord(plan.kind, plan.labels), Stored(unpack(plan.task))
-            lives = self.hw._lives
-            lives.start(agent_id, start, task, plan.state_version, parent_version=_refuse_used)
+            life.lives.start(agent_id, start, task, plan.state_version, parent_version=_refuse_used)
 
 
 def _refuse_used(run: Recovered) -> None:

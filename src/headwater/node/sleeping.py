@@ -79,7 +79,7 @@ class Sleepers:
     def _has_waker(self) -> bool:
         """Whether a compactor runs, and no service or node that knows nothing of sleep."""
         try:
-            running = self._host.client._recovery.formats.running()
+            running = self._host.life.recovery.formats.running()
         except HeadwaterError as error:
             log.warning("no agent is put to sleep: %s", error)
             return False

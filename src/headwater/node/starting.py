@@ -131,7 +131,7 @@ class PendingStarts:
         refuses this node's.
         """
         with suppress(HeadwaterError):
-            found = filter(None, map(self._host.client._recovery.glance, agent_ids))
+            found = filter(None, map(self._host.life.recovery.glance, agent_ids))
             return {
                 each.agent_id: each for each in found if each.head.exists and not each.head.epoch
             }
@@ -179,7 +179,7 @@ class StolenAgents:
         if route.node_id != client.node_id and route.epoch >= theft.epoch:
             return None
         try:
-            recovery, read = client._recovery, theft.read
+            recovery, read = self._host.life.recovery, theft.read
             theft.read = recovery.look(agent_id) if read is None else recovery.advance(read)
         except HeadwaterError as error:
             log.warning("agent %s is left to the check for orphans: %s", agent_id, error)

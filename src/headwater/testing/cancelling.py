@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step
-from headwater.client.cancelling import Cancellation
+from headwater.life.cancelling import Cancellation
 from headwater.log.lives import CancelNote
 from headwater.recovery import Recovered
 from headwater.state.life import start_of

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from headwater.agent.claim import Claimant
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client import Client
-from headwater.client.schedules import Schedules
 from headwater.errors import ConfigError, SessionClosed
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.schedules import Schedules
 from headwater.log.records import IdLike, check_agent_id
 from headwater.recovery import Recovered
 from headwater.state.inbox import StoredMessage
@@ -27,7 +29,12 @@ class MemoryClient(Client):
         self._migrations = self._blocked = None
         publisher: Any = _ReportingPublisher(process)
         self._context = replace(process.context, publisher=publisher)
-        self._lives, self._schedules = process.lives, _MemorySchedules(self)
+        finder = SimpleNamespace(sorted=lambda _: sorted(harness.agents(kind="headwater.schedule")))
+        statuses: Any = SimpleNamespace(status=harness.status, finder=finder)
+        self._life = Lifecycle(lambda: self._context, statuses)
+        self._life.lives = process.lives
+        self._schedules = _MemorySchedules(self._life, self._check)
+        self._schedules._client = self
         for name in ("start", "send", "wake", "inbox", "redeliver", "agents", "labels", "status"):
             setattr(self, name, getattr(harness, name))
         self.cancel = harness.cancel  # type: ignore[method-assign]

@@ -21,11 +21,7 @@ from headwater.agent.current import as_current
 from headwater.agent.owning import releasing
 from headwater.agent.steps import is_asked_again
 from headwater.client import Client
-from headwater.client.arguments import cancel_ids, wake_ids
-from headwater.client.cancelling import cancel_all
-from headwater.client.delivering import first_start
 from headwater.client.migrations import upgrade_session
-from headwater.client.results import describe_wait
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import DurationLike, as_duration, as_switch
@@ -45,6 +41,10 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, life_of, life_status
+from headwater.life.arguments import cancel_ids, wake_ids
+from headwater.life.cancelling import cancel_all
+from headwater.life.delivering import first_start
+from headwater.life.results import describe_wait
 from headwater.log.deadletters import DeadLetter
 from headwater.log.fold import Head
 from headwater.log.lives import CancelNote
@@ -273,7 +273,7 @@ class Harness:
     def redeliver(self, agent_id: IdLike, *message_ids: int, run: bool = True) -> list[int]:
         """As ``Client.redeliver``. Without ``run``, no step is taken yet."""
         agent_id = check_agent_id(agent_id)
-        delivered = self._caller.lives.redeliver(agent_id, self.inbox(agent_id), message_ids)
+        delivered = self._caller.deliveries.redeliver(agent_id, self.inbox(agent_id), message_ids)
         if run:
             self.advance(0)
         return delivered

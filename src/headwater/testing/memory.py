@@ -16,12 +16,12 @@ from headwater.agent.operations import OperationRecorder
 from headwater.agent.pending import Pending
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
-from headwater.client.children import ParentVersion
-from headwater.client.delivering import Deliveries, FirstStart
-from headwater.client.lives import AgentLives
 from headwater.config import Config
 from headwater.errors import AgentExists, AgentNotFound, ConfigError
 from headwater.kafka.guard import TopicGuard
+from headwater.life.children import ParentVersion
+from headwater.life.delivering import Deliveries, FirstStart
+from headwater.life.lives import AgentLives
 from headwater.log.fold import Admission, Agent, Head, apply_all, fold, new_agent
 from headwater.log.inboxes import (
     InboxChange,

@@ -172,7 +172,7 @@ def test_a_stalled_graph_creates_no_thread_after_its_erasure(hw, name):
 
 def test_expiry_leaves_the_thread_to_a_later_erasure(hw, name):
     host(hw, name)
-    hw._deleter.delete(name, True, timedelta(seconds=10), hw.recover(name).version)
+    hw._life.deleter.delete(name, True, timedelta(seconds=10), hw.recover(name).version)
     assert hw.recover(f"langgraph/{name}")
     hw.delete(name, erase=True)
     assert_erased(hw, f"langgraph/{name}")
@@ -187,7 +187,7 @@ def test_a_stalled_erasure_leaves_the_thread_of_a_successor(hw, other, name, mon
 
     host(hw, name)
     hw.delete(name)
-    monkeypatch.setattr("headwater.client.deleting._FamilyDeletion._prevent_creation", stalled)
+    monkeypatch.setattr("headwater.life.deleting._FamilyDeletion._prevent_creation", stalled)
     with pytest.raises(headwater.Conflict):
         hw.delete(name, erase=True)
     assert hw.recover(f"langgraph/{name}").state.data["host"] == name

@@ -11,8 +11,6 @@ import pytest
 import headwater
 from headwater import AgentNotFound, Done, crash
 from headwater.agent.session import Session
-from headwater.client import deleting
-from headwater.client.settling import settle_life
 from headwater.clock import wall_ms
 from headwater.fleet.deriving import (
     FAILED_REASON,
@@ -24,6 +22,8 @@ from headwater.fleet.feed import Sender
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka import clients
+from headwater.life import deleting
+from headwater.life.settling import settle_life
 from headwater.log.inboxes import inbox_id
 from headwater.log.lives import DeletionNote
 from headwater.recovery.bulk import noted_life
@@ -161,7 +161,7 @@ def test_acts_are_completed_without_their_callers(hw, running):
 def test_a_stalled_start_does_not_repeat_a_child_that_has_come_and_gone(hw):
     def meanwhile():
         with ThreadPoolExecutor(1) as other:
-            other.submit(hw._lives.children.complete, hw.recover("once")).result()
+            other.submit(hw._life.lives.children.complete, hw.recover("once")).result()
         assert hw.result("once/1", timeout=PATIENCE) == {"found": "tea"}
         hw.delete("once/1")
 
@@ -186,8 +186,8 @@ def test_nothing_stalled_reaches_the_successor_of_a_parent(hw):
         state.status = "new"
     hw.send("twice", "hello")
 
-    hw._lives.children.complete(parent)
-    hw._lives.report("twice/1", child.agent.document, "late")
+    hw._life.lives.children.complete(parent)
+    hw._life.lives.report("twice/1", child.agent.document, "late")
     assert [each for each in hw.agents() if each.startswith("twice")] == ["twice"]
     assert [each.payload for each in hw.inbox("twice")] == ["hello"]
 
@@ -244,7 +244,7 @@ def test_a_late_clean_up_keeps_the_status_of_a_successor(hw, how, monkeypatch):
 
     monkeypatch.setattr(directory, "forget", overtaken)
     monkeypatch.setattr(directory, "labels", lambda _: {"left": "behind"})
-    hw._lives.forget(name)
+    hw._life.lives.forget(name)
     assert written[-1] is (RouteStatus.RUNNING if how == "started" else RouteStatus.STOPPED)
 
 
@@ -266,7 +266,7 @@ def test_no_route_is_derived_from_an_entry_that_lacks_a_stop(headwater_kafka):
         behind = noted_life(hw._recovery, "halted")
         hw.stop("halted")
         hw._own("halted", None, timedelta(seconds=PATIENCE)).release()
-        settle_life(hw, "halted", behind, RecordedRoutes(), lambda *_: None)
+        settle_life(hw._life, "halted", behind, RecordedRoutes(), lambda *_: None)
         assert hw._directory.route("halted").status is RouteStatus.STOPPED
 
 
@@ -284,7 +284,7 @@ def test_no_route_is_derived_from_an_entry_that_lacks_an_undone_deletion(headwat
         hw.start("back", kind=Echo)
         behind = noted_life(hw._recovery, "back")
         delete_and_restore(hw, "back")
-        settle_life(hw, "back", behind, RecordedRoutes(), lambda *_: None)
+        settle_life(hw._life, "back", behind, RecordedRoutes(), lambda *_: None)
         assert hw._directory.route("back").status is RouteStatus.STOPPED
 
 

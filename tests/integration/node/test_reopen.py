@@ -149,7 +149,7 @@ def test_a_delivery_stores_each_position_once_and_ends_at_a_full_inbox(hw):
     def deliver(offsets, stream="s"):
         made = (new_message(hw._recovery.types, n, "", None, "", 0) for n in offsets)
         letters = [(each, SourcePosition(stream, n)) for each, n in zip(made, offsets, strict=True)]
-        return hw._deliveries.deliver("t7", "Absent", letters)
+        return hw._life.deliveries.deliver("t7", "Absent", letters)
 
     assert deliver(range(120)) == 120
     assert hw.recover(inbox_id("t7", 1)).version == 2

@@ -7,10 +7,10 @@ import pytest
 
 import headwater
 from headwater import LifeStatus
-from headwater.client.selecting import Selection
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import ProcessRole, RouteStatus
 from headwater.fleet.routes import read_routes
+from headwater.life.selecting import Selection
 from headwater.log.lists import LifeStage
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
@@ -119,7 +119,7 @@ def test_a_finished_agent_leaves_routes_and_answers_as_before(hw):
     hw.set_labels("found", {})
     hw.delete("lost")
     assert list(hw.agents(labels={"user": "a"})) == []
-    finder = hw._statuses.finder
+    finder = hw._life.statuses.finder
     soon(lambda: not finder.counts()[LifeStage.FAILED], "the deletion is committed")
     assert list(finder.sorted(Selection(stages=[LifeStage.FAILED]))) == []
 

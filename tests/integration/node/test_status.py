@@ -11,8 +11,8 @@ from click.testing import CliRunner
 import headwater
 from headwater import AgentFailed, AgentNotFound, AsyncClient, Unprovable
 from headwater.cli import cli
-from headwater.client import status as status_module
 from headwater.fleet.records import RouteStatus
+from headwater.life import status as status_module
 from headwater.node.hosted import kind_of
 from headwater.node.metrics import NodeMetrics
 from headwater.node.node import Node, NodeSettings

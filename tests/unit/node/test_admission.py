@@ -220,9 +220,9 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
     client = SimpleNamespace(
         node_id="n",
         config=Config(bootstrap_servers="nowhere:9092"),
-        _recovery=SimpleNamespace(glance=lambda _: None),
     )
     host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
+    host.life = SimpleNamespace(recovery=SimpleNamespace(glance=lambda _: None))
     fleet = SimpleNamespace(
         start_requested=threading.Event(),
         heartbeats_read=ready,

@@ -75,6 +75,7 @@ class FakeClient:
 
     def __init__(self) -> None:
         self.errors: dict[str, HeadwaterError] = {}
+        self._life = SimpleNamespace()
 
     _inboxes = SimpleNamespace(prefetch=lambda *_: None)
 
@@ -239,7 +240,7 @@ def test_a_move_keeps_a_pause_or_resume_that_the_node_has_not_read(
     def route(status):
         return Route(agent_id="a", kind=kind, node_id="other", status=status)
 
-    client._directory = SimpleNamespace(route=lambda *_: route(written))
+    client._life.directory = SimpleNamespace(route=lambda *_: route(written))
     host.outbox.agent_still_paused = lambda _: None
     execute = CommandExecutor(
         host, None, None, route=lambda _: route(known), replicas=None, memory_used=float,
@@ -261,7 +262,7 @@ def test_a_start_waits_only_once_for_routes_that_cannot_be_read(host, client):
     def known(agent):
         return Route(agent_id=agent, kind=kind, node_id="other", status=RouteStatus.PAUSED)
 
-    client._directory = SimpleNamespace(route=unavailable)
+    client._life.directory = SimpleNamespace(route=unavailable)
     host.outbox.agent_still_paused = lambda _: None
     execute = CommandExecutor(
         host, None, None, route=known, replicas=None, memory_used=float,
@@ -378,7 +379,7 @@ def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, mon
     slot, session = AgentSlot("a", kind_of(Worker), lambda: 100.0), FakeSession("a", 1)
     session.change = lambda **_: nullcontext(SimpleNamespace(_recorder=None))
     monkeypatch.setattr("headwater.node.host.runtime_of", lambda _: {"blocks": 1})
-    monkeypatch.setattr("headwater.node.host.set_runtime", lambda *_: None)
+    monkeypatch.setattr("headwater.agent.hosting.set_runtime", lambda *_: None)
     host._count_blocks(slot, session)
     slot.start_run(run := AgentRun(session, Worker, None))
     assert slot.begin_step(run) == 5

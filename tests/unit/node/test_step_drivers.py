@@ -52,7 +52,7 @@ NO_WAITS = SimpleNamespace(
 class FakeSession(str):
     __slots__ = ("__weakref__",)
     epoch = version = size_bytes = 1
-    ended = True
+    ended, _blocked = True, None
     _step_marks = StepMarks()
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 

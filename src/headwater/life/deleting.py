@@ -23,14 +23,14 @@ from headwater.agent.owning import own, releasing
 from headwater.agent.restored import Restored
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
-from headwater.client.arguments import CLAIM_TIMEOUT
-from headwater.client.lives import AgentLives
-from headwater.client.repair import Repairer
-from headwater.client.restoring import restore_owned
-from headwater.client.selecting import AgentFinder
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
+from headwater.life.arguments import CLAIM_TIMEOUT
+from headwater.life.lives import AgentLives
+from headwater.life.repair import Repairer
+from headwater.life.restoring import restore_owned
+from headwater.life.selecting import AgentFinder
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote, UndoNote
 from headwater.recovery import Recovered
@@ -63,7 +63,8 @@ class _Stopped:
 class AgentDeleter:
     """Deletion for a client and its sessions. Thread-safe."""
 
-    def __init__(self, context: Callable[[], Context]) -> None:
+    def __init__(self, context: Callable[[], Context], lives: AgentLives) -> None:
+        self._lives = lives
         self._context = context
 
     def delete(
@@ -71,13 +72,13 @@ class AgentDeleter:
     ) -> None:
         """See ``Client.delete``. With ``version``, raises :class:`Conflict` at any other."""
         how = Duty.DELETE if not erase else Duty.ERASE if version is None else Duty.EXPIRE
-        with _FamilyDeletion(self._context(), how, timeout) as deletion:
+        with _FamilyDeletion(self._lives, how, timeout) as deletion:
             deletion.finish(deletion.stop(agent_id, version=version))
 
     def delete_owned(self, session: Session, erase: bool) -> None:
         """See ``Session.delete``; the caller has the session's turn."""
         how = Duty.ERASE if erase else Duty.DELETE
-        with _FamilyDeletion(self._context(), how, CLAIM_TIMEOUT) as deletion:
+        with _FamilyDeletion(self._lives, how, CLAIM_TIMEOUT) as deletion:
             stopped = deletion.owned(session, None, has_turn=True)
             deletion.note(session, stopped)
             deletion.finish(stopped)
@@ -93,7 +94,7 @@ class AgentDeleter:
             return False
         timeout = _COMPLETION_TIMEOUT + 2 * timedelta(milliseconds=head.lease_ms)
         with (
-            _FamilyDeletion(self._context(), how, timeout) as deletion,
+            _FamilyDeletion(self._lives, how, timeout) as deletion,
             suppress(AgentNotFound),
         ):
             deletion.finish(deletion.resume(found, stops=head.epoch != life.deletion_epoch))
@@ -113,17 +114,17 @@ class AgentDeleter:
 
     def delete_returned(self, found: Recovered, version: int) -> None:
         """Take back the undoing of the deletion at ``version``, which a write has overtaken."""
-        with _FamilyDeletion(self._context(), Duty.DELETE, _COMPLETION_TIMEOUT) as deletion:
+        with _FamilyDeletion(self._lives, Duty.DELETE, _COMPLETION_TIMEOUT) as deletion:
             deletion.delete_returned(found, version)
 
 
 class _FamilyDeletion(ExitStack):
     """One call. At its end, the agents that it could not delete are released."""
 
-    def __init__(self, context: Context, how: Duty, timeout: timedelta) -> None:
+    def __init__(self, lives: AgentLives, how: Duty, timeout: timedelta) -> None:
         super().__init__()
-        self._context = context
-        self._lives = AgentLives(lambda: context)
+        self._context = context = lives._context()
+        self._lives = lives
         self._how = how
         self._erase = how != Duty.DELETE
         self._timeout = timeout

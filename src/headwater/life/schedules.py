@@ -6,25 +6,26 @@ A schedule is a hosted agent of a built-in kind (`headwater.node.schedules`), wh
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Literal, Protocol, Self, get_args
+from typing import Any, Literal, Self, get_args
 
 import msgspec
 
 from headwater.agent.context import Context
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import releasing
-from headwater.client.arguments import CLAIM_TIMEOUT
-from headwater.client.lives import AgentLives
-from headwater.client.reporting import inbox_of
 from headwater.clock import wall_ms
 from headwater.config.convert import as_choice
 from headwater.config.cron import Cron
 from headwater.errors import AgentNotFound, ConfigError
 from headwater.fleet.status import LifeStatus
+from headwater.life.arguments import CLAIM_TIMEOUT
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.reporting import inbox_of
+from headwater.life.selecting import Selection
 from headwater.log.inboxes import messages_of
 from headwater.state.ids import SCHEDULE_KIND, IdLike, as_id
 from headwater.state.inbox import InboxCursor, Message, StoredMessage
@@ -155,31 +156,17 @@ def agent_of(name: IdLike) -> str:
     return _PREFIX + name
 
 
-class ScheduleClient(Protocol):
-    """What this module needs of a `Client`."""
-
-    _context: Context
-    _lives: AgentLives
-
-    def _check(self) -> None: ...
-
-    def agents(self, *, kind: str) -> Iterable[str]:
-        """The agents of a kind."""
-
-    def status(self, agent_id: str) -> LifeStatus:
-        """An agent's status."""
-
-
 class Schedules:
-    """The schedules, for one client. Thread-safe."""
+    """The schedules, for one client. ``check`` raises once that is closed. Thread-safe."""
 
-    def __init__(self, client: ScheduleClient) -> None:
-        self._client = client
+    def __init__(self, lifecycle: Lifecycle, check: Callable[[], None]) -> None:
+        self._life = lifecycle
+        self._check = check
 
     @property
     def _context(self) -> Context:
-        self._client._check()
-        return self._client._context
+        self._check()
+        return self._life.context
 
     def define(
         self,
@@ -209,7 +196,7 @@ class Schedules:
         as_message = new_message(context.recovery.types, definition, CHANGES, None, "", 0)
         limits_for(context.config, agent_id, as_message)
         first = definition | {"after_s": now_s}
-        while not self._client._lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):
+        while not self._life.lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):
             with suppress(AgentNotFound):
                 plan = self._read(agent_id)
                 if differs := plan.with_(definition) != plan:
@@ -239,8 +226,9 @@ class Schedules:
 
     def listed(self) -> list[Schedule]:
         """See ``Client.schedules``."""
+        self._check()
         found = []
-        for agent_id in sorted(self._client.agents(kind=SCHEDULE_KIND)):
+        for agent_id in self._life.statuses.finder.sorted(Selection(kinds=[SCHEDULE_KIND])):
             with suppress(AgentNotFound):
                 found.append(self._describe(agent_id))
         return found
@@ -258,7 +246,7 @@ class Schedules:
             missed=plan.missed,
             overlap=plan.overlap,
             paused=plan.paused,
-            status=self._client.status(agent_id),
+            status=self._life.statuses.status(agent_id),
             next_run=None if plan.paused else times.local(plan.next_due(self._now_ms() // 1000)),
             last_run=None if last_s is None else times.local(last_s),
             last_run_id=None if last_s is None else run_id(name, last_s),
@@ -283,9 +271,9 @@ class Schedules:
         return messages_of(inbox_of(self._context, agent_id))
 
     def _delete(self, agent_id: str) -> None:
-        self._client._check()
+        self._check()
         timeout_s = CLAIM_TIMEOUT.total_seconds()
-        with releasing(self._client._lives.seize(agent_id, timeout_s, "it is deleted")) as session:
+        with releasing(self._life.lives.seize(agent_id, timeout_s, "it is deleted")) as session:
             session.delete()
 
 

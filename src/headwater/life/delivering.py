@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any, NamedTuple
 
@@ -21,17 +21,24 @@ from headwater.agent.inbox_writer import portions
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import own, releasing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
-from headwater.client.lives import AgentLives, patience_s
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
-from headwater.errors import AgentCancelled, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
+from headwater.errors import (
+    AgentCancelled,
+    AgentNotFound,
+    AgentOwned,
+    ConfigError,
+    HeadwaterError,
+    describe,
+)
 from headwater.fleet.records import RouteStatus
 from headwater.kafka.round_trips import round_trips_of
-from headwater.log.inboxes import InboxReceipt, Letter, SourcePosition
+from headwater.life.lives import AgentLives, patience_s
+from headwater.log.inboxes import InboxReceipt, InboxRequest, Letter, SourcePosition
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.followed import FollowedAgent
-from headwater.state.inbox import StoredMessage
+from headwater.state.inbox import Message, StoredMessage
 from headwater.state.life import (
     CANCELLED,
     KindLike,
@@ -118,6 +125,22 @@ class Deliveries:
             if receipt.full is not None:
                 break
         return count
+
+    def redeliver(
+        self, agent_id: str, unread: Iterable[Message], message_ids: Collection[int]
+    ) -> list[int]:
+        """See ``Client.redeliver``. ``unread`` are the agent's messages."""
+        for each in message_ids:
+            if type(each) is not int:
+                raise ConfigError(f"the id of a message is a whole number, not {describe(each)}")
+        attempts = {
+            each.id: each.attempts
+            for each in unread
+            if each.set_aside and (not message_ids or each.id in message_ids)
+        }
+        if attempts:
+            self._context().inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
+        return list(attempts)
 
     def _now_ms(self) -> int:
         return wall_ms()

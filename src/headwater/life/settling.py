@@ -9,12 +9,12 @@ from headwater.agent.claim import Claimant
 from headwater.agent.owning import releasing
 from headwater.agent.steps import complete_step
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.client.cancelling import complete_cancellation
-from headwater.client.restoring import complete_undo
-from headwater.client.sync import Client
 from headwater.errors import AgentOwned, Conflict, Unprovable
 from headwater.fleet.deriving import RecordedRoutes
 from headwater.fleet.records import RouteStatus
+from headwater.life.cancelling import complete_cancellation
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.restoring import complete_undo
 from headwater.log.deletions import Deletion
 from headwater.log.fold import Head
 from headwater.log.lives import (
@@ -32,7 +32,7 @@ from headwater.state.runtime import runtime_of
 
 
 def settle_life(
-    client: Client,
+    lifecycle: Lifecycle,
     agent_id: str,
     life: LifeEntry,
     recorded: RecordedRoutes,
@@ -45,11 +45,11 @@ def settle_life(
     The entry may lack what a compactor of format 3 has passed over, so it is checked against the
     state. ``propose`` gets the new one, and the offset below which it has seen the log.
     """
-    recovery, directory = client._recovery, client._directory
+    recovery, directory = lifecycle.recovery, lifecycle.directory
     try:
         found = recovery.look(agent_id)
     except Unprovable:  # its duties wait for a repair; its routes need not
-        _derive(client, life, head_of(recovery, agent_id), recorded)
+        _derive(lifecycle, life, head_of(recovery, agent_id), recorded)
         raise
     head, last = found.head, recovery.deletions.last(agent_id)
     if last is not None and last.version > head.version:
@@ -64,30 +64,32 @@ def settle_life(
     life = life if head.owned else after_release(life)
     if Duty.UNDO in life.owed and life.undo is not None:
         if found.version > life.undo.version:
-            client._deleter.delete_returned(found, life.undo.version)
-        complete_undo(client._context, found, life.undo)
+            lifecycle.deleter.delete_returned(found, life.undo.version)
+        complete_undo(lifecycle.context, found, life.undo)
         if recovery.look(agent_id).version != found.version:
             return
     how = next((each for each in reversed(DELETIONS) if each in life.owed), None)
-    if how is not None and client._deleter.complete(found, how, life):
+    if how is not None and lifecycle.deleter.complete(found, how, life):
         return
-    if not _write_routes(client, life, head, recorded):
+    if not _write_routes(lifecycle, life, head, recorded):
         return
     if life.cancel is not None:
-        complete_cancellation(client._context, found, life.cancel)
+        complete_cancellation(lifecycle.lives, found, life.cancel)
     elif not (leave_to_owner and head.owned):
-        _do_duties(client, found, life, last)
+        _do_duties(lifecycle, found, life, last)
         propose(life.without(*Duty), found.next_offset)
 
 
-def _derive(client: Client, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> None:
+def _derive(lifecycle: Lifecycle, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> None:
     if notes := recorded.unseen(life, head):
-        client._directory.write(head.agent_id, {}, *notes)
+        lifecycle.directory.write(head.agent_id, {}, *notes)
     else:
-        _write_routes(client, life, head, recorded)
+        _write_routes(lifecycle, life, head, recorded)
 
 
-def _write_routes(client: Client, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> bool:
+def _write_routes(
+    lifecycle: Lifecycle, life: LifeEntry, head: Head, recorded: RecordedRoutes
+) -> bool:
     """False if the log has moved on from the entry."""
     agent_id = head.agent_id
     if life.sleep is not None and not life.sleep.holds(head):
@@ -95,30 +97,32 @@ def _write_routes(client: Client, life: LifeEntry, head: Head, recorded: Recorde
     records = recorded.corrections(life, head)
     if (route := records.get(agent_id)) and route.needs_node and head.epoch > life.epoch:
         # The route has the head's epoch, and so would outrank a stop that the entry lacks.
-        latest = noted_life(client._recovery, agent_id)
+        latest = noted_life(lifecycle.recovery, agent_id)
         # An undone deletion stops an agent without a note, and so without an epoch.
         is_stopped = latest.status == RouteStatus.STOPPED
         is_undone = is_stopped and latest.born_version >= life.born_version
         if (latest.epoch > life.epoch or is_undone) and latest.status != life.status:
             return False
-    client._directory.write(agent_id, records)
+    lifecycle.directory.write(agent_id, records)
     return True
 
 
-def _do_duties(client: Client, found: Recovered, life: LifeEntry, last: Deletion | None) -> None:
-    context, document = client._context, found.agent.document
+def _do_duties(
+    lifecycle: Lifecycle, found: Recovered, life: LifeEntry, last: Deletion | None
+) -> None:
+    context, document = lifecycle.context, found.agent.document
     if Duty.INBOX in life.owed and (last is not None or found.head.deleted):
         version = found.version if last is None else last.version
         context.inboxes.delete(found.agent_id, version, erase=last is not None and last.erases)
     if not (found.head.exists and set(life.owed) - {Duty.INBOX}):
         return
-    client._lives.children.complete(found)
+    lifecycle.lives.children.complete(found)
     if Duty.REPORT in life.owed and life.status == RouteStatus.QUARANTINED and not life.outcome:
-        client._lives.report(found.agent_id, document, f"it is quarantined: {life.reason}")
+        lifecycle.lives.report(found.agent_id, document, f"it is quarantined: {life.reason}")
     if not found.head.owned and document["session_id"]:  # no owner would note that this is done
         ids = {name: document[name] for name in ("session_id", "request_id")}
         session = UnclaimedSession(context, Claimant(agent_id=found.agent_id, **ids), found)
         with suppress(Conflict, AgentOwned), releasing(session):
             complete_step(session)
     if life.kind and life.outcome and {Duty.REOPEN, Duty.REVIEW} & set(life.owed):
-        client._deliveries.reopen(found.agent_id, life.kind)
+        lifecycle.deliveries.reopen(found.agent_id, life.kind)

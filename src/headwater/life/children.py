@@ -15,8 +15,8 @@ from functools import partial
 from typing import Protocol
 
 from headwater.agent.context import Context
-from headwater.client.reporting import Report, send_owed_reports
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
+from headwater.life.reporting import Report, send_owed_reports
 from headwater.recovery import Recovered
 from headwater.state.life import (
     REPORTED,

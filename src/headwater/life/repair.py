@@ -14,8 +14,6 @@ from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
 from headwater.backup.source import is_answer
-from headwater.client.reporting import try_owed_reports
-from headwater.client.restoring import owe_reports
 from headwater.clock import wall_ms
 from headwater.errors import (
     AgentNotFound,
@@ -28,6 +26,8 @@ from headwater.errors import (
 from headwater.fleet.copies import node_copies
 from headwater.kafka import clients
 from headwater.kafka.writer import Writer
+from headwater.life.reporting import try_owed_reports
+from headwater.life.restoring import owe_reports
 from headwater.log.deadletters import MESSAGE_BYTES, dead_letter, encode_letter
 from headwater.log.fold import PATCHING, Agent, Head
 from headwater.log.large import decode_large, join
@@ -178,7 +178,7 @@ class Repairer:
             owe_reports(self._context, newest.agent_id, document, past, newest.version + 1)
         return document, repaired, left
 
-    def rewrite(self, found: Recovered, timeout: timedelta) -> int:
+    def rewrite(self, found: Recovered, timeout: timedelta = _CLAIM_TIMEOUT) -> int:
         """See ``Client._rewrite``."""
         with self._owning(found.agent_id, timeout) as session:
             claimed = session.recovered

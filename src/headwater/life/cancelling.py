@@ -19,11 +19,9 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from headwater.agent.claim import release_command, same_session
-from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
-from headwater.client.lives import AgentLives, done_reason, patience_s
 from headwater.clock import wall_ms
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
@@ -36,6 +34,7 @@ from headwater.errors import (
 )
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
+from headwater.life.lives import AgentLives, done_reason, patience_s
 from headwater.log.lives import CancelNote, LifeNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
@@ -248,10 +247,10 @@ def cancel_all(
     return [name for name, is_cancelled in done if is_cancelled]
 
 
-def complete_cancellation(context: Context, found: Recovered, note: CancelNote) -> None:
+def complete_cancellation(lives: AgentLives, found: Recovered, note: CancelNote) -> None:
     """Continue what a caller has left. Raises :class:`AgentOwned` while an agent is not free."""
     timeout_s = _COMPLETION_S + found.head.lease_ms / 500
-    Cancellation(AgentLives(lambda: context), found.agent_id, note, timeout_s).resume(found)
+    Cancellation(lives, found.agent_id, note, timeout_s).resume(found)
 
 
 def _is_cleaning(document: Document) -> bool:

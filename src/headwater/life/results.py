@@ -14,11 +14,11 @@ from typing import Any
 
 from headwater.agent.context import Context
 from headwater.agent.steps import is_asked_again
-from headwater.client.lives import present_route
-from headwater.client.selecting import resting
 from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.lives import present_route
+from headwater.life.selecting import resting
 from headwater.log.fold import PATCHING, Agent, advance
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered

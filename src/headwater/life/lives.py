@@ -7,7 +7,7 @@ a route without a node, which nodes pick up, are derived from that.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -21,8 +21,6 @@ from headwater.agent.session import Session
 from headwater.agent.steps import complete_step
 from headwater.agent.traces import TRACE
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.client.children import Children, ParentVersion
-from headwater.client.selecting import resting
 from headwater.config import Config
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
@@ -30,11 +28,9 @@ from headwater.errors import (
     AgentExists,
     AgentNotFound,
     AgentOwned,
-    ConfigError,
     Conflict,
     TerminalError,
     Unprovable,
-    describe,
 )
 from headwater.fleet.deriving import (
     FAILED_REASON,
@@ -45,13 +41,14 @@ from headwater.fleet.deriving import (
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.children import Children, ParentVersion
+from headwater.life.selecting import resting
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.log.lives import Duty
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
-from headwater.state.inbox import Message
 from headwater.state.life import (
     FRESH,
     NODES_VERSION,
@@ -322,22 +319,6 @@ class AgentLives:
             return False
         context.inboxes.request(agent_id, InboxRequest.to_wake(found.version))
         return True
-
-    def redeliver(
-        self, agent_id: str, unread: Iterable[Message], message_ids: Collection[int]
-    ) -> list[int]:
-        """See ``Client.redeliver``. ``unread`` are the agent's messages."""
-        for each in message_ids:
-            if type(each) is not int:
-                raise ConfigError(f"the id of a message is a whole number, not {describe(each)}")
-        attempts = {
-            each.id: each.attempts
-            for each in unread
-            if each.set_aside and (not message_ids or each.id in message_ids)
-        }
-        if attempts:
-            self._context().inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
-        return list(attempts)
 
     def mark_set_aside(self, agent_id: str, document: Document) -> None:
         """See :class:`Lives`."""

@@ -16,12 +16,12 @@ from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.restored import Restored
 from headwater.agent.session import Session
-from headwater.client.arguments import CLAIM_TIMEOUT
-from headwater.client.reporting import inbox_of, send_owed_reports, try_owed_reports
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, HeadwaterError, PointNotFound, Unprovable
 from headwater.fleet.deriving import derived_routes
+from headwater.life.arguments import CLAIM_TIMEOUT
+from headwater.life.reporting import inbox_of, send_owed_reports, try_owed_reports
 from headwater.log.deletions import WITH_OWNER
 from headwater.log.inboxes import id_of_key, inbox_id, messages_of
 from headwater.log.lives import NO_LIFE, LifeNote, UndoNote, after_deletion, after_restore

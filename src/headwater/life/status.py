@@ -10,7 +10,6 @@ from functools import cache
 from typing import NamedTuple, TypeVar
 
 from headwater.agent.lease import heartbeat_partition
-from headwater.client.selecting import FIRST_BATCH, AgentFinder, directory_of, in_batches, resting
 from headwater.clock import suspended_clock, wall_ms
 from headwater.errors import RetryableError, Unprovable
 from headwater.fleet.deriving import resting_route
@@ -20,6 +19,7 @@ from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.processes import HISTORY_S, process_views
 from headwater.fleet.records import Route
 from headwater.fleet.status import LifeStatus, life_of, life_status, needs_state
+from headwater.life.selecting import FIRST_BATCH, AgentFinder, directory_of, in_batches, resting
 from headwater.log.fold import Head
 from headwater.log.lives import LifeEntry
 from headwater.log.snapshots import IndexEntry
