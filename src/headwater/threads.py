@@ -164,6 +164,16 @@ class CallCancelled(BaseException):
     """Stops a blocking call whose task was cancelled; the task itself gets a CancelledError."""
 
 
+def detached(call: Callable[[], T]) -> T:
+    """Make a call for this thread itself, which the cancellation of a task does not stop."""
+    cancelled, caller = _cancelled.set(None), _acting_for.set(None)
+    try:
+        return call()
+    finally:
+        _cancelled.reset(cancelled)
+        _acting_for.reset(caller)
+
+
 def is_cancelled() -> bool:
     """Whether the task that waits for this thread's call was cancelled."""
     cancelled = _cancelled.get()

@@ -19,6 +19,7 @@ from headwater.log.chain import NO_RECORD, partition_of
 from headwater.log.checkpoints import decode_checkpoint, is_state_key
 from headwater.log.deletions import Deletion, is_deletion_key
 from headwater.log.fold import OUTSIDE, Head, genesis
+from headwater.log.life_table import life_in
 from headwater.log.lives import LIFE_KEY, after_missed_deletion, encode_life
 from headwater.log.records import parse
 from headwater.log.snapshots import (
@@ -32,7 +33,6 @@ from headwater.log.snapshots import (
 )
 from headwater.wire import codec
 
-from ..snapshots.lives import life_in
 from .scratch import ScratchStore
 
 _UNREADABLE = (*PROOF_ERRORS, UnsupportedFormat)

@@ -35,6 +35,7 @@ from headwater.log.fold import (
 )
 from headwater.log.inboxes import is_inbox
 from headwater.log.large import decode_large
+from headwater.log.life_table import LifeTable, life_in
 from headwater.log.lists import (
     UNMARKED,
     WITH_POLICY,
@@ -50,7 +51,6 @@ from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, decode_entry
 from headwater.text import Content, Throttle, suggested
 
-from .lives import LifeTable, life_in
 from .noted import NotedCheckpoints
 from .policy import OFF, Schedule, triggered
 from .rebuilding import UNREADABLE, facts_of

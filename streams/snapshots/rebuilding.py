@@ -10,11 +10,10 @@ from headwater.errors import HeadwaterError
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.fold import Head
 from headwater.log.inboxes import inbox_id, is_inbox
+from headwater.log.life_table import life_in
 from headwater.log.lists import ADDED, AgentFacts, Rows, rows_of
 from headwater.log.lives import LIFE_KEY, SLEEPER_KEY, LifeEntry, encode_life
 from headwater.log.snapshots import IndexEntry, decode_entry
-
-from .lives import life_in
 
 UNREADABLE = AgentFacts(exists=True)
 """Of an agent whose entry is undecodable."""

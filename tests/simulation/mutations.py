@@ -542,7 +542,7 @@ _OF_SCALE = (
     # A message arrives between a node's last look at the inbox and its note.
     Mutation(
         name="sleep-misses-a-message",
-        module="streams.snapshots.lives",
+        module="headwater.log.life_table",
         replace={"if inbox.version != sleep.inbox_version or self": "if self"},
         seeds=100,
         only=("lives", "sleep", "slow"),

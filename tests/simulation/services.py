@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 import consumers.backup.copier
 import consumers.backup.job
 import headwater.agent.large
+import headwater.log.life_table
 import headwater.log.pages
 import headwater.node.sleeping
 import headwater.recovery.index
-import streams.snapshots.lives
 import streams.snapshots.paging
 import streams.snapshots.partition
 import streams.snapshots.retiring
@@ -62,7 +62,7 @@ headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 
 streams.snapshots.paging.MOST_LISTED, streams.snapshots.paging.LIST_PAGE_BYTES = (4, 8), 40
 streams.snapshots.partition._KEPT_AGENTS = 2
 streams.snapshots.retiring.MOST_KEPT = 1
-streams.snapshots.lives.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4
+headwater.log.life_table.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4
 BACKUP = "backup"
 BACKUP_INTERVAL = timedelta(seconds=1)
 BACKUP_HOLD = timedelta(seconds=10)

@@ -275,6 +275,7 @@ def test_a_retry_does_not_repeat_the_effects_of_a_step_that_raised():
 def test_a_retry_of_a_child_that_is_gone_is_answered_and_revives_nothing(error):
     with Harness(Insistent, type("Flaky", (Tree,), {})) as harness:
         harness.start("r", kind=Insistent, task=True)
+        harness.stop("child")
         (harness.cancel if "cancel" in error else harness.hw.delete)("child")
         harness.advance(0)
         assert harness.state("r").messages == [error] * 5

@@ -78,7 +78,7 @@ def test_no_crash_loses_or_repeats_a_run_even_if_it_was_deleted():
         ran.clear()
         harness.hw.schedule("job", kind=Vanishing, cron="@hourly")
         harness.advance("2h")
-        looks = (harness._cluster.look(f"job@2027-01-04T0{n}:00:00Z").head for n in (1, 2))
+        looks = (harness._fleet.recovery.look(f"job@2027-01-04T0{n}:00:00Z").head for n in (1, 2))
         assert all(head.deleted for head in looks) and len(set(ran)) == len(ran)
 
     assert crash_at_every_point(scenario, Vanishing, now=NOW) > 10
@@ -87,14 +87,14 @@ def test_no_crash_loses_or_repeats_a_run_even_if_it_was_deleted():
 def test_a_start_that_is_repeated_late_revives_no_deleted_run(harness, monkeypatch):
     """The run is started and deleted between the stalled node's look and its start."""
     harness.hw.schedule("job", kind=Slow, cron="@hourly")
-    start = harness._process.lives.start
+    start = harness._fleet.node.life.lives.start
 
     def overtaken(agent_id, *arguments, **options):
         harness.hw.start(agent_id, kind=Slow, run=False)
         harness.hw.delete(agent_id)
         return start(agent_id, *arguments, **options)
 
-    monkeypatch.setattr(harness._process.lives, "start", overtaken)
+    monkeypatch.setattr(harness._fleet.node.life.lives, "start", overtaken)
     monkeypatch.setattr(Harness, "_caller", property(lambda self: self._outside))
     harness.advance("1h")
     assert harness.agents() == [] and harness.hw.schedules()[0].last_run.hour == 1
@@ -145,7 +145,7 @@ def test_overlapping_runs(harness, overlap, missed, during, after):
     harness.send("job@2027-01-04T01:00:00Z", "end")
     harness.advance("1m")
     assert hours(harness) == after
-    harness.hw.delete(harness.agents()[-1])
+    harness.hw.delete(harness.agents()[-1], erase=True)
     harness.advance("30m")
     assert hours(harness)[-1] == (3 if missed == "all" else 4)
 

@@ -156,8 +156,8 @@ def test_mistakes_are_named():
         harness.send("busy", 2)
     with pytest.raises(AgentNotFound):
         harness.send("other", 1)
-    with pytest.raises(ConfigError, match="keeps no past"):
-        harness.call("busy", lambda agent: agent.restore(1))
+    with pytest.raises(ConfigError, match="lacks predict"):
+        harness.hw.predict("busy")
     with pytest.raises(ConfigError, match="pass it to Harness"):
         harness.start("sum", kind=Sum)
 

@@ -23,7 +23,7 @@ def test_a_graph_survives_a_crash_at_each_write_to_its_thread():
         harness.start("chat", kind=Chat, task={"messages": ["hi"]})
         assert [each["content"] for each in harness.result("chat")["messages"]] == ["hi", "ih"]
         assert said(chat(HeadwaterSaver(harness.hw)), on("chat")) == ["hi", "ih"]
-        points.add(harness._crashed)
+        points.add(harness._fleet.crashed)
 
     crash_at_every_point(scenario, Chat)
     assert sum("langgraph/chat" in point for point in points) >= 8
@@ -37,7 +37,7 @@ def test_a_test_lists_and_deletes_threads():
         saver.delete_thread("chat")
         assert harness.agents() == []
         with pytest.raises(ConfigError, match="headwater_kafka"):
-            harness.hw.fork("chat", 1, "copy")
+            harness.hw.snapshots("chat")
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,9 +61,10 @@ def test_a_life_with_an_effect_a_child_a_wait_and_messages():
             ("message", "from ann on approval"),
             ("step", "took 1 message"),
             ("done", ""),
+            ("released", "by harness"),
         ]
         assert [each.sender for each in harness.timeline("r") if each.is_open] == ["check"]
-        assert told(harness, "check")[-1] == ("failed", "no such order")
+        assert told(harness, "check")[-2] == ("failed", "no such order")
         harness.send("r", "again", topic="approval", start=Refund)
         assert [title for title, _ in told(harness, "r")].count("reopened") == 1
 
@@ -111,10 +113,10 @@ def test_tracebacks_are_bounded_have_no_locals_and_end_with_an_erasure():
         assert len(texts) == observing.MOST_TRACEBACKS
         assert texts[0].startswith("KeyError: 10") and "raise ValueError(" in texts[0]
         assert "LOCALVALUE" not in texts[0] and len(texts[0]) <= observing.LONGEST_TRACEBACK
-        late = observing.FailureNotes().describe(harness._process.open("r"), "late", None, 0)
+        late = SimpleNamespace(session=harness._fleet.node.slots["r"].abandoned)
         harness.call("r", lambda agent: agent.delete(erase=True))
         harness.call("r", lambda agent: None)
-        harness._cluster.note_failure("r", late, 0)
+        harness._fleet.node.outbox.step_failed(late, "late", None)
         assert [title for title, _ in told(harness, "r")] == ["erased", "claimed", "released"]
 
 

@@ -22,7 +22,6 @@ from headwater.agent.operations import BegunOperation
 from headwater.agent.receiving import SessionInbox
 from headwater.agent.traces import seal_traces
 from headwater.agent.turns import Turn
-from headwater.clock import wall_ms
 from headwater.config.checkpoint_policy import PolicySettings
 from headwater.config.convert import LevelLike, as_level
 from headwater.config.levels import Level
@@ -125,7 +124,7 @@ class SessionBase(FormerSession):
         self._before: dict[tuple[int, int, Rewind], tuple[Any, Any]] = {}
         """Parts of the document, each with what other callers read while a draft is open."""
         self._collected = False
-        self._now_ms: Callable[[], int] = wall_ms
+        self._now_ms = context.now_ms
         self._ended_wait: object = None
         """The stored wait that the step in progress follows."""
         self._origin: StepOrigin | None = None

@@ -143,6 +143,18 @@ class Claimer:
             lease_ms=self._lease.lease_ms if nonce is not None else 0,
         )
 
+    def takeover(
+        self,
+        tracker: HeartbeatTracker | None = None,
+        objection: Callable[[Head], str] | None = None,
+    ) -> Takeover:
+        """A new :class:`Takeover` for this process."""
+        return Takeover(self._recovery, self._lease, self, tracker, objection)
+
+    def ask_for_release(self, agent_id: str, node_id: str, epoch: int) -> None:
+        """See :func:`ask_for_release`."""
+        ask_for_release(self._recovery.config, agent_id, node_id, epoch)
+
     def is_owned(self, head: Head) -> bool:
         """Whether a live session may own the agent."""
         return head.owned and not self.is_leftover(head)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -16,6 +17,7 @@ from headwater.agent.receiving import InboxStore
 from headwater.agent.releasing import Claims
 from headwater.agent.restored import Restored
 from headwater.agent.tickets import PermitStore
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.directory import AgentDirectory
 from headwater.recovery import Recovered, Recovery
@@ -65,5 +67,8 @@ class Context:
     """Restores a session's agent to a past state, for a reason; called with the turn."""
     state_version: int | None = None
     """The version of the code's states; None where it has no migrations."""
+    now_ms: Callable[[], int] = field(default_factory=lambda: wall_ms)
+    """The time that agents see. A Harness replaces it, and the clock of timeouts below."""
+    monotonic: Callable[[], float] = field(default_factory=lambda: time.monotonic)
     outcomes: LocalOutcomes = field(default_factory=LocalOutcomes)
     causality: Causality = field(default_factory=Causality)

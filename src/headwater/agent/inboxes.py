@@ -17,7 +17,6 @@ from headwater.agent.barriers import Barriers
 from headwater.agent.context import Context
 from headwater.agent.inbox_writer import InboxWriter
 from headwater.agent.receiving import Notify, call_all
-from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge, Unprovable
 from headwater.log.fold import Head
@@ -146,7 +145,8 @@ class Inboxes:
         life: int | None = None,
     ) -> int:
         """See :class:`InboxStore`."""
-        message = new_message(self.context.recovery.types, payload, topic, key, sender, wall_ms())
+        types, now_ms = self.context.recovery.types, self.context.now_ms()
+        message = new_message(types, payload, topic, key, sender, now_ms)
         limits = None if unlimited else limits_for(self.context.config, agent_id, message)
         return self._writer(agent_id).send(message, limits, life)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TypeVar
 
-from headwater.agent.claim import Claimant, ClaimPolicy, Takeover, ask_for_release, owned_by
+from headwater.agent.claim import Claimant, ClaimPolicy, owned_by
 from headwater.agent.context import Context
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
@@ -40,8 +40,8 @@ def own(
         if policy == "refuse":
             raise owned_by(recovered.head, 'claim="refuse"')
         if policy == "steal":
-            ask_for_release(context.config, agent_id, recovered.head.node_id, recovered.head.epoch)
-    takeover = Takeover(recovery, context.lease, claimer, objection=refuse_deleted)
+            claimer.ask_for_release(agent_id, recovered.head.node_id, recovered.head.epoch)
+    takeover = claimer.takeover(objection=refuse_deleted)
     try:
         known, timeout_s = {agent_id: recovered}, 0.0 if policy == "refuse" else timeout_s
         with closing(takeover.run((agent_id,), lambda _: who, timeout_s, known)) as outcomes:

@@ -14,7 +14,7 @@ from itertools import chain, islice
 from typing import Any, Literal, Unpack, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade
-from headwater.agent.claim import Claimant, Claimer, ClaimPolicy, Taken, Takeover, same_session
+from headwater.agent.claim import Claimant, Claimer, ClaimPolicy, Taken, same_session
 from headwater.agent.context import Context
 from headwater.agent.current import as_current
 from headwater.agent.heartbeats import HeartbeatTracker
@@ -145,15 +145,23 @@ class Client:
         self._inboxes = Inboxes(lambda: self._context)
         self._permits = Permits(lambda: self._context)
         self._directory = AgentDirectory(config, self._recovery.scans, self.partitions)
-        self._life = Lifecycle(lambda: self._context, StatusReader(self._recovery, self._directory))
+        self._assemble(
+            StatusReader(self._recovery, self._directory),
+            claimer=Claimer(self._recovery, self._lease, self._claims),
+            replica=Replica(self._recovery),
+        )
+        follow_process(self)
+
+    def _assemble(self, statuses: StatusReader, **parts: Any) -> None:
+        """Build all that is the same on a Harness. ``parts`` are further fields of the context."""
+        config, migrations = self.config, self._migrations
+        self._life = Lifecycle(lambda: self._context, statuses)
         self._schedules = Schedules(self._life, self._check)
         self._context: Context = Context(
             config=config,
             recovery=self._recovery,
-            replica=Replica(self._recovery),
             lease=self._lease,
             publisher=self._publisher,
-            claimer=Claimer(self._recovery, self._lease, self._claims),
             claims=self._claims,
             directory=self._directory,
             lives=self._life.lives,
@@ -163,6 +171,7 @@ class Client:
             delete=self._life.deleter.delete_owned,
             restore=self._life.deleter.restore_owned,
             state_version=migrations.current if migrations is not None else None,
+            **parts,
         )
         self._context.claimer.before_revival = self._inboxes.renew
         self._writers = TransactionWriters(self._context)
@@ -173,7 +182,6 @@ class Client:
         self._shared = SharedStates(self, self._read_shared)
         self._blocked: HeadwaterError | None = None
         self._close_lock = threading.Lock()
-        follow_process(self)
 
     @property
     def node_id(self) -> str:
@@ -255,9 +263,7 @@ class Client:
         """
         self._check()
         names = dict.fromkeys(map(check_agent_id, as_ids(agent_ids)))
-        takeover = Takeover(
-            self._recovery, self._lease, self._context.claimer, heartbeats, objection
-        )
+        takeover = self._context.claimer.takeover(heartbeats, objection)
         timeout_s = as_duration(timeout, "timeout").total_seconds()
         taken = takeover.run(names, same_session, timeout_s, replicas or {}, ours=ours, owner=owner)
         with closing(taken):
@@ -573,7 +579,7 @@ class Client:
 
     def _result(self, agent_id: IdLike, timeout: DurationLike | None) -> ResultWatch:
         agent_id = check_agent_id(agent_id)
-        return ResultWatch(self._context, self._check, agent_id, optional_timeout(timeout))
+        return ResultWatch(self._life, self._check, agent_id, optional_timeout(timeout))
 
     def status(self, agent_id: IdLike) -> LifeStatus:
         """Where an agent is in its life, such as "running", "failing", "done" or "failed". Not

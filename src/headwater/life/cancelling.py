@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -128,14 +127,15 @@ class Cancellation:
 
     def _cancel(self, found: Recovered) -> tuple[Document, list[_Child]]:
         """Cancel one agent, unless it has finished; its state, and its children."""
-        name, seen, deadline_s = found.agent_id, found.version, time.monotonic() + self._timeout_s
+        name, seen, now_s = found.agent_id, found.version, self._context.monotonic
+        deadline_s = now_s() + self._timeout_s
         while self._is_open(found):
             self._announce()
-            wait_s = min(deadline_s - time.monotonic(), patience_s(self._context.config, found))
+            wait_s = min(deadline_s - now_s(), patience_s(self._context.config, found))
             try:
                 session = self._take(found, wait_s)
             except AgentOwned:  # it may have moved, or another process has cancelled it
-                if time.monotonic() >= deadline_s:
+                if now_s() >= deadline_s:
                     raise
             else:
                 with releasing(session):
@@ -197,8 +197,6 @@ class Cancellation:
             if not self._is_noted:
                 self._write(self._note)
                 self._is_noted = True
-
-    # What a Harness does otherwise.
 
     def _write(self, note: CancelNote) -> None:
         self._context.directory.write(self._agent_id, {}, LifeNote(at=wall_ms(), cancel=note))

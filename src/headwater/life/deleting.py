@@ -17,7 +17,7 @@ from functools import partial
 
 from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
-from headwater.agent.claim import ask_for_release, same_session
+from headwater.agent.claim import same_session
 from headwater.agent.context import Context
 from headwater.agent.owning import own, releasing
 from headwater.agent.restored import Restored
@@ -341,7 +341,7 @@ class _FamilyDeletion(ExitStack):
         context = self._context
         head = head_of(context.recovery, agent_id)
         if self._erase and head.owned and context.directory.route(agent_id) is not None:
-            ask_for_release(context.config, agent_id, head.node_id, head.epoch)
+            context.claimer.ask_for_release(agent_id, head.node_id, head.epoch)
         return self.enter_context(Repairer(context)._owning(agent_id, self._timeout))
 
     def _deleted_before(self, found: Recovered, belonging: Belonging | None) -> _Stopped:

@@ -21,7 +21,6 @@ from headwater.agent.inbox_writer import portions
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import own, releasing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
-from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentCancelled,
@@ -96,7 +95,7 @@ class Deliveries:
     ) -> int:
         """See ``Client.send``."""
         types = self._context().recovery.types
-        message = new_message(types, payload, topic, key, sender, self._now_ms())
+        message = new_message(types, payload, topic, key, sender, self._context().now_ms())
         receipt = self._deliver(agent_id, first, [(message, None)])
         if receipt.full is not None:
             raise receipt.full
@@ -141,9 +140,6 @@ class Deliveries:
         if attempts:
             self._context().inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
         return list(attempts)
-
-    def _now_ms(self) -> int:
-        return wall_ms()
 
     def _deliver(self, agent_id: str, first: FirstStart, letters: Sequence[Letter]) -> InboxReceipt:
         recovery, kind = self._context().recovery, kind_name(first.kind)

@@ -6,14 +6,13 @@ a route without a node, which nodes pick up, are derived from that.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from headwater.agent.claim import CLAIM_TRIPS, ask_for_release, same_session
+from headwater.agent.claim import CLAIM_TRIPS, same_session
 from headwater.agent.context import Context
 from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
@@ -353,7 +352,7 @@ class AgentLives:
             if (route := self._route(agent_id)) is not None and route.needs_node:
                 epoch = max(route.epoch, head_of(context.recovery, agent_id).epoch)
                 directory.set_status(agent_id, route.kind, RouteStatus.STOPPED, epoch, reason)
-                ask_for_release(context.config, agent_id, route.node_id, route.epoch)
+                context.claimer.ask_for_release(agent_id, route.node_id, route.epoch)
             raise
         try:
             self._stop_owned(session, reason)
@@ -380,15 +379,16 @@ class AgentLives:
 
     def _steal(self, agent_id: str, timeout_s: float, seen: int | None) -> Session:
         """Ask each owner in turn, since the agent may move meanwhile."""
-        context, deadline_s = self._context(), time.monotonic() + timeout_s
+        context = self._context()
+        deadline_s = context.monotonic() + timeout_s
         while True:
             found = context.recovery.recover(agent_id)
             seen = found.version if seen is None else seen
-            left_s = min(deadline_s - time.monotonic(), patience_s(context.config, found))
+            left_s = min(deadline_s - context.monotonic(), patience_s(context.config, found))
             try:
                 return own(context, same_session(found), "steal", left_s, seen)
             except AgentOwned:
-                if time.monotonic() >= deadline_s:
+                if context.monotonic() >= deadline_s:
                     raise
 
 

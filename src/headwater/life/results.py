@@ -12,11 +12,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from headwater.agent.context import Context
 from headwater.agent.steps import is_asked_again
 from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.lifecycle import Lifecycle
 from headwater.life.lives import present_route
 from headwater.life.selecting import resting
 from headwater.log.fold import PATCHING, Agent, advance
@@ -42,14 +42,14 @@ class ResultWatch(FollowedAgent):
     """
 
     def __init__(
-        self, context: Context, check: Callable[[], None], agent_id: str, timeout: timedelta | None
+        self, life: Lifecycle, check: Callable[[], None], agent_id: str, timeout: timedelta | None
     ) -> None:
-        super().__init__(context.recovery, agent_id)
-        self._context = context
+        super().__init__(life.recovery, agent_id)
+        self._context, self._statuses = life.context, life.statuses
         self._check = check
-        self._timeout_s = math.inf if timeout is None else timeout.total_seconds()
-        self._round_trips = round_trips_of(context.config)
-        self._deadline_s = self._route_s = time.monotonic() + self._timeout_s
+        self.timeout_s = math.inf if timeout is None else timeout.total_seconds()
+        self._round_trips = round_trips_of(life.context.config)
+        self._deadline_s = self._route_s = time.monotonic() + self.timeout_s
         self._first_route_s = math.inf
         self._records = 0
         self._has_state = False
@@ -100,10 +100,25 @@ class ResultWatch(FollowedAgent):
     def _pause_s(self) -> float:
         if not self._is_late:
             return max(0.0, self._route_s - time.monotonic())
-        raise ResultTimeout(
-            f"agent {self._agent_id!r} has not finished in {self._timeout_s:g} s: "
-            f"{_whereabouts(self._route, None if self._has_changed else self._wait)}"
-        )
+        raise self.timed_out()
+
+    def poll(self) -> Done | None:
+        """The result, if the agent has one now. Raises as :meth:`wait` does."""
+        self._check()
+        self.recover()
+        return self._done
+
+    def timed_out(self) -> ResultTimeout:
+        """The error at the end of the timeout."""
+        return ResultTimeout(self.unfinished(f" in {self.timeout_s:g} s"))
+
+    def unfinished(self, when: str = "") -> str:
+        """Says what the agent is doing."""
+        doing = _whereabouts(self._route, None if self._has_changed else self._wait)
+        owner = self._statuses.owner(self.head)
+        if owner and (report := owner.agents.get(self._agent_id)) and report.last_error:
+            doing = f"its last step raised {report.last_error}"
+        return f"agent {self._agent_id!r} has not finished{when}: {doing}"
 
     def _look(self) -> Done | None:
         self._check()

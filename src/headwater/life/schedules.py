@@ -17,7 +17,6 @@ import msgspec
 from headwater.agent.context import Context
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import releasing
-from headwater.clock import wall_ms
 from headwater.config.convert import as_choice
 from headwater.config.cron import Cron
 from headwater.errors import AgentNotFound, ConfigError
@@ -28,7 +27,7 @@ from headwater.life.reporting import inbox_of
 from headwater.life.selecting import Selection
 from headwater.log.inboxes import messages_of
 from headwater.state.ids import SCHEDULE_KIND, IdLike, as_id
-from headwater.state.inbox import InboxCursor, Message, StoredMessage
+from headwater.state.inbox import InboxCursor, Message
 from headwater.state.life import (
     KindLike,
     LabelsLike,
@@ -180,7 +179,7 @@ class Schedules:
         overlap: object,
     ) -> bool:
         """See ``Client.schedule``."""
-        context, agent_id, now_s = self._context, agent_of(name), self._now_ms() // 1000
+        context, agent_id, now_s = self._context, agent_of(name), self._context.now_ms() // 1000
         times, version = Cron.checked(cron, zone, now_s), state_version_of(kind)
         definition = {
             "kind": kind_name(kind),
@@ -235,7 +234,7 @@ class Schedules:
 
     def _describe(self, agent_id: str) -> Schedule:
         plan, name = self._read(agent_id), name_of(agent_id)
-        times, last_s = plan.times, plan.last_s
+        times, last_s, now_s = plan.times, plan.last_s, self._context.now_ms() // 1000
         return Schedule(
             name=name,
             kind=plan.kind,
@@ -247,28 +246,20 @@ class Schedules:
             overlap=plan.overlap,
             paused=plan.paused,
             status=self._life.statuses.status(agent_id),
-            next_run=None if plan.paused else times.local(plan.next_due(self._now_ms() // 1000)),
+            next_run=None if plan.paused else times.local(plan.next_due(now_s)),
             last_run=None if last_s is None else times.local(last_s),
             last_run_id=None if last_s is None else run_id(name, last_s),
         )
 
     def _read(self, agent_id: str) -> SchedulePlan:
         """The inbox first: a message that has left it since is in the state."""
-        recovery, stored = self._context.recovery, self._messages(agent_id)
+        recovery, stored = self._context.recovery, messages_of(inbox_of(self._context, agent_id))
         document = recovery.look(agent_id).agent.document
         if not _has_plan(document):
             raise _not_found(agent_id)
         cursor = InboxCursor.of(runtime_of(document))
         unread = (each for each in stored if each.topic == CHANGES and cursor.is_unread(each.id))
         return SchedulePlan.of(document).changed_by(cursor.load(m, recovery.types) for m in unread)
-
-    # A Harness replaces these.
-
-    def _now_ms(self) -> int:
-        return wall_ms()
-
-    def _messages(self, agent_id: str) -> Iterable[StoredMessage]:
-        return messages_of(inbox_of(self._context, agent_id))
 
     def _delete(self, agent_id: str) -> None:
         self._check()

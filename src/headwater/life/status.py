@@ -73,8 +73,17 @@ class StatusReader:
         life = life_of(found.agent.document)
         if not life.outcome and (route is None or (route.needs_node and not head.owned)):
             route = resting(self._recovery, agent_id) or route
+        return self._status(head, life, route, self.owner(head))
+
+    def _status(
+        self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+    ) -> LifeStatus:
+        return life_status(head, life, route, owner)
+
+    def owner(self, head: Head) -> NodeProcess | None:
+        """The process that owns an agent, if that is live."""
         live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
-        return life_status(head, life, route, live.get(head.incarnation))
+        return live.get(head.incarnation)
 
     def having(self, statuses: Collection[LifeStatus], agent_ids: Iterable[str]) -> Iterator[str]:
         """Those of some sorted ids whose agents have one of these statuses."""
@@ -114,7 +123,7 @@ class StatusReader:
                 head, name = entry.head, entry.head.agent_id
                 owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
                 owner = owners.get(head.incarnation)
-                status = life_status(head, proved.get(name, life), routes.get(name), owner)
+                status = self._status(head, proved.get(name, life), routes.get(name), owner)
                 is_gone = head.owned and owner is None
                 labels = recorded.get(name) or life.labels
                 rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))

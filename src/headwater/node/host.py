@@ -120,8 +120,11 @@ class AgentHost:
         self._receiving: set[str] = set()
         """The kinds of which an agent has used its inbox."""
         self._lock = threading.Lock()
-        self.async_steps = AsyncStepDriver(self._on_step_end)
-        self.thread_steps = ThreadStepDriver(self._on_step_end, threads)
+        self.clock, self.now_ms = suspended_clock, wall_ms
+        self.async_steps, self.thread_steps = self._new_drivers(threads)
+
+    def _new_drivers(self, threads: int) -> tuple[AsyncStepDriver, ThreadStepDriver]:
+        return AsyncStepDriver(self._on_step_end), ThreadStepDriver(self._on_step_end, threads)
 
     @property
     def read_only(self) -> bool:
@@ -190,7 +193,7 @@ class AgentHost:
                 if (slot := self.slots.get(agent_id)) is not None:
                     known.append(slot)
                     continue
-                slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind)
+                slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind, self.clock)
                 slot.step_interval_s, slot.admit = self.step_interval_s, self.admit
                 slot.held, slot.lease_holds = int(routed_first), self.lease_holds
                 slot.set_mode(
@@ -343,7 +346,7 @@ class AgentHost:
         handle = AsyncSession(session) if slot.kind.is_async else session
         self._count_blocks(slot, session)
         cycle = slot.kind.cycle(session, slot.failure)
-        if SessionControl(session).is_too_new and not slot.paused and slot.ending is None:
+        if self._is_for_newer(slot, session):
             return self._leave_to_newer(slot, session)
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
         if slot.kind.max_running:
@@ -369,6 +372,9 @@ class AgentHost:
         else:
             self.outbox.route(slot, RouteStatus.RUNNING, reason)
         return ClaimResult(agent_id=slot.agent_id, slot=slot)
+
+    def _is_for_newer(self, slot: AgentSlot, session: Session) -> bool:
+        return SessionControl(session).is_too_new and not slot.paused and slot.ending is None
 
     def _leave_to_newer(self, slot: AgentSlot, session: Session) -> ClaimResult:
         """Release an agent whose state is too new, with a route that newer nodes pick up."""
@@ -587,7 +593,7 @@ class AgentHost:
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
         cause = _terminal_cause(problem) or problem
         text = error_text(cause)
-        retry_s = deferral_s(problem, wall_ms(), slot.deferred_steps)
+        retry_s = deferral_s(problem, self.now_ms(), slot.deferred_steps)
         if not (slot.abandon(run, text) if retry_s is None else slot.defer(run, text, retry_s)):
             log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))
             return

@@ -44,7 +44,7 @@ from headwater.node.reclaim import OrphanClaimer, Reclaimer
 from headwater.node.replicas import WarmReplicas
 from headwater.node.report import HeartbeatReporter
 from headwater.node.resources import ResourceMeter
-from headwater.node.sleeping import Sleepers
+from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers
 from headwater.node.starting import PendingStarts, StolenAgents
 from headwater.node.watchdog import NodeWatchdog
 from headwater.process.endpoint import Monitor
@@ -83,7 +83,7 @@ class NodeSettings:
     replicas: int = 1000
     replica_bytes: int = 64 << 20
     grace_s: float = 5.0
-    sleep_after_s: float | None = 600.0
+    sleep_after_s: float | None = SLEEP_AFTER_S
 
 
 class Node:

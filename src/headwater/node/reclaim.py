@@ -137,7 +137,7 @@ class OrphanClaimer:
                 "strategies start them, or this node in %.0f s",
                 len(suspects), ", ".join(sorted(suspects)[:5]), ORPHANED_AFTER_S,
             )  # fmt: skip
-        self._claim((r for r in routes if r.agent_id not in suspects), "its node restarted")
+        self.claim((r for r in routes if r.agent_id not in suspects), "its node restarted")
 
     def run(self, stop: threading.Event) -> None:
         """Check for orphaned agents until the event is set."""
@@ -165,7 +165,7 @@ class OrphanClaimer:
         if orphans and self._host.mode is NodeMode.RUNNING:
             names = ", ".join(route.agent_id for route in orphans[:5])
             log.warning("claiming %d orphaned agents: %s", len(orphans), names)
-            self._claim(orphans, "it was orphaned")
+            self.claim(orphans, "it was orphaned")
 
     def claim_lost(self, slot: AgentSlot) -> None:
         """Claim an agent that the log says this process no longer owns, if no other process does:
@@ -175,12 +175,12 @@ class OrphanClaimer:
         ours = route is not None and route.node_id == self._node_id and route.needs_node
         if route is not None and ours and not self._read_head(slot.agent_id).owned:
             paused = [slot.agent_id] if slot.paused else []
-            self._claim([route], "it was orphaned", paused, RECLAIM_TIMEOUT_S)
+            self.claim([route], "it was orphaned", paused, RECLAIM_TIMEOUT_S)
 
     def claim_returned(self, routes: Iterable[Route]) -> None:
         """Claim agents that a program had stolen."""
         timeout_s = round_trips_of(self._host.client.config).patience_s(_RETURNED_S, CLAIM_TRIPS)
-        self._claim(routes, "a program released it", timeout_s=timeout_s)
+        self.claim(routes, "a program released it", timeout_s=timeout_s)
 
     def _is_orphaned(self, agent_id: str) -> bool:
         try:
@@ -195,13 +195,14 @@ class OrphanClaimer:
             return False
         return not head.deleted
 
-    def _claim(
+    def claim(
         self,
         routes: Iterable[Route],
         reason: str,
         paused: Collection[str] = (),
         timeout_s: float = _START_S,
     ) -> None:
+        """Claim agents by their routes; a paused one stays paused."""
         wanted, not_running = {}, {}
         lacking: defaultdict[str, list[str]] = defaultdict(list)
         for route in (each for each in routes if each.needs_node):

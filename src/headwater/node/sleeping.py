@@ -20,6 +20,8 @@ from headwater.node.host import AgentHost
 
 log = logging.getLogger("headwater.node")
 
+SLEEP_AFTER_S = 600.0
+
 _CHECK_S = 0.25
 _LOOK_S = 5.0
 """How often all agents are visited while the node has room."""
@@ -58,7 +60,8 @@ class Sleepers:
                 chosen = self._choose(now_s - after_s, lacking + self._spare if lacking > 0 else 0)
                 look_s = now_s + (0.0 if len(chosen) == _AT_ONCE else min(_LOOK_S, after_s))
                 if chosen and self._has_waker():
-                    self._tasks.run_all([partial(self._sleep, s) for s in chosen], _LONGEST_S)
+                    sleep = partial(put_to_sleep, self._host)
+                    self._tasks.run_all([partial(sleep, s) for s in chosen], _LONGEST_S)
                 elif chosen:
                     stop.wait(_NO_WAKER_S)
         finally:
@@ -87,20 +90,20 @@ class Sleepers:
         is_current = all(known >= LIVES_FORMAT for _, known in formats)
         return is_current and any(role is ProcessRole.COMPACTOR for role, _ in formats)
 
-    def _sleep(self, slot: AgentSlot) -> None:
-        """If the note is lost or void, the reconciler routes the agent again."""
-        host = self._host
-        with host.hold(slot, 0.0) as is_idle:
-            run = slot.run
-            if not is_idle or run is None or slot.held > 1 or slot.mode is not AgentMode.WAITING:
-                return
-            note = run.cycle.sleep_note(_SHORTEST_S)
-            if note is None or host.outbox.is_writing(slot.agent_id):
-                return
-            try:
-                host.release(slot, 0.0, None, "it sleeps")
-            except HeadwaterError as error:
-                log.warning("agent %s stays awake: %s", slot.agent_id, error)
-                return
-        if not slot.paused:
-            host.outbox.sleep(slot, note)
+
+def put_to_sleep(host: AgentHost, slot: AgentSlot) -> None:
+    """If the note is lost or void, the reconciler routes the agent again."""
+    with host.hold(slot, 0.0) as is_idle:
+        run = slot.run
+        if not is_idle or run is None or slot.held > 1 or slot.mode is not AgentMode.WAITING:
+            return
+        note = run.cycle.sleep_note(_SHORTEST_S)
+        if note is None or host.outbox.is_writing(slot.agent_id):
+            return
+        try:
+            host.release(slot, 0.0, None, "it sleeps")
+        except HeadwaterError as error:
+            log.warning("agent %s stays awake: %s", slot.agent_id, error)
+            return
+    if not slot.paused:
+        host.outbox.sleep(slot, note)

@@ -1,95 +1,221 @@
-"""The connection of a process in memory: the part of ``Client`` that adapters use."""
+"""The connection of a process in memory: a ``Client`` whose waits take the steps that are due."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from types import SimpleNamespace
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import cached_property, wraps
 from typing import Any, NoReturn
 
-from headwater.agent.claim import Claimant
+from msgspec import structs
+
+from headwater.agent.claim import Claimant, ClaimPolicy
+from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client import Client
+from headwater.client.watching import Watch
+from headwater.config.convert import DurationLike
 from headwater.errors import ConfigError, SessionClosed
-from headwater.life.lifecycle import Lifecycle
-from headwater.life.schedules import Schedules
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import Heartbeat, ProcessRole, Route
+from headwater.fleet.status import LifeStatus
+from headwater.life.results import ResultWatch
+from headwater.life.status import StatusReader
+from headwater.log.fold import Head
+from headwater.log.lives import LifeEntry
 from headwater.log.records import IdLike, check_agent_id
-from headwater.recovery import Recovered
-from headwater.state.inbox import StoredMessage
-from headwater.state.life import LabelsLike, as_labels
-from headwater.testing.memory import Crash, MemoryProcess
+from headwater.recovery.follower import Replica
+from headwater.state.life import kind_name
+from headwater.testing.memory import (
+    Crash,
+    MemoryClaimer,
+    MemoryClaims,
+    MemoryDirectory,
+    MemoryInboxes,
+    MemoryProcess,
+    Surroundings,
+)
 from headwater.testing.transactions import MemoryTransaction
+from headwater.threads import in_watch_thread
+
+
+def _taking_steps(call: Callable[..., Any]) -> Any:
+    """A call of ``Client`` that is followed by the steps that are due, unless ``run`` is false."""
+
+    @wraps(call)
+    def calling(self: MemoryClient, *args: Any, run: bool = True, **options: Any) -> Any:
+        result = call(self, *args, **options)
+        if run:
+            self._fleet.advance(0)
+        return result
+
+    return calling
+
+
+def _checking_kind(call: Callable[..., Any], keyword: str) -> Any:
+    """A call that refuses to start an agent which would wait for its node for ever."""
+
+    @wraps(call)
+    def calling(self: MemoryClient, agent_id: IdLike, *args: Any, **options: Any) -> Any:
+        name = check_agent_id(agent_id)
+        if options.get(keyword) and not self._fleet.cluster.lives.get(name.encode()).kind:
+            self._fleet.check_kind(name, kind_name(options[keyword]))
+        return call(self, agent_id, *args, **options)
+
+    return calling
+
+
+def _refused(name: str) -> Any:
+    def refuse(*_: object, **__: object) -> NoReturn:
+        raise ConfigError(f"a Harness lacks {name}(): test it with the fixture headwater_kafka")
+
+    return refuse
 
 
 class MemoryClient(Client):
-    """Writes through ``process``, and has ``harness`` start, send and list."""
+    """Writes through ``process``."""
 
-    def __init__(self, process: MemoryProcess, harness: Any) -> None:
-        self.config, self.partitions = process.cluster.config, 1
-        self._process, self._cluster = process, process.cluster
-        self._migrations = self._blocked = None
+    def __init__(self, process: MemoryProcess, role: ProcessRole = ProcessRole.CLIENT) -> None:
+        fleet, cluster = process.fleet, process.cluster
+        stand_in: Any = process
+        permits: Any = cluster.permits
+        self.config, self.partitions, self._migrations = cluster.config, 1, None
+        self._process, self._fleet = process, fleet
+        self._lease = self._publisher = stand_in
+        self._recovery, self._permits = fleet.recovery, permits
+        self._claims = MemoryClaims(self.config, 1, stand_in)
+        self._inboxes = MemoryInboxes(lambda: self._context)
+        self._directory = MemoryDirectory(process)
+        self._assemble(
+            _MemoryStatuses(fleet, self._directory),
+            claimer=MemoryClaimer(fleet.recovery, stand_in, self._claims),
+            replica=Replica(fleet.recovery, limit_bytes=0),
+            now_ms=lambda: cluster.now_ms,
+            monotonic=fleet.now_s,
+        )
         publisher: Any = _ReportingPublisher(process)
-        self._context = replace(process.context, publisher=publisher)
-        finder = SimpleNamespace(sorted=lambda _: sorted(harness.agents(kind="headwater.schedule")))
-        statuses: Any = SimpleNamespace(status=harness.status, finder=finder)
-        self._life = Lifecycle(lambda: self._context, statuses)
-        self._life.lives = process.lives
-        self._schedules = _MemorySchedules(self._life, self._check)
-        self._schedules._client = self
-        for name in ("start", "send", "wake", "inbox", "redeliver", "agents", "labels", "status"):
-            setattr(self, name, getattr(harness, name))
-        self.cancel = harness.cancel  # type: ignore[method-assign]
+        self._unclaimed = replace(self._context, publisher=publisher)
+        who: dict[str, Any] = {"node_id": process.node_id, "incarnation": process.incarnation}
+        beat = Heartbeat(**who, sequence=0, lease_ms=process.lease_ms, sent_at=0, role=role)
+        fleet.live[process.incarnation] = NodeProcess(
+            **who, partition=0, first_s=0, read_s=0, beat=beat
+        )
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise _NotInMemory("a Harness lacks this call: test it with the fixture headwater_kafka")
+    start = _taking_steps(_checking_kind(Client.start, "kind"))
+    send = _taking_steps(_checking_kind(Client.send, "start"))
+    wake = _taking_steps(Client.wake)
+    cancel = _taking_steps(Client.cancel)
+    redeliver = _taking_steps(Client.redeliver)
 
-    def _open(self, who: Claimant, claim: object, timeout: object) -> UnclaimedSession:
-        self._check()
-        if claim is not None:
-            raise ConfigError("on a Harness, open agents with claim=None, or use harness.call()")
-        return UnclaimedSession(self._context, who, self._cluster.look(who.agent_id))
+    derive, reconstruct = _refused("derive"), _refused("reconstruct")
+    predict, predict_fleet = _refused("predict"), _refused("predict_fleet")
+    routes, snapshots = _refused("routes"), _refused("snapshots")
 
-    def recover(self, agent_id: IdLike, **_: object) -> Recovered:
-        """As ``Client.recover``."""
-        return self._cluster.look(self._cluster.existing(check_agent_id(agent_id)).head.agent_id)
+    def agents(self, **filters: Any) -> AgentIds:
+        """As ``Client.agents``. Where that promises no order, the oldest agent comes first."""
+        found, paging = AgentIds(super().agents(**filters)), ("after", "limit")
+        if not filters.get("labels") and all(filters.get(name) is None for name in paging):
+            found.sort(key=self._fleet.cluster.first_offset)
+        return found
 
     def transaction(self) -> MemoryTransaction:
         """As ``Client.transaction``."""
         self._check()
-        return MemoryTransaction(self._context, self._process)
+        return MemoryTransaction(self._unclaimed, self._process)
 
-    def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
-        """As ``Client.set_labels``."""
+    def _open(
+        self, who: Claimant, claim: ClaimPolicy | None, timeout: DurationLike
+    ) -> Session | UnclaimedSession:
+        if claim is not None or who.kind:
+            return super()._open(who, claim, timeout)
         self._check()
-        self._cluster.labels[check_agent_id(agent_id)] = as_labels(labels)
+        return UnclaimedSession(self._unclaimed, who, self._recovery.look(who.agent_id))
 
-    def delete(self, agent_id: IdLike, *, erase: bool = False, **_: object) -> None:
-        """As ``Client.delete``."""
-        agent_id = self.recover(agent_id).agent_id
-        try:
-            self._process.open(agent_id).delete(erase=erase)
-        except Crash as crash:
-            raise _died() from crash
+    def _result(self, agent_id: IdLike, timeout: DurationLike | None) -> Any:
+        return _SteppedResult(self._fleet, super()._result(agent_id, timeout))
+
+    def _watch(
+        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None
+    ) -> Any:
+        return _SteppedWatch(self._fleet, super()._watch(agent_id, after, timeout), self._check)
 
     def close(self) -> None:
-        """Refuse further sessions."""
+        """Refuse further calls."""
         self._blocked = SessionClosed("this connection of a Harness has ended")
+        self._fleet.live.pop(self._process.incarnation, None)
+        self._reads.close()
 
 
-class _MemorySchedules(Schedules):
-    _client: MemoryClient
+class AgentIds(list[str]):
+    """A list, as ``Harness.agents`` returns, that also works with ``next``, as a client's does."""
 
-    def _now_ms(self) -> int:
-        return self._client._cluster.now_ms
+    @cached_property
+    def _left(self) -> Iterator[str]:
+        return iter(self)
 
-    def _messages(self, agent_id: str) -> list[StoredMessage]:
-        return self._client._cluster.messages(agent_id)
-
-    def _delete(self, agent_id: str) -> None:
-        self._client.delete(agent_id)
+    def __next__(self) -> str:
+        return next(self._left)
 
 
-class _NotInMemory(ConfigError, AttributeError):
-    pass
+class _MemoryStatuses(StatusReader):
+    def __init__(self, fleet: Surroundings, directory: MemoryDirectory) -> None:
+        super().__init__(fleet.recovery, directory)
+        self._fleet = fleet
+
+    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
+        return self._fleet.live
+
+    def _status(
+        self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+    ) -> LifeStatus:
+        """The next node has started already, so the agents of a dead one are pending."""
+        if owner is None and life.has_start:
+            head = structs.replace(head, nonce=None)
+        return super()._status(head, life, route, owner)
+
+
+@dataclass(slots=True)
+class _SteppedResult:
+    fleet: Surroundings
+    watch: ResultWatch
+
+    def wait(self) -> Any:
+        with closing(watch := self.watch):
+            self.fleet.wait(lambda: watch.poll() is not None, watch.timeout_s, watch.unfinished)
+            if (done := watch.poll()) is None:
+                raise watch.timed_out()
+            return done.value
+
+    async def wait_async(self) -> Any:
+        return await in_watch_thread(self.wait)
+
+
+@dataclass(slots=True)
+class _SteppedWatch:
+    fleet: Surroundings
+    watch: Watch[Any]
+    check: Callable[[], None]
+
+    def __iter__(self) -> Iterator[Any]:
+        with closing(self.watch):
+            while self._await_item():
+                yield self.watch._ready.popleft()
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        with closing(self.watch):
+            while await in_watch_thread(self._await_item):
+                yield self.watch._ready.popleft()
+
+    def _await_item(self) -> bool:
+        what = f"the watched agent {self.watch.head.agent_id!r} makes no further change"
+        self.fleet.wait(self._has_news, self.watch._timeout_s, lambda: what)
+        return bool(self.watch._ready)
+
+    def _has_news(self) -> bool:
+        self.check()
+        self.watch.read_arrived(block=True)
+        return not self.watch._wants_more()
 
 
 class _ReportingPublisher:
@@ -107,8 +233,4 @@ class _ReportingPublisher:
         try:
             self._process.send(*record, **options)
         except Crash as crash:
-            raise _died() from crash
-
-
-def _died() -> SessionClosed:
-    return SessionClosed("the process of this connection has died")
+            raise SessionClosed("the process of this connection has died") from crash

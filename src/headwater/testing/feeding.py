@@ -10,11 +10,11 @@ import msgspec
 
 from headwater.errors import ConfigError, InboxFull
 from headwater.kafka.source_consumer import RawRecord
+from headwater.life.lifecycle import Lifecycle
 from headwater.log.deadletters import DeadLetter
 from headwater.log.inboxes import SourcePosition
 from headwater.node.hosted import AgentKind
 from headwater.node.sources import REFUSALS, SourceLetter, map_record, refused
-from headwater.testing.memory import MemoryProcess
 
 
 class MemoryTopics:
@@ -43,22 +43,21 @@ def _as_bytes(text: str | bytes | None) -> bytes | None:
 
 
 def deliver_record(
-    process: MemoryProcess, kinds: Mapping[str, AgentKind], record: RawRecord
+    life: Lifecycle, kinds: Mapping[str, AgentKind], record: RawRecord
 ) -> Iterator[DeadLetter]:
     """Deliver a record for each kind that reads its topic; yields the dead letters."""
-    cluster, position = process.cluster, SourcePosition(record.topic, record.offset)
-    present = [kind for name, kind in kinds.items() if name == kind.name]
-    readers = [(k, source) for k in present for source in k.sources if source.topic == record.topic]
+    now_ms, position = life.context.now_ms(), SourcePosition(record.topic, record.offset)
+    readers = [(k, s) for k in kinds.values() for s in k.sources if s.topic == record.topic]
     if not readers:
         raise ConfigError(f"no kind has a source with the topic {record.topic!r}")
     for kind, source in readers:
-        found = map_record(source, record, cluster.config, cluster.types, cluster.now_ms)
+        found = map_record(source, record, life.context.config, life.recovery.types, now_ms)
         if isinstance(found, DeadLetter):
             yield found
         elif isinstance(found, SourceLetter):
             letters = [(found.message, position)]
             try:
-                if not process.deliveries.deliver(found.agent_id, kind.cls, letters, found.labels):
+                if not life.deliveries.deliver(found.agent_id, kind.cls, letters, found.labels):
                     raise InboxFull(f"the inbox of agent {found.agent_id!r} is full")
             except REFUSALS as error:
-                yield refused(found, error, cluster.now_ms)
+                yield refused(found, error, now_ms)

@@ -488,7 +488,7 @@ def test_the_same_call_with_other_inputs_stops_for_a_decision(tool, decision, ma
         (pending,) = harness.call("a", lambda agent: agent.effect.pending())
         assert stop.effects == (pending,) and "other inputs" in str(stop)
         harness.call("a", lambda agent: getattr(agent.effect, decision)(pending.key))
-        harness.advance(0)
+        harness.start("a", kind=Pays)
         assert (harness.result("a"), tool.calls) == (["receipt", made[-1]], made)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
+from typing import Protocol
 
 from headwater.errors import UndecodableRecord
 from headwater.log.deletions import ERASES
@@ -30,9 +31,34 @@ from headwater.log.lives import (
 )
 from headwater.log.records import StateChange
 
-from .recent import RecentIndex
-
 _WAKES_AT_ONCE = 200
+
+
+class CommittedRows(Protocol):
+    """The lists of a partition, as of the last commit."""
+
+    def rows(self, prefix: bytes, start: bytes = b"", limit: int | None = None) -> list[bytes]:
+        """The first rows with a prefix, from ``start`` on."""
+
+
+class LifeIndex(Protocol):
+    """The records of a partition's index, by the prefix of their keys and their agent."""
+
+    @property
+    def older(self) -> CommittedRows | None:
+        """Its lists, if it has any."""
+
+    def get(self, prefix: bytes, agent: bytes) -> bytes:
+        """A value; empty if there is none."""
+
+    def peek(self, prefix: bytes, agents: Collection[bytes]) -> list[bytes]:
+        """:meth:`get` for several, from any thread."""
+
+    def put(self, prefix: bytes, agent: bytes, value: bytes) -> None:
+        """Change a value."""
+
+    def load(self, agents: Collection[bytes]) -> object:
+        """Read the records of these agents together."""
 
 
 def life_in(value: bytes) -> LifeEntry:
@@ -51,7 +77,7 @@ class LifeTable:
     """
 
     def __init__(
-        self, partitions: int, index: RecentIndex, head_of: Callable[[bytes], Head | None]
+        self, partitions: int, index: LifeIndex, head_of: Callable[[bytes], Head | None]
     ) -> None:
         self.changed: deque[bytes] = deque()
         self.woken: deque[tuple[bytes, int]] = deque()
@@ -107,7 +133,7 @@ class LifeTable:
             self._index.put(SLEEPER_KEY, name.encode(), key)
             inbox = self._head_of(name.encode()) or genesis(name)
             if inbox.version != sleep.inbox_version or self._is_due(sleep):
-                self._wake(key)
+                self.wake(key)
         return note.sleep is not None and note.sleep.due_at is not None
 
     def _owe_inbox(self, key: bytes, head: Head, *, erases: bool) -> None:
@@ -119,7 +145,7 @@ class LifeTable:
 
     def _take_of_inbox(self, before: Head, change: StateChange, patch: bytes) -> None:
         if sleeper := self._index.get(SLEEPER_KEY, change.agent_id.encode()):
-            self._wake(sleeper)
+            self.wake(sleeper)
         if RUN_MARK in patch and (request := run_request_in(ops_in(patch))) is not None:
             self._take_run_request(change.agent_id, *request)
         if change.kind == "DELETE":
@@ -137,7 +163,8 @@ class LifeTable:
             if head is not None and head.exists:
                 self._change(key, lambda life: after_run_request(life, message_id))
 
-    def _wake(self, key: bytes) -> None:
+    def wake(self, key: bytes) -> None:
+        """End an agent's sleep."""
         if (sleep := self.get(key).sleep) is not None:
             self._change(key, LifeEntry.awake)
             self.woken.append((key, sleep.epoch))
@@ -156,7 +183,7 @@ class LifeTable:
         self._index.load(due)
         for key in due:
             if (sleep := self.get(key).sleep) is not None and self._is_due(sleep):
-                self._wake(key)
+                self.wake(key)
         self._next_due = rows[len(due)] if len(due) < len(rows) else None
         return len(due) == _WAKES_AT_ONCE
 

@@ -1,0 +1,355 @@
+"""The loop of a Harness: it moves the clock, and takes each step that is due, one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from functools import partial
+from itertools import count
+from typing import Any
+
+from headwater.errors import ConfigError
+from headwater.fleet.commands import new_command
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import Command, CommandKind
+from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.hosted import AgentKind
+from headwater.node.limited import deferral_s
+from headwater.node.observing import ObservedStep
+from headwater.state.life import as_reason, outcome_of
+from headwater.testing.cluster import MemoryCluster
+from headwater.testing.memory import Crash, MemoryProcess
+from headwater.testing.node import MemoryNode
+from headwater.testing.recovery import MemoryRecovery
+from headwater.testing.services import MemoryServices
+from headwater.threads import (
+    ElasticThreads,
+    check_cancelled,
+    current_caller,
+    detached,
+    retire_threads,
+)
+
+_THREADS_END_S = 5.0
+_PATIENCE_S, _POLL_S = 2.0, 0.005
+"""The real time that a wait gives the test's other threads and tasks, before it moves the clock."""
+
+_turn_of: ContextVar[object] = ContextVar("headwater_harness", default=None)
+"""The fleet whose loop has called the running code."""
+
+
+class MemoryFleet:
+    """A node and the services on a cluster in memory; the arguments are those of ``Harness``.
+    Thread-safe: one caller at a time has the turn to take steps.
+    """
+
+    def __init__(
+        self,
+        cluster: MemoryCluster,
+        kinds: Mapping[str, AgentKind],
+        *,
+        retry: bool,
+        max_steps: int,
+        crash_at: int | None,
+    ) -> None:
+        self.cluster, self.recovery, self.kinds = cluster, MemoryRecovery(cluster), kinds
+        self.live: dict[bytes, NodeProcess] = {}
+        self.releases: deque[Callable[[], object]] = deque()
+        self.errors: list[Exception] = []
+        self.points, self.crashed = 0, ""
+        """How many points the process has passed, and the one at which it died."""
+        self.in_step = False
+        self._retry, self._max_steps, self._crash_at = retry, max_steps, crash_at
+        self._services = MemoryServices(self)
+        self._unrouted: dict[str, None] = {}
+        self._lock = threading.Lock()
+        self._is_serving = False
+        self._skipped_s = 0.0
+        self._thread, self._older_threads = threading.current_thread(), set(threading.enumerate())
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_exception_handler(_report_unless_crash)
+        self._close = weakref.finalize(self, self._loop.close)
+        self.node = self._new_node()
+
+    def _new_node(self) -> MemoryNode:
+        process = MemoryProcess(self, self._dies_at)
+        return MemoryNode(process, self.kinds, raises=not self._retry)
+
+    def close(self) -> None:
+        """Cancel the tasks that steps have left, and close their event loop."""
+        with self.turn():
+            if self._close.alive:
+                self.complete(_cancel_tasks())
+                self.node.client.close()
+                self._close()
+
+    def execute(self, command: Command) -> None:
+        """See `Surroundings`."""
+        self.node.execute(command)
+
+    def command(self, kind: CommandKind, agent_id: str, reason: str) -> None:
+        """Send an operator's command. A sleeping agent is woken for it."""
+        with self.turn():
+            if kind is CommandKind.PAUSE:
+                self.cluster.lives.wake(agent_id.encode())
+            self.settle()
+            node_id, agents = self.node.process.node_id, [(agent_id, "")]
+            self.execute(new_command("", 0, node_id, kind, agents, reason=as_reason(reason)))
+
+    def check_kind(self, agent_id: str, kind: str) -> None:
+        """See `Surroundings`."""
+        if kind not in self.node.kinds_by_name:
+            raise ConfigError(f"agent {agent_id!r} is of kind {kind!r}: pass it to Harness()")
+
+    # Time.
+
+    def now_s(self) -> float:
+        """See `Surroundings`. It includes the timeouts that could not move the clock."""
+        return self.cluster.now_ms / 1000 + self._skipped_s
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """No other thread takes a step within the block."""
+        if _turn_of.get() is self:
+            yield
+            return
+        with self._lock:
+            token = _turn_of.set(self)
+            try:
+                yield
+            finally:
+                _turn_of.reset(token)
+
+    def advance(self, duration_ms: int) -> None:
+        """See `Surroundings`. During a step, the caller that has the turn takes the next ones."""
+        if _turn_of.get() is self or (self.in_step and not duration_ms):
+            return
+        end_ms, steps = self.cluster.now_ms + duration_ms, count(1)
+        with self.turn():
+            while (due_ms := self._take_steps(steps)) <= end_ms:
+                self.cluster.now_ms = int(due_ms)
+            self.cluster.now_ms = max(end_ms, self.cluster.now_ms)  # a limit may have moved it
+
+    def wait(self, is_over: Callable[[], bool], timeout_s: float, what: Callable[[], str]) -> bool:
+        """See `Surroundings`. Raises AssertionError with ``what`` if it would never end."""
+        if is_over():
+            return True
+        if _turn_of.get() is self:
+            if timeout_s <= 0:
+                return False
+            raise AssertionError(f"{what()}; a Harness takes no step while another one waits")
+        cluster, steps = self.cluster, count(1)
+        end_ms, patience_s = cluster.now_ms + round(timeout_s * 1000, 0), _PATIENCE_S
+        while True:
+            check_cancelled()
+            with self.turn():
+                due_ms = min(self._take_steps(steps, is_over), end_ms)
+                if (has_ended := is_over()) or cluster.now_ms >= end_ms:
+                    return has_ended
+                has_news = partial(self._differs_from, len(cluster.records), cluster.now_ms)
+            pause_s = min(patience_s, (due_ms - cluster.now_ms) / 1000)
+            if self._has_company() and _await_others(has_news, pause_s):
+                continue
+            if due_ms == math.inf:
+                raise AssertionError(f"{what()}; no step is due, so this call would wait for ever")
+            patience_s -= pause_s
+            with self.turn():
+                cluster.now_ms = cluster.now_ms if has_news() else int(due_ms)
+
+    def wait_for_owner(self, is_free: Callable[[], bool], timeout_s: float) -> None:
+        """See `Surroundings`."""
+
+        def is_released() -> bool:
+            _drain(self.releases)
+            return is_free()
+
+        if is_released() or timeout_s <= 0:
+            return
+        timeout_s += 0.001  # whatever the rounding, the caller's deadline passes
+        if not (_turn_of.get() is self or self.in_step or self._is_serving):
+            self.wait(is_released, timeout_s, lambda: "an agent is not released")
+        elif self._is_serving or not _await_others(is_released, min(timeout_s, _PATIENCE_S)):
+            self._skipped_s += timeout_s
+
+    def _differs_from(self, records: int, now_ms: int) -> bool:
+        has_moved = (len(self.cluster.records), self.cluster.now_ms) != (records, now_ms)
+        return has_moved or bool(self.cluster.lives.changed)
+
+    def _has_company(self) -> bool:
+        """Whether another thread or task of the test may end the caller's wait."""
+        caller = current_caller()
+        if isinstance(caller, threading.Thread):
+            has_rivals = caller is not self._thread
+        else:
+            has_rivals = len(asyncio.all_tasks(caller.get_loop())) > 1
+        newer = set(threading.enumerate()) - self._older_threads
+        return has_rivals or any(not t.name.startswith(("headwater", "asyncio")) for t in newer)
+
+    # Steps.
+
+    def _take_steps(self, steps: Iterator[int], is_over: Callable[[], bool] = bool) -> float:
+        """With the turn: take the steps that are due, in rounds. Returns when the next one is."""
+        cluster = self.cluster
+        while not is_over():
+            self.settle()
+            node, due_ms = self.node, dict(self.node.due_ms)
+            if not (due := [slot for slot, at_ms in due_ms.items() if at_ms <= cluster.now_ms]):
+                return min([self._services.due_ms, *due_ms.values()])
+            for slot in sorted(due, key=self._rank):
+                if node is self.node and (run := node.begin(slot)) is not None:
+                    detached(partial(self._step, slot, run, next(steps)))
+                    _drain(self.node.tasks)
+        return cluster.now_ms
+
+    def _rank(self, slot: AgentSlot) -> tuple[bool, int]:
+        """The oldest first; but a finished agent is released before a step can ask for it."""
+        document = self.cluster.agents[slot.agent_id].document
+        return outcome_of(document) is None, self.cluster.first_offset(slot.agent_id)
+
+    def settle(self) -> None:
+        """With the turn: do all that is due, except for steps."""
+        while True:
+            _drain(self.releases)
+            _drain(self.node.tasks)
+            for name in self.cluster.changed():
+                self._unrouted[name] = None
+                self._services.notice(name)
+            for name in list(self._unrouted):
+                if (route := self.cluster.routes.get(name)) is not None:
+                    detached(partial(self.node.follow, route))
+                del self._unrouted[name]
+            self._is_serving = True
+            try:
+                detached(partial(self._services.work, self.node.is_due))
+            finally:
+                self._is_serving = False
+            if not (self.cluster.lives.changed or self.node.tasks):
+                return
+
+    def _step(self, slot: AgentSlot, run: AgentRun, number: int) -> None:
+        node, results, deadlines = self.node, [], list[asyncio.Timeout]()
+        if number > self._max_steps:
+            slot.end_step(run, 0.0)
+            node.schedule(slot)
+            raise AssertionError(
+                f"agent {slot.agent_id!r} is still busy after {self._max_steps} steps: return a "
+                "Wait, a pause or Done from its step, or raise max_steps"
+            )
+
+        async def step_async() -> Any:
+            async with asyncio.timeout(slot.kind.deadline_s) as deadline:
+                deadlines.append(deadline)
+                return await run.step()
+
+        def attempt() -> None:
+            with ObservedStep(run.session, slot.kind.name):
+                results.append(self.complete(step_async()) if slot.kind.is_async else run.step())
+
+        try:
+            if not self.survives(attempt):
+                return
+        except BaseException as error:
+            if isinstance(error, Exception) and slot.run is not run:
+                return  # it was cancelled or stopped during its step
+            is_handled = self._retry or deferral_s(error, self.cluster.now_ms) is not None
+            if not (is_handled and isinstance(error, Exception)):
+                node.end_uncounted(slot, run, error)
+                raise
+            self.errors.append(error)
+            if deadlines and deadlines[0].expired():
+                node.end_overdue(slot)
+            else:
+                node.end(slot, run, None, error)
+        else:
+            node.end(slot, run, results[0], None)
+
+    def complete(self, work: Awaitable[Any]) -> Any:
+        """Run a coroutine on the steps' event loop."""
+        if asyncio._get_running_loop() is None:
+            return self._loop.run_until_complete(work)
+        with ThreadPoolExecutor(1, "headwater-steps") as thread:  # the test is a coroutine itself
+            return thread.submit(copy_context().run, self._loop.run_until_complete, work).result()
+
+    # Crashes.
+
+    def survives(self, attempt: Callable[[], None]) -> bool:
+        """Run the agent's code; False if the process died, whatever the code made of that."""
+        process, was_in_step, self.in_step = self.node.process, self.in_step, True
+        try:
+            attempt()
+        except BaseException as error:
+            if not process.is_dead or isinstance(error, KeyboardInterrupt):
+                raise
+        finally:
+            self.in_step = was_in_step
+        if process.is_dead and process is self.node.process:
+            self.crash()
+        return not process.is_dead
+
+    def _dies_at(self, point: str) -> bool:
+        if not self.in_step:
+            return False
+        dies, self.points = self.points == self._crash_at, self.points + 1
+        self.crashed = point if dies else self.crashed
+        return dies
+
+    def crash(self) -> None:
+        """Kill the node's process, and start the next one."""
+        with self.turn():
+            self.node.process.is_dead = True
+            self.complete(_cancel_tasks())
+            self.complete(_await_threads())
+            self.node.die()
+            self.node = self._new_node()
+            routes = self.cluster.routes
+            for route in (*routes.active(), *routes.pending()):
+                self.cluster.lives.changed.append(route.agent_id.encode())
+
+
+def _drain(tasks: deque[Callable[[], object]]) -> None:
+    while True:
+        try:
+            task = tasks.popleft()
+        except IndexError:
+            return
+        detached(task)
+
+
+def _await_others(is_over: Callable[[], bool], timeout_s: float) -> bool:
+    deadline_s = time.monotonic() + timeout_s
+    while not (has_ended := is_over()) and time.monotonic() < deadline_s:
+        check_cancelled()
+        time.sleep(_POLL_S)
+    return has_ended
+
+
+def _report_unless_crash(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """A background task that has died with its process is no error."""
+    if not isinstance(context.get("exception"), Crash):
+        loop.default_exception_handler(context)
+
+
+async def _cancel_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    retire_threads()
+
+
+async def _await_threads() -> None:
+    """A dead process's calls in ``to_thread`` and in graph nodes must not run beside the next."""
+    loop: Any = asyncio.get_running_loop()
+    threads, loop._default_executor = loop._default_executor, None
+    if threads is not None:
+        with suppress(TimeoutError):
+            ended = loop.run_in_executor(ElasticThreads(1, "headwater-crash"), threads.shutdown)
+            await asyncio.wait_for(ended, _THREADS_END_S)

@@ -1,0 +1,161 @@
+"""The node of a Harness: a node's own host, commands and outbox, without their threads."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from headwater.agent.session import Session
+from headwater.fleet.records import AgentReport, Command, ProcessRole, Route
+from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.command_queue import ReplyStream
+from headwater.node.commands import CommandExecutor
+from headwater.node.host import AgentHost
+from headwater.node.hosted import AgentKind
+from headwater.node.outbox import Outbox
+from headwater.node.reclaim import OrphanClaimer
+from headwater.node.sleeping import SLEEP_AFTER_S, put_to_sleep
+from headwater.testing.client import MemoryClient
+from headwater.testing.memory import MemoryProcess, MemorySender
+from headwater.text import error_text
+
+_ROUNDING_S = 0.0005
+
+
+class MemoryNode(AgentHost):
+    """One process of the node. Its caller takes the steps, one at a time. A node that ``raises``
+    takes a step even on a state that is too new, so that the test gets the error.
+    """
+
+    def __init__(
+        self, process: MemoryProcess, kinds: Mapping[str, AgentKind], *, raises: bool
+    ) -> None:
+        self.process, self._cluster, self._raises = process, process.cluster, raises
+        self.tasks: deque[Callable[[], object]] = deque()
+        self.due_ms: dict[AgentSlot, float] = {}
+        """When to call :meth:`begin` for a slot."""
+        self._started_ms, self._rounded_s = process.cluster.now_ms, 0.0
+        stand_in: Any = SimpleNamespace
+        lease: Any = process
+        sender: Any = MemorySender(process)
+        unused: Any = None
+        tasks = stand_in(submit=self.tasks.append, run_all=_run_all)
+        client = MemoryClient(process, ProcessRole.NODE)
+        super().__init__(client, kinds, Outbox(sender, lease), unused, tasks)
+        self.clock, self.now_ms = self._now_s, self.life.context.now_ms
+        self.routes.known = self._cluster.routes.get
+        self.life.lives.state_versions = {n: k.state_version for n, k in self.kinds_by_name.items()}
+        process.fleet.live[process.incarnation].agents = stand_in(get=self._report)
+        self._claimer = OrphanClaimer(self, unused, self._cluster.head, process.node_id)
+        self._executor = CommandExecutor(
+            self, tasks, unused, route=self.routes.known, peer=unused, replicas=unused,
+            memory_used=float, preceded_crash=unused, wake=unused, end=unused,
+        )  # fmt: skip
+
+    def _new_drivers(self, threads: int) -> Any:
+        idle = SimpleNamespace(forget=lambda *_: None, cancel=lambda *_: None)
+        return idle, idle
+
+    def _now_s(self) -> float:
+        return (self._cluster.now_ms - self._started_ms) / 1000 + self._rounded_s
+
+    def _report(self, agent_id: str) -> AgentReport | None:
+        if (slot := self.slots.get(agent_id)) is None:
+            return None
+        return AgentReport(
+            agent_id=agent_id, kind=slot.kind.name, state=slot.mode, restarts=slot.restarts,
+            last_error=slot.last_error,
+        )  # fmt: skip
+
+    def _is_for_newer(self, slot: AgentSlot, session: Session) -> bool:
+        return not self._raises and super()._is_for_newer(slot, session)
+
+    def schedule(self, slot: AgentSlot) -> None:
+        """Look at a slot in the next round."""
+        self.due_ms[slot] = -math.inf
+
+    _wake = schedule
+
+    def is_due(self, agent_id: str) -> bool:
+        """Whether the node has work for an agent now."""
+        slot = self.slots.get(agent_id)
+        return slot is not None and self.due_ms.get(slot, math.inf) <= self._cluster.now_ms
+
+    def execute(self, command: Command) -> None:
+        """Execute a STOP, PAUSE or RESUME."""
+        self._executor(command, ReplyStream(self.outbox, command.node_id, command.command_id))
+
+    def follow(self, route: Route) -> None:
+        """Claim an agent that needs a node, or do as its new route says."""
+        agent_id = route.agent_id
+        if agent_id in self.slots:
+            if not route.node_id:
+                self.follow_route(route)
+        elif route.needs_node:
+            self.process.fleet.check_kind(agent_id, route.kind)
+            is_free = not self.life.context.claimer.is_owned(self._cluster.head(agent_id))
+            if is_free and route.needed_version <= (
+                self.kinds_by_name[route.kind].state_version or 1
+            ):
+                self._claimer.claim([route], "it was started", timeout_s=0)
+
+    def begin(self, slot: AgentSlot) -> AgentRun | None:
+        """Do what is due for a slot. Returns its run if a step has begun."""
+        self.due_ms.pop(slot, None)
+        self.outbox.poll()
+        if slot.gone:
+            return None
+        if slot.run is None and self._has_passed(slot, slot.next_claim_s - self.clock()):
+            deque(self.reclaim([slot]), maxlen=0)
+        if (run := slot.run) is None:
+            return None
+        while wait_s := slot.begin_step(run):
+            if not self._has_passed(slot, wait_s):
+                awake_s = slot.active_s + SLEEP_AFTER_S - self.clock()
+                if slot.waiting and not slot.paused and self._has_passed(slot, awake_s):
+                    due_ms = self.due_ms[slot]
+                    put_to_sleep(self, slot)
+                    self.due_ms[slot] = -math.inf if slot.gone else due_ms
+                return None
+        return run
+
+    def _has_passed(self, slot: AgentSlot, wait_s: float) -> bool:
+        """Whether a wait is over, by whole milliseconds. If not, the slot is due at its end."""
+        if wait_s <= _ROUNDING_S:
+            self._rounded_s += wait_s + 1e-9 if wait_s > 0 else 0.0
+            return True
+        end_ms = self._cluster.now_ms + round(wait_s * 1000, 0)
+        self.due_ms[slot] = min(end_ms, self.due_ms.get(slot, math.inf))
+        return False
+
+    def end(self, slot: AgentSlot, run: AgentRun, result: Any, error: Exception | None) -> None:
+        """Handle the end of a step by the node's rules."""
+        self._end_step(slot, run, result, error)
+        self.schedule(slot)
+
+    def end_overdue(self, slot: AgentSlot) -> None:
+        """Handle a step that has exceeded its deadline on the real clock."""
+        slot.extend_deadline(-slot.kind.deadline_s - 1)
+        self.time_out(slot)
+        self.schedule(slot)
+
+    def end_uncounted(self, slot: AgentSlot, run: AgentRun, error: BaseException) -> None:
+        """Handle a step whose error is raised in the test: the next call repeats it at once."""
+        slot.deferred_steps -= slot.defer(run, error_text(error), 0.0)
+        self.outbox.step_failed(run, error_text(error), error)
+        self.schedule(slot)
+
+    def die(self) -> None:
+        """End the process. Its agents lose their places in limits."""
+        self.process.is_dead = True
+        for slot in list(self.slots.values()):
+            slot.remove()
+        self.client.close()
+
+
+def _run_all(tasks: Iterable[Callable[[], object]], timeout_s: float) -> None:
+    for task in tasks:
+        task()
