@@ -16,10 +16,12 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, HeadwaterError
 from headwater.fleet.commands import new_command
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Command, CommandKind
+from headwater.fleet.status import STATUSES
+from headwater.log.rules import RULES, LifeEvent, Reaction
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind
 from headwater.node.limited import deferral_s
@@ -59,6 +61,7 @@ class MemoryFleet:
         retry: bool,
         max_steps: int,
         crash_at: int | None,
+        sleep_after_s: float,
     ) -> None:
         self.cluster, self.recovery, self.kinds = cluster, MemoryRecovery(cluster), kinds
         self.live: dict[bytes, NodeProcess] = {}
@@ -68,6 +71,7 @@ class MemoryFleet:
         """How many points the process has passed, and the one at which it died."""
         self.in_step = False
         self._retry, self._max_steps, self._crash_at = retry, max_steps, crash_at
+        self._sleep_after_s = sleep_after_s
         self._services = MemoryServices(self)
         self._unrouted: dict[str, None] = {}
         self._lock = threading.Lock()
@@ -81,7 +85,7 @@ class MemoryFleet:
 
     def _new_node(self) -> MemoryNode:
         process = MemoryProcess(self, self._dies_at)
-        return MemoryNode(process, self.kinds, raises=not self._retry)
+        return MemoryNode(process, self.kinds, self._sleep_after_s, raises=not self._retry)
 
     def close(self) -> None:
         """Cancel the tasks that steps have left, and close their event loop."""
@@ -98,9 +102,11 @@ class MemoryFleet:
     def command(self, kind: CommandKind, agent_id: str, reason: str) -> None:
         """Send an operator's command. A sleeping agent is woken for it."""
         with self.turn():
-            if kind is CommandKind.PAUSE:
-                self.cluster.lives.wake(agent_id.encode())
+            self.cluster.lives.wake(agent_id.encode())
             self.settle()
+            situation = self.node.life.statuses.situation(agent_id)
+            if RULES[situation, LifeEvent.PAUSE] is Reaction.REFUSE:
+                raise HeadwaterError(f"no node has agent {agent_id!r}: it is {STATUSES[situation]}")
             node_id, agents = self.node.process.node_id, [(agent_id, "")]
             self.execute(new_command("", 0, node_id, kind, agents, reason=as_reason(reason)))
 
@@ -200,6 +206,7 @@ class MemoryFleet:
         cluster = self.cluster
         while not is_over():
             self.settle()
+            self.node.forget_gone()
             node, due_ms = self.node, dict(self.node.due_ms)
             if not (due := [slot for slot, at_ms in due_ms.items() if at_ms <= cluster.now_ms]):
                 return min([self._services.due_ms, *due_ms.values()])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -33,6 +34,7 @@ from headwater.log.deadletters import DeadLetter
 from headwater.log.records import IdLike, check_agent_id
 from headwater.log.timeline import Activity
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
+from headwater.node.sleeping import SLEEP_AFTER_S
 from headwater.recovery.timeline import TimelineReader
 from headwater.state.inbox import Message
 from headwater.state.life import (
@@ -60,6 +62,7 @@ class Harness:
     handled as on a node and added to ``errors``, as one that says when to try again always is.
     The clock begins at ``now``; a wait for a ``Limit``'s rate moves it. The process dies at
     its point number ``crash_at``, counted from 0. ``types`` and ``settings``: see ``connect``.
+    An agent sleeps when it has waited for ``sleep_after``; with None, never.
     ``hw`` is the test's own :class:`Client`, as for web handlers. Its waits move the clock.
     """
 
@@ -71,6 +74,7 @@ class Harness:
         max_steps: int = 10_000,
         crash_at: int | None = None,
         types: Iterable[Any] = (),
+        sleep_after: DurationLike | None = SLEEP_AFTER_S,
         **settings: Any,
     ) -> None:
         self.config = Config(bootstrap_servers="memory").with_(**settings)
@@ -79,8 +83,14 @@ class Harness:
         self._types = list(types)
         now_ms = wall_ms() if now is None else round(now.timestamp() * 1000)
         self._cluster = MemoryCluster(self.config, now_ms)
+        awake = None if sleep_after is None else as_duration(sleep_after, "sleep_after")
         self._fleet = MemoryFleet(
-            self._cluster, _as_kinds(kinds), retry=retry, max_steps=max_steps, crash_at=crash_at
+            self._cluster,
+            _as_kinds(kinds),
+            retry=retry,
+            max_steps=max_steps,
+            crash_at=crash_at,
+            sleep_after_s=math.inf if awake is None else awake.total_seconds(),
         )
         self._use_types(kinds)
         self.errors = self._fleet.errors
@@ -176,7 +186,7 @@ class Harness:
         self._caller.stop(agent_id, reason=reason)
 
     def pause(self, agent_id: IdLike, *, reason: str = "") -> None:
-        """As ``headwater pause``. Does nothing for an agent that is stopped or has finished."""
+        """As ``headwater pause``. Raises ``HeadwaterError`` if the agent has no node."""
         self._fleet.command(CommandKind.PAUSE, self._own.recover(agent_id).agent_id, reason)
 
     def resume(self, agent_id: IdLike, *, run: bool = True) -> None:

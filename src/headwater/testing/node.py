@@ -17,7 +17,7 @@ from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer
-from headwater.node.sleeping import SLEEP_AFTER_S, put_to_sleep
+from headwater.node.sleeping import put_to_sleep
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, MemorySender
 from headwater.text import error_text
@@ -31,9 +31,15 @@ class MemoryNode(AgentHost):
     """
 
     def __init__(
-        self, process: MemoryProcess, kinds: Mapping[str, AgentKind], *, raises: bool
+        self,
+        process: MemoryProcess,
+        kinds: Mapping[str, AgentKind],
+        sleep_after_s: float,
+        *,
+        raises: bool,
     ) -> None:
         self.process, self._cluster, self._raises = process, process.cluster, raises
+        self._sleep_after_s = sleep_after_s
         self.tasks: deque[Callable[[], object]] = deque()
         self.due_ms: dict[AgentSlot, float] = {}
         """When to call :meth:`begin` for a slot."""
@@ -114,11 +120,11 @@ class MemoryNode(AgentHost):
             return None
         while wait_s := slot.begin_step(run):
             if not self._has_passed(slot, wait_s):
-                awake_s = slot.active_s + SLEEP_AFTER_S - self.clock()
+                awake_s = slot.active_s + self._sleep_after_s - self.clock()
                 if slot.waiting and not slot.paused and self._has_passed(slot, awake_s):
                     due_ms = self.due_ms[slot]
                     put_to_sleep(self, slot)
-                    self.due_ms[slot] = -math.inf if slot.gone else due_ms
+                    self.due_ms[slot] = due_ms  # if it stays awake
                 return None
         return run
 
@@ -147,6 +153,11 @@ class MemoryNode(AgentHost):
         slot.deferred_steps -= slot.defer(run, error_text(error), 0.0)
         self.outbox.step_failed(run, error_text(error), error)
         self.schedule(slot)
+
+    def forget_gone(self) -> None:
+        """Drop the slots of released agents."""
+        while self.removed:
+            self.due_ms.pop(self.removed.pop(), None)
 
     def die(self) -> None:
         """End the process. Its agents lose their places in limits."""

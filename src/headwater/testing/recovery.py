@@ -92,7 +92,7 @@ class MemoryRecovery(Recovery):
         """The events of some agents (None: of all)."""
         cluster = self._cluster
         span = start or 0, len(cluster.records) if until is None else until
-        if isinstance(keys, Iterable):
+        if isinstance(keys, set | tuple):
             return merge(*(cluster.between(key, *span) for key in keys), key=MemoryRecord.offset)
         return (r for r in cluster.records[slice(*span)] if keys is None or r.key() in keys)
 

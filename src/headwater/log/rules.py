@@ -1,0 +1,161 @@
+"""The table of an agent's life: what each event does in each situation.
+
+Clients, nodes, services and the Harness look their decisions up here. No cell has a default, so a
+new situation or event fails until each of its cells is filled in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import StrEnum, auto
+
+from headwater.state.life import cancel_reason, outcome_of
+from headwater.state.model import Document
+
+
+class Situation(StrEnum):
+    """Where an agent is in its life. Some situations share one ``LifeStatus``."""
+
+    ABSENT = auto()
+    IDLE = auto()
+    OPEN = auto()
+    """Not hosted, and owned by a live program."""
+    ABANDONED = auto()
+    """Not hosted, and owned by a dead program."""
+    PENDING = auto()
+    QUEUED = auto()
+    """Waits for a permit, or for a place within ``max_running``."""
+    RUNNING = auto()
+    WAITING = auto()
+    SLEEPING = auto()
+    FAILING = auto()
+    READ_ONLY = auto()
+    BORROWED = auto()
+    """Hosted, and owned by a live program."""
+    DOWN = auto()
+    PAUSED = auto()
+    EXHAUSTED = auto()
+    """Paused, since it has no attempts left."""
+    STOPPED = auto()
+    QUARANTINED = auto()
+    DONE = auto()
+    FAILED = auto()
+    CANCELLING = auto()
+    CANCELLED = auto()
+
+
+class LifeEvent(StrEnum):
+    """What can happen to an agent."""
+
+    START = auto()
+    MESSAGE = auto()
+    RECORD = auto()
+    """A record of a source, or a message that is sent with ``start``."""
+    REDELIVERY = auto()
+    DUE_TIME = auto()
+    """The end of its wait, or a wake."""
+    STOP = auto()
+    PAUSE = auto()
+    CANCEL = auto()
+    FORK = auto()
+    RESTORE = auto()
+    EXPIRY = auto()
+    DELETION = auto()
+    NODE_DEATH = auto()
+    RESULT = auto()
+    """A caller asks for its result."""
+
+
+class Reaction(StrEnum):
+    """What an event does. ``docs/life-rules.md`` defines each."""
+
+    IGNORE = auto()
+    REFUSE = auto()
+    WAIT = auto()
+    BEGIN = auto()
+    RESUME = auto()
+    KEEP = auto()
+    STEP = auto()
+    REOPEN = auto()
+    STOP = auto()
+    PAUSE = auto()
+    CANCEL = auto()
+    COPY = auto()
+    RESTORE = auto()
+    DELETE = auto()
+    MOVE = auto()
+    RETURN = auto()
+    RAISE = auto()
+
+
+_WORK = """
+situation    start   message  record  redelivery  due_time  node_death  result
+absent       begin   refuse   begin   refuse      ignore    ignore      refuse
+idle         begin   keep     begin   keep        keep      ignore      wait
+open         wait    keep     wait    keep        keep      ignore      wait
+abandoned    begin   keep     begin   keep        keep      ignore      wait
+pending      ignore  keep     keep    keep        keep      ignore      wait
+queued       ignore  keep     keep    keep        keep      move        wait
+running      ignore  step     step    step        step      move        wait
+waiting      ignore  step     step    step        step      move        wait
+sleeping     ignore  step     step    step        step      ignore      wait
+failing      ignore  keep     keep    keep        keep      move        wait
+read_only    ignore  keep     keep    keep        keep      move        wait
+borrowed     ignore  keep     keep    keep        keep      ignore      wait
+down         ignore  keep     keep    keep        keep      move        wait
+paused       ignore  keep     keep    keep        keep      move        wait
+exhausted    ignore  keep     keep    keep        keep      move        raise
+stopped      resume  keep     keep    keep        keep      ignore      wait
+quarantined  ignore  keep     keep    keep        keep      ignore      raise
+done         ignore  keep     reopen  reopen      ignore    ignore      return
+failed       ignore  keep     reopen  reopen      ignore    ignore      raise
+cancelling   ignore  step     refuse  step        step      move        wait
+cancelled    ignore  keep     refuse  refuse      ignore    ignore      raise
+"""
+
+_CONTROL = """
+situation    stop    pause   cancel  fork    restore  expiry  deletion
+absent       refuse  refuse  refuse  refuse  refuse   ignore  refuse
+idle         refuse  refuse  refuse  copy    restore  delete  delete
+open         refuse  refuse  refuse  copy    wait     ignore  wait
+abandoned    refuse  refuse  refuse  copy    restore  delete  delete
+pending      stop    refuse  cancel  copy    restore  ignore  delete
+queued       stop    pause   cancel  copy    wait     ignore  wait
+running      stop    pause   cancel  copy    wait     ignore  wait
+waiting      stop    pause   cancel  copy    wait     ignore  wait
+sleeping     stop    pause   cancel  copy    restore  ignore  delete
+failing      stop    pause   cancel  copy    wait     ignore  wait
+read_only    stop    pause   cancel  copy    wait     ignore  wait
+borrowed     wait    refuse  wait    copy    wait     ignore  wait
+down         stop    refuse  cancel  copy    restore  ignore  delete
+paused       stop    pause   cancel  copy    wait     ignore  wait
+exhausted    stop    pause   cancel  copy    wait     ignore  wait
+stopped      ignore  refuse  cancel  copy    restore  ignore  delete
+quarantined  ignore  refuse  cancel  copy    restore  ignore  delete
+done         ignore  refuse  ignore  copy    restore  delete  delete
+failed       ignore  refuse  ignore  copy    restore  delete  delete
+cancelling   stop    pause   ignore  copy    wait     ignore  wait
+cancelled    ignore  refuse  ignore  copy    restore  delete  delete
+"""
+
+
+def _cells(table: str) -> Iterator[tuple[tuple[Situation, LifeEvent], Reaction]]:
+    (_, *events), *rows = map(str.split, table.strip().splitlines())
+    for situation, *reactions in rows:
+        for event, each in zip(events, reactions, strict=True):
+            yield (Situation(situation), LifeEvent(event)), Reaction(each)
+
+
+RULES = dict([*_cells(_WORK), *_cells(_CONTROL)])
+
+
+def situation_in(document: Document, otherwise: Situation = Situation.RUNNING) -> Situation:
+    """The situation of an agent whose state says that it has finished or was cancelled. For any
+    other, ``otherwise`` is what the caller knows from its route.
+    """
+    outcome = outcome_of(document)
+    if cancel_reason(document) is not None:
+        return Situation.CANCELLING if outcome is None else Situation.CANCELLED
+    if outcome is None:
+        return otherwise
+    return Situation.DONE if outcome.error is None else Situation.FAILED
