@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -75,6 +75,33 @@ BORROWERS = ("src/headwater/kafka/", "src/headwater/recovery/log_reader.py")
 
 THREADS = "src/headwater/threads.py"
 """It alone reads the frames of other threads, which can freeze Python 3.11."""
+
+MESSAGES = ("reason", "pause_reason", "end_reason", "last_error")
+"""Fields with a text for people."""
+
+MESSAGE_DECODER = "src/headwater/log/causes.py"
+"""It alone matches on them, for records without a cause."""
+
+OTHER_REASONS = ("src/headwater/local/diagnose.py", "src/headwater/state/types.py")
+"""Their `reason` is one of their own constants, and no field of a record."""
+
+MATCHING = (
+    *("startswith", "endswith", "removeprefix", "removesuffix", "find", "rfind", "index", "count"),
+    *("partition", "rpartition", "split", "rsplit", "match", "fullmatch", "search", "findall"),
+    "finditer",
+)
+
+HOSTS = ("src/headwater/node/", "streams/", "consumers/")
+"""They use no private member of another package."""
+
+NOT_PRIVATE = (
+    *("_asdict", "_fields", "_replace", "_fetch_min_bytes", "_fetch_max_wait_ms"),
+    *("_checkout", "_compat"),
+)
+"""Of named tuples and of aiokafka's consumer; and two modules that all packages share."""
+
+OPEN_OWNERS = ("self", "cls", "super()", "os", "KafkaError")
+"""Their members may begin with an underscore."""
 
 
 def imported(tree: ast.Module) -> Iterator[tuple[int, str]]:
@@ -146,6 +173,85 @@ def invented_offsets(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
             yield node.lineno, "replaces a missing offset: use offset_of"
 
 
+def member_of(node: ast.AST) -> tuple[ast.expr | None, str]:
+    """The object and the name in `x.name` or `getattr(x, "name")`; None and "" for other code."""
+    match node:
+        case ast.Attribute(owner, name):
+            return owner, name
+        case ast.Call(
+            ast.Name("getattr" | "hasattr" | "setattr"), [owner, ast.Constant(str(name)), *_]
+        ):
+            return owner, name
+    return None, ""
+
+
+def is_message(node: ast.AST, names: Container[str]) -> bool:
+    """Whether an expression is one of `MESSAGES`, a variable in `names`, or a part of either."""
+    match node:
+        case ast.Name(name):
+            return name in names
+        case ast.Subscript(_, ast.Constant(str(key))):
+            return key in MESSAGES
+        case ast.Call(ast.Attribute(_, "get"), [ast.Constant(key), *_]):
+            return key in MESSAGES
+        case ast.Subscript(inner) | ast.NamedExpr(_, inner) | ast.Call(ast.Attribute(inner)):
+            return is_message(inner, names)
+        case ast.BoolOp(_, parts) | ast.Call(ast.Name("str"), parts):
+            return any(is_message(each, names) for each in parts)
+    return member_of(node)[1] in MESSAGES
+
+
+def matched(node: ast.AST) -> list[ast.expr]:
+    """The expressions that a node compares, searches or takes apart."""
+    match node:
+        case ast.Compare(left, [operator, *_], others):
+            return [] if isinstance(operator, ast.Is | ast.IsNot) else [left, *others]
+        case ast.Call(ast.Attribute(owner, name), arguments) if name in MATCHING:
+            return [owner, *arguments]
+        case ast.Match(subject):
+            return [subject]
+    return []
+
+
+def parsed_messages(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each decision by the text of a message."""
+    if not path.startswith(("src/", "streams/", "consumers/")):
+        return
+    if path in (MESSAGE_DECODER, *OTHER_REASONS):
+        return
+    for definition in tree.body:
+        nodes, names = list(ast.walk(definition)), set(MESSAGES)
+        for node in nodes:
+            if isinstance(node, ast.Assign) and is_message(node.value, names):
+                names.update(each.id for each in node.targets if isinstance(each, ast.Name))
+        for node in nodes:
+            if any(is_message(each, names) for each in matched(node)):
+                yield node.lineno, "matches on a message: use its Cause"
+
+
+def private_members(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each private name that one of `HOSTS` takes from elsewhere. Types are
+    unknown here, so a private member of any object but `OPEN_OWNERS` counts.
+    """
+    if not path.startswith(HOSTS):
+        return
+    used = [
+        (line, part)
+        for line, name in imported(tree)
+        if name.startswith("headwater.")
+        for part in name.split(".")
+    ]
+    for node in ast.walk(tree):
+        owner, name = member_of(node)
+        if owner is not None and ast.unparse(owner) not in OPEN_OWNERS:
+            used.append((node.lineno, name))
+        elif isinstance(node, ast.ImportFrom) and node.level:
+            used += [(node.lineno, alias.name) for alias in node.names]
+    for line, name in used:
+        if name.startswith("_") and not name.endswith("__") and name not in NOT_PRIVATE:
+            yield line, f"uses the private name {name}: give its owner a public interface"
+
+
 def problems(path: str, source: str) -> Iterator[str]:
     """Everything that is wrong with the shape of one module; `path` is relative to the checkout."""
     if (count := source.count("\n")) > MODULE_LINES and path != CLIENT:
@@ -156,6 +262,8 @@ def problems(path: str, source: str) -> Iterator[str]:
         *second_ways(path, tree),
         *unsafe_frames(path, tree),
         *invented_offsets(path, tree),
+        *parsed_messages(path, tree),
+        *private_members(path, tree),
     ):
         yield f"{path}:{line}: {problem}"
     if path.startswith(("streams/", "consumers/")) and path.endswith("/__main__.py"):

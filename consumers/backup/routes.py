@@ -27,6 +27,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.log.fold import genesis
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
+from headwater.wire.added import FIELDS_HEADER
 
 from .source import Source
 
@@ -140,12 +141,15 @@ class RouteCopier:
 
 
 def _kept(message: Message) -> Kept:
-    """A record of ``routes``. Its topic says whether it is derived, and its offset includes its
-    partition.
+    """A record of ``routes``. Its topic says whether it is derived, its offset includes its
+    partition, and its value includes its added fields.
     """
-    kind = _REPEAT if DERIVED in headers_of(message) else _ACT
+    headers, value = headers_of(message), message.value()
+    kind = _REPEAT if DERIVED in headers else _ACT
+    if value is not None:
+        value = msgspec.msgpack.encode((value, headers.get(FIELDS_HEADER)))
     place = offset_of(message) * _PARTITIONS + (message.partition() or 0)
-    return Kept(kind, place, message.timestamp()[1], message.key() or b"", message.value())
+    return Kept(kind, place, message.timestamp()[1], message.key() or b"", value)
 
 
 def _key(kept: Kept) -> str:
@@ -170,7 +174,7 @@ def _lives_in(table: NewestRecords, agent_ids: set[str]) -> dict[str, LifeEntry]
 
 def _acts(kept: Kept, lives: Mapping[str, LifeEntry]) -> list[Route]:
     try:
-        route = None if kept.value is None else Route.decode(kept.value)
+        route = None if kept.value is None else Route.decode(*msgspec.msgpack.decode(kept.value))
     except (UndecodableRecord, UnsupportedFormat):
         return []  # as every reader of the topic does
     recorded, agent_id = RecordedRoutes(), agent_of(_key(kept))
@@ -189,5 +193,10 @@ def _route(agent_id: str, note: LifeNote) -> Route:
             route, agent_id=LABELS + agent_id, reason=msgspec.json.encode(note.labels).decode()
         )
     return replace(
-        route, kind=act.kind, status=RouteStatus(act.status), epoch=act.epoch, reason=act.reason
+        route,
+        kind=act.kind,
+        status=RouteStatus(act.status),
+        epoch=act.epoch,
+        reason=act.reason,
+        cause=act.cause,
     )

@@ -24,6 +24,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.routes import RouteTable
 from headwater.fleet.slow_brokers import SLOW_BROKER_MS
+from headwater.log.causes import TIMEOUT, is_cause
 
 from .broker_delay import BrokerDelay
 from .detector import Finding, Silence, since_read
@@ -40,8 +41,6 @@ _PACE = 20
 _TRIPS = 30
 """A slow Kafka explains the timeouts of steps whose deadline is at most so many round trips."""
 _AT_WORK = frozenset({AgentMode.RUNNING, AgentMode.BACKING_OFF})
-_DEADLINE_ERROR = "a step took longer than"
-"""The beginning of a node's error message for a step that exceeded its deadline."""
 _NOT_TO_RUN = frozenset({RouteStatus.STOPPED, RouteStatus.QUARANTINED, RouteStatus.DONE})
 
 
@@ -207,7 +206,7 @@ def _again(process: NodeProcess, report: AgentReport, brokers_ms: float) -> Find
     if (
         report.restarts < _RESTARTS
         or report.state not in _AT_WORK
-        or not report.last_error.startswith(_DEADLINE_ERROR)
+        or not is_cause(report.cause, TIMEOUT)
     ):
         return None
     kind = process.kinds.get(report.kind)

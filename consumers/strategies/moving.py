@@ -20,7 +20,7 @@ from headwater.agent.claim import ClaimPolicy
 from headwater.clock import suspended_clock, wall_ms
 from headwater.fleet.commands import epochs_of
 from headwater.fleet.components import node_component
-from headwater.fleet.placement import UnplacedAgent, lacks_room, place_agents
+from headwater.fleet.placement import UnplacedAgent, place_agents
 from headwater.fleet.records import (
     UNDER_WAY,
     AgentMode,
@@ -32,6 +32,7 @@ from headwater.fleet.records import (
     Route,
 )
 from headwater.fleet.sizes import fitting, pieces
+from headwater.log.causes import ERROR, NO_ROOM, is_cause, parse_refusal
 
 from .context import HandedOver, RecoveryContext, unanswered
 from .journal import FOUND
@@ -160,8 +161,8 @@ class AgentMover:
         for step in _step_names(name):
             done = self._context.step(step, partial(act, step), partial(self.plan, agents))
             self._recall(done)
-            errors = self.errors()
-            targets = self.plan(a for a in agents if lacks_room(errors.get(a, "")))["targets"]
+            refused = {a for a, item in self._items.items() if is_cause(item.cause, NO_ROOM)}
+            targets = self.plan(a for a in agents if a in refused)["targets"]
             if not (agents := [agent for some in targets.values() for agent in some]):
                 break
         return done
@@ -196,7 +197,7 @@ class AgentMover:
 
     def fail(self, agent: str, error: str) -> None:
         """Record an agent that does not run."""
-        self._items[agent] = RecoveryItem(agent_id=agent, ok=False, error=error)
+        self._items[agent] = RecoveryItem(agent_id=agent, ok=False, error=error, cause=ERROR)
         self._context.journal.update(items=self.items)
 
     def _recall(self, done: Mapping[str, Any]) -> None:
@@ -249,7 +250,7 @@ class AgentMover:
 
     def _refuse(self, agents: Iterable[str], why: str) -> None:
         for agent in agents:
-            self._items[agent] = RecoveryItem(agent_id=agent, ok=False, error=why)
+            self._items[agent] = RecoveryItem(agent_id=agent, ok=False, error=why, cause=ERROR)
         self._context.journal.update(items=self.items)
 
     def _started(
@@ -281,6 +282,7 @@ class AgentMover:
                 ok=bool(place),
                 node_id=place,
                 error="" if place else answers.errors.get(agent, "not started"),
+                cause=None if place else answers.causes.get(agent, ERROR),
             )
         for why, agents in refused.items():
             self._refuse(agents, why)
@@ -430,6 +432,7 @@ def _move_some_away(
             "moved": {agent: target for agent, target in at.items() if agent in answers.ok},
             "errors": answers.errors
             | {agent: why for why, refused in detail["refused"].items() for agent in refused},
+            "no_room": [a for a, cause in answers.causes.items() if is_cause(cause, NO_ROOM)],
         }
 
     items: dict[str, RecoveryItem] = {}
@@ -438,14 +441,24 @@ def _move_some_away(
         done = context.step(step, partial(act, step), partial(mover.plan, left))
         for agent, target in done["moved"].items():
             items[agent] = RecoveryItem(agent_id=agent, ok=True, node_id=target)
+        no_room = _without_room(done)
         for agent, error in done["errors"].items():
-            items[agent] = RecoveryItem(agent_id=agent, ok=False, node_id=node_id, error=error)
-        refused = (a for a, error in done["errors"].items() if a in origins and lacks_room(error))
+            cause = NO_ROOM if agent in no_room else ERROR
+            items[agent] = RecoveryItem(
+                agent_id=agent, ok=False, node_id=node_id, error=error, cause=cause
+            )
+        refused = (a for a in done["errors"] if a in origins and a in no_room)
         left = [agent for some in mover.plan(refused)["targets"].values() for agent in some]
         if not left:
             break
     context.journal.update(items=[*context.journal.result.items, *items.values()])
     return list(items.values())
+
+
+def _without_room(done: Mapping[str, Any]) -> set[str]:
+    """The agents whose new nodes accepted none. An older release's step has only their errors."""
+    parsed = (agent for agent, error in done["errors"].items() if parse_refusal(error) == NO_ROOM)
+    return set(done.get("no_room", parsed))
 
 
 @contextmanager

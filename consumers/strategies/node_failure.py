@@ -23,6 +23,7 @@ from headwater.fleet.components import SERVICES, role_of
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import LEAVING, FailureEvent, FailureType, ProcessRole, RouteStatus
 from headwater.fleet.sizes import fitting, pieces
+from headwater.log.causes import CRASHES
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import owned_heads
 from headwater.text import clean_text
@@ -296,7 +297,9 @@ class NodeFailureStrategy:
                 route = context.fleet.route(agent)
                 if route is not None and route.needs_node and not mover.elsewhere(agent):
                     context.publish_route(
-                        msgspec.structs.replace(route, status=RouteStatus.QUARANTINED, reason=why)
+                        msgspec.structs.replace(
+                            route, status=RouteStatus.QUARANTINED, reason=why, cause=CRASHES
+                        )
                     )
                     _tell_parent(context, agent, f"it is quarantined: {why}")
                     context.note("agent.quarantined", f"agent {agent}: {why}", agent_id=agent)

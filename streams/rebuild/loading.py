@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
@@ -13,6 +12,7 @@ from headwater.backup.relocate import pointed_to
 from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Topic
+from headwater.log.causes import parse_skip
 from headwater.log.chain import record_digest
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_held_key, is_state_key
 from headwater.log.deadletters import DeadLetter, decode_letter
@@ -21,8 +21,6 @@ from headwater.log.skips import Skip
 from headwater.log.snapshots import version_in
 
 from .scratch import ScratchStore
-
-_SKIPPED = re.compile(r"skipped by (.*?): (.*)|\(erased\)", re.DOTALL)
 
 
 def load_checkpoints(store: ScratchStore, topic: Topic, end: int) -> None:
@@ -63,22 +61,23 @@ def load_letters(store: ScratchStore, topic: Topic, end: int) -> None:
 
 
 def _note_skip(store: ScratchStore, letter: DeadLetter) -> None:
-    if (match := _SKIPPED.fullmatch(letter.reason)) is None:
+    if (decision := parse_skip(letter.reason)) is None:
         return
+    decided_by, reason = decision
     value = letter.value or store.events.fetch([letter.offset]).get(letter.offset, b"")
     try:
         parse(letter.key, value)
-        is_skipped = match[1] is not None  # by a release that could not read it
+        is_skipped = decided_by is not None  # by a release that could not read it
     except UnsupportedFormat:
         is_skipped = True
     except UndecodableRecord:
-        is_skipped = match[1] is not None
+        is_skipped = decided_by is not None
     if is_skipped:
         store.skips[letter.offset] = Skip(
             offset=letter.offset,
             digest=record_digest(value),
-            decided_by=match[1] or "",
-            reason=match[2] or "",
+            decided_by=decided_by or "",
+            reason=reason,
             decided_at=letter.found_at,
         )
 

@@ -39,6 +39,7 @@ from headwater.log.chain import partition_of
 from headwater.text import Throttle, error_text
 from headwater.threads import check_cancelled
 from headwater.wire import codec
+from headwater.wire.added import added_headers
 
 log = logging.getLogger("headwater.lease")
 
@@ -253,7 +254,9 @@ class Heartbeats:
         self._sequence += 1
         sent_s = self.clock.now()
         try:
-            self._send_beat(self._heartbeat("BEAT"), sent_s, *self.headers())
+            fields = self._fields("BEAT", detailed=True)
+            headers = (*added_headers("Heartbeat", fields), *self.headers())
+            self._send_beat(codec("Heartbeat").encode(fields), sent_s, *headers)
         except Exception as error:  # noqa: BLE001 - it is logged, without a trace a second
             log.error(
                 "heartbeat sent without details, which could not be collected: %s",

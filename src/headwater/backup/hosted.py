@@ -20,6 +20,7 @@ from headwater.clock import wall_ms
 from headwater.encryption.local import PLAIN, LocalCipher
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
 from headwater.fleet.records import Route, RouteStatus
+from headwater.log.causes import Cause
 
 FOLDER = f"{ROOT}/hosted/"
 
@@ -40,6 +41,7 @@ class HostedRoute(msgspec.Struct, frozen=True, array_like=True):
     reason: str
     epoch: int = 0
     updated_at: int = 0
+    cause: Cause | None = None
 
     def route(self) -> Route:
         """As a record of ``routes``."""

@@ -122,7 +122,7 @@ def _reviewed(
     )
     is_rewound = life.status == RouteStatus.DONE and not life.outcome  # it waits for a start
     if imported.status == RouteStatus.DONE and is_unfinished and not is_rewound:
-        imported = replace(imported, status=RouteStatus.RUNNING.value, reason="")
+        imported = replace(imported, status=RouteStatus.RUNNING.value, reason="", cause=None)
     found = with_runtime(imported, runtime_of(document))
     found = found if Duty.REVIEW in life.owed else found.without(Duty.REVIEW)
     return found if head.owned else after_release(found)
@@ -154,7 +154,7 @@ def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
         is_due = entry.head.owned or Duty.SPAWN in life.owed or Duty.REPORT in life.owed
         if life.outcome and is_due and (route := records[name]) is not None:
             # A node completes its last step, and takes no further one.
-            records[name] = replace(route, status=RouteStatus.RUNNING, reason="")
+            records[name] = replace(route, status=RouteStatus.RUNNING, reason="", cause=None)
         records.pop(LABELS + name, None)
         yield from (r for r in records.values() if r and r.status is not RouteStatus.DONE)
 

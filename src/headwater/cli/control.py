@@ -311,7 +311,8 @@ def _start_anywhere(
     """Start each agent on the node with the fewest agents, or on the next if that one refuses."""
     from headwater.fleet.commands import CommandClient
     from headwater.fleet.nodes import FleetNode
-    from headwater.fleet.placement import lacks_room, placements
+    from headwater.fleet.placement import placements
+    from headwater.log.causes import NO_ROOM, is_cause
 
     # Without their resources, only the numbers of agents decide.
     able = [replace(FleetNode.of(p, p.read_s), resources=None) for n in nodes if (p := n.process)]
@@ -338,7 +339,7 @@ def _start_anywhere(
                 for name in [each.agent_id] if each.agent_id else dict(plan[each.node_id]):
                     if each.agent_id or name in kinds:
                         results[name] = replace(each, agent_id=name)
-                    if not lacks_room(each.error or ""):
+                    if not is_cause(each.cause, NO_ROOM):
                         kinds.pop(name, None)
     return print_results(list(results.values()), options["as_json"])
 

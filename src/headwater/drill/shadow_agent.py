@@ -18,6 +18,7 @@ from typing import ClassVar
 from headwater.agent.session import Session
 from headwater.drill.step_log import BEGUN, DONE, StepLog
 from headwater.node.hosted import HostedAgent
+from headwater.node.schedules import SHADOW_KIND
 
 DIRECTORY = "HEADWATER_DRILL_DIRECTORY"
 DISK = "HEADWATER_DRILL_DISK"
@@ -63,8 +64,7 @@ def _order(directory: Path, agent_id: str) -> Path:
 class ShadowAgent(HostedAgent):
     """Appends a number to its state with each step, and logs it outside of Kafka."""
 
-    _is_shadow = True
-    kind = "headwater.drill.Shadow"
+    kind = SHADOW_KIND
     pause = timedelta(milliseconds=100)
     deadline = timedelta(seconds=30)
     transitions: ClassVar[dict[str, list[str]]] = {_DRILLED: [_DRILLED]}

@@ -14,6 +14,7 @@ from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.records import Command, CommandAgent, CommandKind, CommandReply, Route
 from headwater.fleet.sizes import pieces
 from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.log.causes import ERROR, NODE, PERSON, RECOVERY, Cause
 
 EPOCHS = "epochs"
 """The argument with an epoch of each agent, which names the life that a command is for."""
@@ -28,15 +29,20 @@ def new_command(
     arguments: Mapping[str, Any] | None = None,
     *,
     epochs: Mapping[str, int] | None = None,
+    causes: Mapping[str, Cause | None] | None = None,
     issued_by: str = "",
     reason: str = "",
     failure_id: str = "",
     expires_in_s: float | None = None,
 ) -> Command:
     """A command about ``agents`` (pairs of id and kind), or about all of the node. ``epochs`` are
-    the last known ones: the node refuses it for an agent that was deleted since.
+    the last known ones: the node refuses it for an agent that was deleted since. ``causes`` say
+    why agents that move are paused.
     """
-    named = [CommandAgent(agent_id=agent, kind=name) for agent, name in agents]
+    named = [
+        CommandAgent(agent_id=agent, kind=name, cause=(causes or {}).get(agent))
+        for agent, name in agents
+    ]
     known = {a.agent_id: epoch for a in named if (epoch := (epochs or {}).get(a.agent_id))}
     return Command(
         command_id=command_id,
@@ -50,6 +56,13 @@ def new_command(
         issued_at=now_ms,
         expires_at=now_ms + round(expires_in_s * 1000) if expires_in_s else 0,
     )
+
+
+def cause_of(command: Command) -> Cause:
+    """The cause of a status that a command asks for, whatever its ``reason`` says."""
+    if command.failure_id:
+        return RECOVERY
+    return NODE if command.issued_by.startswith("node:") else PERSON
 
 
 def epochs_of(routes: Iterable[Route | None]) -> dict[str, int]:
@@ -70,6 +83,7 @@ class CommandResult:
     node_id: str
     ok: bool
     error: str | None = None
+    cause: Cause | None = None
     epoch: int = 0
     version: int = 0
     detail: Mapping[str, Any] = field(default_factory=dict)
@@ -90,6 +104,7 @@ def command_results(command: Command, replies: Sequence[CommandReply]) -> Iterat
             node_id=node_id,
             ok=each.ok,
             error=None if each.ok else each.error or "refused",
+            cause=each.cause,
             epoch=each.epoch,
             version=each.version,
             detail=each.detail,
@@ -105,7 +120,12 @@ def command_results(command: Command, replies: Sequence[CommandReply]) -> Iterat
         error = "the node did not report a result for this agent"
     for agent_id in missing:
         yield CommandResult(
-            agent_id=agent_id, node_id=node_id, ok=False, error=error, answered=final is not None
+            agent_id=agent_id,
+            node_id=node_id,
+            ok=False,
+            error=error,
+            cause=None if final is None else final.cause,
+            answered=final is not None,
         )
 
 
@@ -113,13 +133,14 @@ class AgentReplies(dict[str, list[CommandReply]]):
     """The replies to commands by command id, and what they say.
 
     ``outcomes`` has the results of all commands. By agent, ``ok`` has the node that succeeded,
-    ``errors`` the error, and ``details`` what the node reported.
+    ``errors`` the error, ``causes`` its cause, and ``details`` what the node reported.
     """
 
     def __init__(self, commands: Iterable[Command], replies: Mapping[str, Sequence[CommandReply]]):
         self.outcomes: list[CommandResult] = []
         self.ok: dict[str, str] = {}
         self.errors: dict[str, str] = {}
+        self.causes: dict[str, Cause] = {}
         self.details: dict[str, dict[str, Any]] = {}
         for command in commands:
             found = self[command.command_id] = list(replies.get(command.command_id, ()))
@@ -135,13 +156,16 @@ class AgentReplies(dict[str, list[CommandReply]]):
             if result.ok:
                 self.ok[agent_id] = result.node_id
                 self.errors.pop(agent_id, None)
+                self.causes.pop(agent_id, None)
             else:
                 self.errors[agent_id] = result.error or ""
+                self.causes[agent_id] = result.cause or ERROR
             return
         error = result.error if result.answered else f"node {result.node_id} did not answer in time"
         for name in [agent_id] if agent_id is not None else (a.agent_id for a in command.agents):
             if name not in self.ok:
                 self.errors.setdefault(name, error or "")
+                self.causes.setdefault(name, result.cause or ERROR)
 
 
 class CommandClient:

@@ -18,6 +18,7 @@ from headwater.fleet.records import ASLEEP_REASON, Route, RouteStatus
 from headwater.fleet.routes import LABELS, SET_ASIDE
 from headwater.fleet.routes import labels_in as labels_in
 from headwater.kafka.writer import Headers
+from headwater.log.causes import ASLEEP, FAILED_OUTCOME, Cause, is_cause
 from headwater.log.fold import Head
 from headwater.log.lives import FAILED, LifeEntry, LifeNote, StatusNote
 
@@ -30,7 +31,9 @@ _NO_LEASE_MS = 2**31 - 1
 """Detectors of format 2 report a route's node as failed only after its lease."""
 
 
-def route_without_node(key: str, kind: str, status: RouteStatus, epoch: int, reason: str) -> Route:
+def route_without_node(
+    key: str, kind: str, status: RouteStatus, epoch: int, reason: str, cause: Cause | None = None
+) -> Route:
     """A route that any claim after ``epoch`` supersedes."""
     return Route(
         agent_id=key,
@@ -39,6 +42,7 @@ def route_without_node(key: str, kind: str, status: RouteStatus, epoch: int, rea
         epoch=epoch,
         status=status,
         reason=reason,
+        cause=cause,
         updated_at=wall_ms(),
         lease_ms=_NO_LEASE_MS,
     )
@@ -69,6 +73,7 @@ def status_note(route: Route, *, by_owner: bool = False) -> LifeNote:
         status=route.status.value,
         epoch=route.epoch,
         reason=route.reason,
+        cause=route.cause,
         by_owner=by_owner,
     )
     return LifeNote(at=route.updated_at, status=status)
@@ -80,7 +85,7 @@ def derived_routes(agent_id: str, life: LifeEntry, epoch: int) -> dict[str, Rout
     """
     route = None
     if life.kind and life.sleep is None:
-        route = route_without_node(agent_id, life.kind, _status(life), epoch, _reason(life))
+        route = route_without_node(agent_id, life.kind, _status(life), epoch, *_why(life))
     mark = set_aside_record(agent_id, life.kind) if life.needs_redelivery else None
     labels = labels_record(agent_id, life.labels)
     return {agent_id: route, LABELS + agent_id: labels, SET_ASIDE + agent_id: mark}
@@ -91,6 +96,7 @@ def resting_route(head: Head, life: LifeEntry) -> Route | None:
     is_asleep = life.sleep is not None and life.sleep.holds(head)
     if not (head.exists and (life.is_finished or is_asleep)):
         return None
+    reason, cause = (ASLEEP_REASON, ASLEEP) if is_asleep else _why(life)
     return Route(
         agent_id=head.agent_id,
         kind=life.kind,
@@ -98,7 +104,8 @@ def resting_route(head: Head, life: LifeEntry) -> Route | None:
         incarnation=head.incarnation,
         epoch=head.epoch,
         status=_status(life),
-        reason=ASLEEP_REASON if is_asleep else _reason(life),
+        reason=reason,
+        cause=cause,
         updated_at=head.updated_at,
         lease_ms=head.lease_ms,
     )
@@ -108,8 +115,10 @@ def _status(life: LifeEntry) -> RouteStatus:
     return RouteStatus.DONE if life.outcome else RouteStatus(life.status)
 
 
-def _reason(life: LifeEntry) -> str:
-    return (FAILED_REASON if life.outcome == FAILED else "") if life.outcome else life.reason
+def _why(life: LifeEntry) -> tuple[str, Cause | None]:
+    if not life.outcome:
+        return life.reason, life.cause
+    return (FAILED_REASON, FAILED_OUTCOME) if life.outcome == FAILED else ("", None)
 
 
 def _belongs(route: Route, life: LifeEntry) -> bool:
@@ -121,7 +130,7 @@ def _belongs(route: Route, life: LifeEntry) -> bool:
 def _agrees(route: Route | None, life: LifeEntry) -> bool:
     if route is None or not life.kind or life.sleep is not None:
         return route is None and not life.needs_route
-    if life.outcome and (route.reason == FAILED_REASON) != (life.outcome == FAILED):
+    if life.outcome and is_cause(route.cause, FAILED_OUTCOME) != (life.outcome == FAILED):
         return False
     is_kind = route.kind == life.kind or bool(life.outcome)
     return _belongs(route, life) and route.status is _status(life) and is_kind
@@ -236,7 +245,8 @@ class RecordedRoutes:
         if _agrees(route, life):
             writes[agent_id] = route
         elif life.outcome and route.status is RouteStatus.DONE:
-            writes[agent_id] = replace(route, reason=_reason(life))
+            reason, cause = _why(life)
+            writes[agent_id] = replace(route, reason=reason, cause=cause)
         elif life.outcome and head.owned and route.needs_node:
             del writes[agent_id]  # a node has yet to release it
         return writes

@@ -30,6 +30,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet, connect_topics
+from headwater.log.causes import PERSON
 from headwater.log.chain import partition_of
 from headwater.log.lives import LIFE_HEADER, LifeNote, encode_life
 from headwater.log.records import Kind, encode_outside
@@ -229,8 +230,9 @@ class AgentDirectory:
     def set_status(
         self, agent_id: str, kind: str, status: RouteStatus, epoch: int, reason: str = ""
     ) -> None:
-        """Say whether an agent should run, by a route without a node."""
-        self.set_route(route_without_node(agent_id, kind, status, epoch, reason))
+        """Say whether an agent should run, by a route without a node. ``reason`` is a person's."""
+        cause = PERSON if reason or status is RouteStatus.STOPPED else None
+        self.set_route(route_without_node(agent_id, kind, status, epoch, reason, cause))
 
     def set_route(self, route: Route) -> None:
         """:meth:`set_status` for any route."""

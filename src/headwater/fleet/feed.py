@@ -17,16 +17,19 @@ from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable, UndecodableRecord, UnsupportedFormat
+from headwater.fleet.records import FleetRecord
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.identity import TopicWatch
+from headwater.kafka.outcomes import headers_of
 from headwater.kafka.reader import Reader
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.kafka.writer import Headers
 from headwater.log.chain import partition_of
+from headwater.wire.added import FIELDS_HEADER
 
 log = logging.getLogger("headwater.fleet")
 
@@ -208,7 +211,12 @@ class Sender:
         ms since 1970, if that is not now.
         """
         sent = DeliveryReport(f"writing to {topic}")
-        value = None if record is None else record.encode()
+        value = None
+        if isinstance(record, FleetRecord):
+            value, added = record.to_message()
+            headers = [*dict(headers or ()).items(), *added]
+        elif record is not None:
+            value = record.encode()
         partition = partition_for(topic, by or key) if partition is None else partition
         name = self._config.topic(topic)
         options = {k: v for k, v in (("headers", headers), ("timestamp", at)) if v}
@@ -271,7 +279,7 @@ def decoded(cls: Any, message: Message) -> Any | None:
     if value is None:
         return None
     try:
-        return cls.decode(value)
+        return cls.decode(value, headers_of(message).get(FIELDS_HEADER))
     except (UndecodableRecord, UnsupportedFormat) as error:
         log.warning("%s[%s] offset %s: %s", message.topic(), message.partition(),
                     message.offset(), error)  # fmt: skip

@@ -11,7 +11,6 @@ less a bonus if it keeps the agent's replica, from which a recovery reads only t
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -161,11 +160,6 @@ def placements(
             return
         for agent_id, node_id in placement.targets.items():
             tried[agent_id] |= {node_id}
-
-
-def lacks_room(error: str) -> bool:
-    """Whether an agent's error says that its new node accepts none, so that another one may."""
-    return re.search("the node (is full|accepts no agents): ", error) is not None
 
 
 def _fixed_cost(node: FleetNode) -> float:

@@ -2,19 +2,33 @@
 
 There is one class for each Avro schema, with the same name and fields; ``encode`` and ``decode``
 convert it to and from bytes. Fields that hold JSON text in the schema are dictionaries here.
+Fields that the schema lacks travel in a header (:mod:`headwater.wire.added`).
+
+A record with a message but no ``cause`` counts as an older release's, and its message is parsed.
+So always give a cause with a message that may quote a person or an exception.
 """
 
 from __future__ import annotations
 
-import re
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any, ClassVar, Self
 
 import msgspec
 
-from headwater.errors import UnsupportedFormat
+from headwater.errors import UndecodableRecord, UnsupportedFormat
+from headwater.log.causes import (
+    ASLEEP,
+    NEWER_STATE,
+    Cause,
+    is_cause,
+    parse_reason,
+    parse_refusal,
+    parse_step_error,
+)
 from headwater.text import encodable
 from headwater.wire import codec
+from headwater.wire.added import added_headers, with_added
 
 
 class FailureType(StrEnum):
@@ -188,25 +202,46 @@ class _Part(msgspec.Struct, frozen=True, kw_only=True):
         return record
 
 
-class _Record(_Part, frozen=True, kw_only=True):
+class FleetRecord(_Part, frozen=True, kw_only=True):
+    """A whole record of one of the fleet's topics."""
+
     def encode(self) -> bytes:
-        """The bytes of the record, see :mod:`headwater.wire`."""
+        """The bytes of the record, see :mod:`headwater.wire`. They lack its added fields."""
+        return self.to_message()[0]
+
+    def to_message(self) -> tuple[bytes, list[tuple[str, bytes]]]:
+        """The bytes of the record, and the headers with its added fields."""
         try:
-            return codec(type(self).__name__).encode(self.to_record())
+            return self._to_message()
         except UnicodeEncodeError:
             # Text from outside may hold lone surrogates: they are replaced.
             clean = encodable(msgspec.to_builtins(self, builtin_types=(bytes,)))
-            return codec(type(self).__name__).encode(msgspec.convert(clean, type(self)).to_record())
+            return msgspec.convert(clean, type(self))._to_message()
+
+    def _to_message(self) -> tuple[bytes, list[tuple[str, bytes]]]:
+        name, record = type(self).__name__, self.to_record()
+        return codec(name).encode(record), added_headers(name, record)
 
     @classmethod
-    def decode(cls, value: bytes) -> Self:
-        """The record of these bytes; raises as :meth:`headwater.wire.Codec.decode` does."""
-        return cls.from_record(codec(cls.__name__).decode(value))
+    def decode(cls, value: bytes, added: bytes | None = None) -> Self:
+        """The record of these bytes; raises as :meth:`headwater.wire.Codec.decode` does. ``added``
+        is the header with its added fields. A damaged one counts as missing.
+        """
+        name = cls.__name__
+        if added:
+            with suppress(UndecodableRecord, msgspec.ValidationError):
+                return cls.from_record(with_added(name, codec(name).decode(value), added))
+        return cls.from_record(codec(name).decode(value))
+
+
+def _complete_refusal(part: AgentResult | CommandReply | RecoveryItem) -> None:
+    if part.error and part.cause is None:
+        msgspec.structs.force_setattr(part, "cause", parse_refusal(part.error))
 
 
 class AgentReport(_Part, frozen=True, kw_only=True):
     """An agent's state in its process. ``step`` is the number of steps completed on this node. A
-    client's agents may have no ``kind``.
+    client's agents may have no ``kind``. ``cause`` is that of ``last_error``.
     """
 
     agent_id: str
@@ -219,10 +254,13 @@ class AgentReport(_Part, frozen=True, kw_only=True):
     restarts: int = 0
     last_error: str = ""
     size_bytes: int = 0
+    cause: Cause | None = None
 
     def __post_init__(self) -> None:
         if self.state is AgentMode.BACKING_OFF and not (self.restarts or self.last_error):
             msgspec.structs.force_setattr(self, "state", AgentMode.WAITING)
+        if self.last_error and self.cause is None:
+            msgspec.structs.force_setattr(self, "cause", parse_step_error(self.last_error))
 
 
 class LatencyBucket(_Part, frozen=True, kw_only=True):
@@ -286,7 +324,7 @@ class Resources(_Part, frozen=True, kw_only=True):
         return {name: used / limit for name, (used, limit) in used_and_limit.items() if limit > 0}
 
 
-class Heartbeat(_Record, frozen=True, kw_only=True):
+class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     """A heartbeat of a process.
 
     Every version of the schema starts with the fields through ``address``: during a rolling
@@ -312,12 +350,12 @@ class Heartbeat(_Record, frozen=True, kw_only=True):
     resources: Resources | None = None
 
     @classmethod
-    def decode(cls, value: bytes) -> Self:
+    def decode(cls, value: bytes, added: bytes | None = None) -> Self:
         """Decode a heartbeat; from an unknown schema, only the fields through ``address``. Raises
         :class:`~headwater.errors.UndecodableRecord`.
         """
         try:
-            return super().decode(value)
+            return super().decode(value, added)
         except UnsupportedFormat:
             return cls.from_record(codec("Heartbeat").decode_start(value, "address"))
 
@@ -334,7 +372,7 @@ SUBJECT = "subject"
 """The field of a failure's context with :attr:`FailureEvent.subject`."""
 
 
-class FailureEvent(_Record, frozen=True, kw_only=True):
+class FailureEvent(FleetRecord, frozen=True, kw_only=True):
     """A failure that a detector found, or its end."""
 
     _json = ("context",)
@@ -376,9 +414,13 @@ class RecoveryItem(_Part, frozen=True, kw_only=True):
     ok: bool
     node_id: str = ""
     error: str = ""
+    cause: Cause | None = None
+
+    def __post_init__(self) -> None:
+        _complete_refusal(self)
 
 
-class RecoveryResult(_Record, frozen=True, kw_only=True):
+class RecoveryResult(FleetRecord, frozen=True, kw_only=True):
     """The state of a failure's recovery."""
 
     _nested = ("steps",)
@@ -401,13 +443,16 @@ class RecoveryResult(_Record, frozen=True, kw_only=True):
 
 
 class CommandAgent(_Part, frozen=True, kw_only=True):
-    """An agent in a command; ``kind`` may be empty if the agent has a route."""
+    """An agent in a command; ``kind`` may be empty if the agent has a route. ``cause`` says why
+    an agent that moves is paused.
+    """
 
     agent_id: str
     kind: str = ""
+    cause: Cause | None = None
 
 
-class Command(_Record, frozen=True, kw_only=True):
+class Command(FleetRecord, frozen=True, kw_only=True):
     """A command to a node."""
 
     _json = ("arguments",)
@@ -435,9 +480,13 @@ class AgentResult(_Part, frozen=True, kw_only=True):
     epoch: int = 0
     version: int = 0
     detail: dict[str, Any] = {}
+    cause: Cause | None = None
+
+    def __post_init__(self) -> None:
+        _complete_refusal(self)
 
 
-class CommandReply(_Record, frozen=True, kw_only=True):
+class CommandReply(FleetRecord, frozen=True, kw_only=True):
     """A node's reply to a command; a large one takes several records, the last with ``final``."""
 
     _nested = ("results",)
@@ -449,13 +498,19 @@ class CommandReply(_Record, frozen=True, kw_only=True):
     error: str = ""
     results: list[AgentResult] = []
     replied_at: int = 0
+    cause: Cause | None = None
+
+    def __post_init__(self) -> None:
+        _complete_refusal(self)
 
 
 ASLEEP_REASON = "it sleeps until a message arrives or it is due"
 
 
-class Route(_Record, frozen=True, kw_only=True):
-    """The node that runs an agent, and whether the agent should run."""
+class Route(FleetRecord, frozen=True, kw_only=True):
+    """The node that runs an agent, and whether the agent should run. ``reason`` explains the status
+    to people, and ``cause`` to programs.
+    """
 
     agent_id: str
     kind: str
@@ -467,6 +522,11 @@ class Route(_Record, frozen=True, kw_only=True):
     reason: str = ""
     updated_at: int = 0
     lease_ms: int = 0
+    cause: Cause | None = None
+
+    def __post_init__(self) -> None:
+        if self.reason and self.cause is None:
+            msgspec.structs.force_setattr(self, "cause", parse_reason(self.status, self.reason))
 
     @property
     def needs_node(self) -> bool:
@@ -481,23 +541,23 @@ class Route(_Record, frozen=True, kw_only=True):
     @property
     def is_asleep(self) -> bool:
         """Whether the agent waits without a node. ``node_id`` is the last one that had it."""
-        return self.status is RouteStatus.RUNNING and self.reason == ASLEEP_REASON
+        return self.status is RouteStatus.RUNNING and is_cause(self.cause, ASLEEP)
 
     @property
     def needed_version(self) -> int:
         """The version of its state, if a node has left it to newer ones for that; else 0."""
-        found = re.match(r"its state has version (\d+), ", self.reason) if self.pending else None
-        return int(found[1]) if found else 0
+        cause = self.cause if self.pending and is_cause(self.cause, NEWER_STATE) else None
+        return 0 if cause is None else cause.version
 
     @property
     def given_up(self) -> bool:
         """Whether the agent's failures keep it from running until a person intervenes."""
         if self.status is RouteStatus.PAUSED:
-            return re.match(r"(a step|\d+ steps in a row) failed: ", self.reason) is not None
+            return self.cause is not None and self.cause.attempts > 0
         return self.status is RouteStatus.QUARANTINED
 
 
-class AuditRecord(_Record, frozen=True, kw_only=True):
+class AuditRecord(FleetRecord, frozen=True, kw_only=True):
     """An event in the audit: a detection, a decision, an action or its result."""
 
     _json = ("detail",)
@@ -512,7 +572,7 @@ class AuditRecord(_Record, frozen=True, kw_only=True):
     reason: str = ""
 
 
-class ClientOperation(_Record, frozen=True, kw_only=True):
+class ClientOperation(FleetRecord, frozen=True, kw_only=True):
     """A completed operation of a client on a sampled agent."""
 
     agent_id: str
@@ -528,7 +588,7 @@ class ClientOperation(_Record, frozen=True, kw_only=True):
     may_lack: int | None = None
 
 
-class Escalation(_Record, frozen=True, kw_only=True):
+class Escalation(FleetRecord, frozen=True, kw_only=True):
     """A failure that needs a person."""
 
     _json = ("tried",)
@@ -546,7 +606,7 @@ class Escalation(_Record, frozen=True, kw_only=True):
     updated_at: int = 0
 
 
-class Metric(_Record, frozen=True, kw_only=True):
+class Metric(FleetRecord, frozen=True, kw_only=True):
     """The values of one metric in one window of time."""
 
     name: str

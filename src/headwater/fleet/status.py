@@ -7,8 +7,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from headwater.errors import ConfigError, describe
-from headwater.fleet.deriving import FAILED_REASON
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole, Route, RouteStatus
+from headwater.log.causes import FAILED_OUTCOME, is_cause
 from headwater.log.lists import LifeStage
 from headwater.log.lives import FAILED, NO_LIFE, Duty, LifeEntry, with_runtime
 from headwater.state.runtime import runtime_of
@@ -83,7 +83,7 @@ def _status(
     if route is not None and route.status is RouteStatus.DONE:
         if life.has_start:  # an earlier version was restored, and waits for a start
             return LifeStatus.STOPPED
-        return LifeStatus.FAILED if route.reason == FAILED_REASON else LifeStatus.DONE
+        return LifeStatus.FAILED if is_cause(route.cause, FAILED_OUTCOME) else LifeStatus.DONE
     if route is not None and route.status is not RouteStatus.RUNNING:
         return LifeStatus[route.status.name]
     if route is not None and route.is_asleep and not head.owned:

@@ -33,7 +33,7 @@ from headwater.errors import (
 )
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
-from headwater.life.lives import AgentLives, done_reason, patience_s
+from headwater.life.lives import AgentLives, patience_s, why_done
 from headwater.log.lives import CancelNote, LifeNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
@@ -218,9 +218,9 @@ class Cancellation:
 
     def _finish(self, session: Session) -> None:
         complete_step(session)
-        name, why = session.agent_id, done_reason(session._document)
+        name, why = session.agent_id, why_done(session._document)
         kind = self._kind_of(session.recovered)
-        done = route_without_node(name, kind, RouteStatus.DONE, session.epoch, why)
+        done = route_without_node(name, kind, RouteStatus.DONE, session.epoch, *why)
         self._context.directory.write(name, {name: done})
 
     def _route(self, found: Recovered, *, is_free: bool) -> None:

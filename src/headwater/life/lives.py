@@ -42,6 +42,7 @@ from headwater.fleet.routes import LABELS
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.children import Children, ParentVersion
 from headwater.life.selecting import resting
+from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.log.lives import Duty
@@ -373,8 +374,8 @@ class AgentLives:
             directory.set_status(agent_id, named.kind, RouteStatus.STOPPED, session.epoch, reason)
             return
         complete_step(session)
-        reason = done_reason(session._document) or reason
-        done = route_without_node(agent_id, named.kind, RouteStatus.DONE, session.epoch, reason)
+        why = why_done(session._document, reason)
+        done = route_without_node(agent_id, named.kind, RouteStatus.DONE, session.epoch, *why)
         directory.write(agent_id, {agent_id: done})
 
     def _steal(self, agent_id: str, timeout_s: float, seen: int | None) -> Session:
@@ -392,10 +393,12 @@ class AgentLives:
                     raise
 
 
-def done_reason(document: Document) -> str:
-    """The reason in the route of an agent that has finished."""
+def why_done(document: Document, reason: str = "") -> tuple[str, Cause | None]:
+    """Reason and cause in the route of an agent that has finished. ``reason`` is a person's."""
     outcome = outcome_of(document)
-    return "" if outcome is None or outcome.error is None else FAILED_REASON
+    if outcome is not None and outcome.error is not None:
+        return FAILED_REASON, FAILED_OUTCOME
+    return reason, PERSON if reason else None
 
 
 def patience_s(config: Config, found: Recovered) -> float:

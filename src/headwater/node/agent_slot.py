@@ -18,17 +18,20 @@ from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
 from headwater.agent.tickets import Ticket
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
-from headwater.errors import (
-    CodeMismatch,
-    EffectUnknown,
-    SessionClosed,
-    StateTooNew,
-    UpgradeFailed,
-)
+from headwater.errors import EffectUnknown, SessionClosed
 from headwater.fleet.records import AgentMode, RouteStatus
+from headwater.life.failures import (
+    FailureAction,
+    FailureStreak,
+    FailureVerdict,
+    StepFault,
+    after_failure,
+)
+from headwater.log.causes import ERROR, PERSON, Cause
 from headwater.node.hosted import AgentKind, HostedAgent
 from headwater.node.limited import PermitWaits, RunningPlace, needs_place
 from headwater.state.ledger import RecordedEffect, unknown_effects
+from headwater.state.life import parent_of
 from headwater.text import clean_text
 
 NEVER = math.inf
@@ -41,19 +44,12 @@ _MISSED_START_S = 1.0
 _FENCING_S = 0.05
 _LONGEST_TIMER_S = 600.0
 """Due times are of the wall clock, which may be set; timers are not."""
-_MOST_TERMINAL_STEPS = 3
 _NOT_AWAITED = "; this agent's step is async, so decide_effects must be too, and await its calls"
 
 
 def back_off_s(restarts: int) -> float:
     """How long an agent waits after a number of failed steps in a row."""
     return back_off(restarts, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
-
-
-def needs_other_code(pause_reason: str) -> bool:
-    """Whether an agent was paused for an error that a deploy or a rollback may end."""
-    error = pause_reason.partition(" failed: ")[2].partition(": ")[0]
-    return error in (CodeMismatch.__name__, StateTooNew.__name__, UpgradeFailed.__name__)
 
 
 class AgentRun:
@@ -173,9 +169,10 @@ class AgentSlot:
         "counted_version",
         "deferred_steps",
         "done",
+        "end_cause",
         "end_reason",
         "ending",
-        "failed_steps",
+        "error_cause",
         "failure",
         "gone",
         "has_blocked",
@@ -187,6 +184,7 @@ class AgentSlot:
         "next_claim_s",
         "next_step_s",
         "noted",
+        "pause_cause",
         "pause_reason",
         "paused",
         "read_only",
@@ -197,7 +195,7 @@ class AgentSlot:
         "step_started_s",
         "stepping",
         "steps",
-        "terminal_steps",
+        "streak",
         "waiting",
     )  # fmt: skip
 
@@ -239,11 +237,14 @@ class AgentSlot:
         self.step_interval_s = 0.0
         self.steps = 0
         self.restarts = 0
-        self.failed_steps = self.terminal_steps = 0
-        """Steps in a row, since it was resumed, that failed; and that raised a terminal error."""
+        self.streak = FailureStreak()
+        """Its failed steps in a row, since it was resumed."""
         self.deferred_steps = 0
         """Steps that said when to try again, since the last one that completed."""
         self.last_error = self.pause_reason = self.end_reason = ""
+        self.error_cause = ERROR
+        self.pause_cause: Cause | None = None
+        self.end_cause: Cause | None = None
         self.counted_version: int | None = None
 
     @property
@@ -324,7 +325,7 @@ class AgentSlot:
         """End a claim that did not succeed; with ``error``, back off before the next one."""
         with self._lock:
             if error:
-                self.last_error = clean_text(error, _LONGEST_ERROR)
+                self.last_error, self.error_cause = clean_text(error, _LONGEST_ERROR), ERROR
                 self.backing_off = True
                 self.next_claim_s = self._clock() + _FIRST_BACK_OFF_S
             self.claiming = False
@@ -384,8 +385,8 @@ class AgentSlot:
             took_s, self.active_s = now_s - self.step_started_s, now_s
             self.stepping, self.step_started_at = False, 0
             self.steps += 1
-            self.restarts = self.failed_steps = self.terminal_steps = self.deferred_steps = 0
-            self.last_error = ""
+            self.restarts = self.deferred_steps = 0
+            self.last_error, self.streak = "", FailureStreak()
             if pause_s is None:
                 self.done = True
             else:
@@ -502,15 +503,28 @@ class AgentSlot:
             wait_s = max(back_off_s(self.restarts), min(blocked_s, _LONGEST_YIELD_S))
             self.next_step_s = self._clock() + wait_s
 
-    def count_failure(self, *, terminal: bool) -> int | None:
-        """Count a failed step; the number of attempts, if that was the last one."""
+    def fail(self, run: AgentRun, fault: StepFault) -> FailureVerdict | None:
+        """End a run whose step has failed, and decide what follows. None if the run had ended
+        before, or if a step that raised nothing no longer exceeds its deadline.
+        """
         with self._lock:
-            self.failed_steps += 1
-            self.terminal_steps = self.terminal_steps + 1 if terminal else 0
-            if self.terminal_steps >= _MOST_TERMINAL_STEPS:
-                return self.terminal_steps
-            limit = self.kind.max_attempts or math.inf
-            return self.failed_steps if self.failed_steps >= limit else None
+            verdict = self.judge(run.session, fault, self.streak)
+            if verdict.action is FailureAction.DEFER:
+                has_ended = self.defer(run, fault.text, fault.retry_s)
+            else:
+                has_ended = bool(self.abandon(run, fault.text, if_overdue=fault.error is None))
+            if not has_ended:
+                return None
+            self.streak, self.error_cause = verdict.streak, fault.cause
+            return verdict
+
+    def judge(self, session: Session, fault: StepFault, before: FailureStreak) -> FailureVerdict:
+        """What follows a fault of this agent. It changes nothing."""
+        is_child = parent_of(SessionControl(session).document) is not None
+        most = self.kind.max_attempts
+        return after_failure(
+            fault, before, max_attempts=most, is_child=is_child, is_paused=self.paused
+        )
 
     # Control.
 
@@ -528,15 +542,20 @@ class AgentSlot:
             self.held -= 1
 
     def set_mode(
-        self, *, paused: bool | None = None, read_only: bool | None = None, reason: str = ""
+        self,
+        *,
+        paused: bool | None = None,
+        read_only: bool | None = None,
+        reason: str = "",
+        cause: Cause | None = PERSON,
     ) -> None:
-        """Pause or resume the agent, or make it read-only or writable. ``reason`` is that of a
-        pause.
+        """Pause or resume the agent, or make it read-only or writable. ``reason`` and ``cause``
+        are those of a pause.
         """
         with self._lock:
             if paused is not None:
-                self.paused, self.pause_reason = paused, reason
-                self.failed_steps = self.terminal_steps = 0
+                self.pause_cause, self.pause_reason, self.paused = cause, reason, paused
+                self.streak = FailureStreak()
             self.read_only = self.read_only if read_only is None else read_only
             if (self.paused or self.read_only) and not self.stepping:
                 self._leave_place()

@@ -16,6 +16,7 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import AgentResult, Command, CommandKind, CommandReply
 from headwater.fleet.sizes import fitting
+from headwater.log.causes import ERROR, Cause
 from headwater.node.background import TaskPool
 from headwater.node.outbox import Outbox
 from headwater.text import error_text
@@ -31,6 +32,14 @@ _AUDITED_AGENTS = 20
 _NODE_COMMANDS = (CommandKind.DRAIN, CommandKind.READ_ONLY, CommandKind.READ_WRITE)
 
 
+class CommandRefused(HeadwaterError):
+    """The node refuses a command; the message says why."""
+
+    def __init__(self, message: str, cause: Cause = ERROR) -> None:
+        super().__init__(message)
+        self.cause = cause
+
+
 class ReplyStream:
     """The results of one command, sent in batches as they arrive."""
 
@@ -42,6 +51,7 @@ class ReplyStream:
         self._unsent: list[AgentResult] = []
         self.results: list[AgentResult] = []
         self.error = ""
+        self._cause: Cause | None = None
         self.finished = False
         self.finished_s = suspended_clock()
 
@@ -62,10 +72,10 @@ class ReplyStream:
             if self._unsent and not self.finished:
                 self._send(final=False)
 
-    def finish(self, error: str = "") -> None:
+    def finish(self, error: str = "", cause: Cause = ERROR) -> None:
         """Send the final reply; ``error`` says why the whole command was refused or failed."""
         with self._lock:
-            self.error = error
+            self.error, self._cause = error, cause if error else None
             self.finished = True
             self.finished_s = suspended_clock()
             self._send(final=True)
@@ -80,7 +90,7 @@ class ReplyStream:
     def restore(self, reply: CommandReply) -> None:
         """Add a reply that the node's previous process sent."""
         self.results += reply.results
-        self.error = reply.error
+        self.error, self._cause = reply.error, reply.cause
         self.finished = self.finished or reply.final
 
     def _send(self, *, final: bool) -> None:
@@ -94,6 +104,7 @@ class ReplyStream:
                 final=last,
                 ok=self.ok,
                 error=self.error,
+                cause=self._cause,
                 results=batch,
                 replied_at=wall_ms(),
             )
@@ -210,16 +221,18 @@ class CommandQueue:
             del self._replies[command_id]
 
     def _run(self, queued: QueuedCommand) -> None:
-        error = ""
+        error, cause = "", ERROR
         try:
             self._execute(queued.command, queued.reply)
+        except CommandRefused as refusal:
+            error, cause = str(refusal), refusal.cause
         except HeadwaterError as refusal:
             error = str(refusal)
         except BaseException as bug:
             log.exception("command %s failed unexpectedly", queued.command.command_id)
             error = f"unexpected error: {error_text(bug)}"
         finally:
-            queued.reply.finish(error)
+            queued.reply.finish(error, cause)
             self._audit(queued)
             self._remove(queued)
 

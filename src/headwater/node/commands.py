@@ -12,7 +12,7 @@ from typing import Any
 from headwater.agent.notes import Sent, new_note, send_notes
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, SessionClosed, Unprovable
-from headwater.fleet.commands import EPOCHS, epochs_of, new_command
+from headwater.fleet.commands import EPOCHS, cause_of, epochs_of, new_command
 from headwater.fleet.components import node_component
 from headwater.fleet.nodes import NodeProcess, command_time_ms
 from headwater.fleet.placement import FULL_MEMORY
@@ -24,14 +24,16 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
+from headwater.log.causes import ERROR, NO_ROOM, PERSON, Cause
 from headwater.log.notes import CheckpointType
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
-from headwater.node.command_queue import ReplyStream
+from headwater.node.command_queue import CommandRefused, ReplyStream
 from headwater.node.handover import Handover
-from headwater.node.host import OTHER_LIFE, AgentHost, ClaimResult
+from headwater.node.host import AgentHost, ClaimResult
 from headwater.node.hosted import AgentKind
 from headwater.node.replicas import WarmReplicas
+from headwater.node.routing import OTHER_LIFE
 from headwater.recovery import Recovered
 from headwater.state.life import cancel_reason
 from headwater.state.model import state_hash
@@ -45,10 +47,6 @@ _LONGEST_S = 600.0
 
 MOST_AGENTS = 10_000
 """The most agents that a node accepts."""
-
-
-class CommandRefused(HeadwaterError):
-    """The node refuses a command; the message says why."""
 
 
 class CommandExecutor:
@@ -139,10 +137,11 @@ class CommandExecutor:
         if self._preceded_crash(command):
             raise CommandRefused("the node crashed after it received this command; send a new one")
         wanted: dict[str, AgentKind] = {}
-        paused = dict.fromkeys(agent_ids(command.arguments, "paused"), "")
+        listed = set(agent_ids(command.arguments, "paused"))
+        paused: dict[str, tuple[str, Cause | None]] = {}
         known = epochs(command.arguments)
         free = (self._host.max_agents or MOST_AGENTS) - len(self._host.slots)
-        explicit = not (command.failure_id or command.issued_by.startswith("node:"))
+        explicit = cause_of(command) == PERSON
         routes = self._routes([each.agent_id for each in command.agents], explicit)
         for each in command.agents:
             route = routes[each.agent_id]
@@ -160,12 +159,14 @@ class CommandExecutor:
                 reply.add(failed(each.agent_id, error))
             elif not here and free <= 0:
                 error = f"the node is full: it has {len(self._host.slots)} agents"
-                reply.add(failed(each.agent_id, error))
+                reply.add(failed(each.agent_id, error, cause=NO_ROOM))
             else:
                 wanted[each.agent_id] = kind
                 free -= not here
                 if route is not None and route.status is RouteStatus.PAUSED:
-                    paused[each.agent_id] = route.reason
+                    paused[each.agent_id] = route.reason, each.cause or route.cause
+                elif each.agent_id in listed:
+                    paused[each.agent_id] = "", each.cause
         timeout_s = number(command.arguments, "timeout_s", _CLAIM_S)
         if command.arguments.get("claim") == "steal":
             self._request_release(wanted, command, timeout_s)
@@ -174,6 +175,7 @@ class CommandExecutor:
             timeout_s,
             paused=paused,
             reason=command.reason,
+            cause=cause_of(command),
             owner=incarnation(command.arguments, "owner"),
             explicit=explicit,
             epochs=known,
@@ -205,9 +207,11 @@ class CommandExecutor:
     def _check_accepts_agents(self) -> None:
         mode = self._host.mode
         if mode is not NodeMode.RUNNING:
-            raise CommandRefused(f"the node accepts no agents: it is {mode.value}")
+            raise CommandRefused(f"the node accepts no agents: it is {mode.value}", NO_ROOM)
         if (used := self._memory_used()) > FULL_MEMORY:
-            raise CommandRefused(f"the node accepts no agents: it uses {used:.0%} of its memory")
+            raise CommandRefused(
+                f"the node accepts no agents: it uses {used:.0%} of its memory", NO_ROOM
+            )
 
     def _request_release(self, wanted: Iterable[str], command: Command, timeout_s: float) -> None:
         """Tell the present owners to release these agents at once. An owner that does not is waited
@@ -246,7 +250,7 @@ class CommandExecutor:
             run = slot.run if command.arguments.get("unless_cancelled") else None
             if run is not None and cancel_reason(run.control.document) is not None:
                 return done(slot)  # the command is late, and must not interrupt the clean-up
-            self._host.release(slot, grace_s, status, command.reason)
+            self._host.release(slot, grace_s, status, command.reason, cause_of(command))
             if handover and not command.failure_id:
                 self._host.on_stolen(slot.agent_id, slot.epoch)
             return done(slot)
@@ -281,9 +285,11 @@ class CommandExecutor:
     def _set_paused(self, command: Command, reply: ReplyStream, status: RouteStatus) -> None:
         slots = self._slots(command, reply)
         for slot in slots:
-            slot.set_mode(paused=status is RouteStatus.PAUSED, reason=command.reason)
+            slot.set_mode(
+                paused=status is RouteStatus.PAUSED, reason=command.reason, cause=cause_of(command)
+            )
             self._host.schedule(slot)
-            self._host.outbox.route(slot, status, command.reason)
+            self._host.outbox.route(slot, status, command.reason, cause_of(command))
         recorded = self._host.outbox.flush()  # the caller's next command may go to another node
         error = f"it is {status.lower()} on this node, but Kafka has not confirmed that; try again"
         for slot in slots:
@@ -449,16 +455,22 @@ def done(slot: AgentSlot, **detail: Any) -> AgentResult:
     )
 
 
-def failed(agent_id: str, error: str, slot: AgentSlot | None = None) -> AgentResult:
+def failed(
+    agent_id: str, error: str, slot: AgentSlot | None = None, cause: Cause = ERROR
+) -> AgentResult:
     """The result of a command that failed."""
     epoch, version = (slot.epoch, slot.version) if slot is not None else (0, 0)
     error = clean_text(error)
-    return AgentResult(agent_id=agent_id, ok=False, error=error, epoch=epoch, version=version)
+    return AgentResult(
+        agent_id=agent_id, ok=False, error=error, cause=cause, epoch=epoch, version=version
+    )
 
 
 def absent(agent_id: str, error: str = "it is not on this node") -> AgentResult:
     """The result for an agent that this node does not have."""
-    return AgentResult(agent_id=agent_id, ok=False, error=error, detail={"absent": True})
+    return AgentResult(
+        agent_id=agent_id, ok=False, error=error, cause=ERROR, detail={"absent": True}
+    )
 
 
 def claimed(result: ClaimResult) -> AgentResult:

@@ -23,6 +23,7 @@ from headwater.encryption import Keyring, keyring_of
 from headwater.encryption.exports import encrypt_export
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
 from headwater.kafka.quotas import quota_clause
+from headwater.log.causes import ERROR
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.exports import encode_export
 from headwater.node.agent_slot import AgentSlot
@@ -162,7 +163,7 @@ class LeaseGuard:
             f"(HEADWATER_LEASE) from {lease_s:g} s to {math.ceil(2 * stall_s)} s"
         )
         for slot in stepping:
-            slot.last_error = cause
+            slot.last_error, slot.error_cause = cause, ERROR
         names = ", ".join(repr(slot.agent_id) for slot in stepping[:5])
         return f"; {cause}. In a step: {names}{', ...' if stepping[5:] else ''}"
 

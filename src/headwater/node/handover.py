@@ -15,6 +15,7 @@ from headwater.fleet.commands import AgentReplies, CommandClient
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.placement import Placement, placements
 from headwater.fleet.records import AgentResult, Command, CommandKind, NodeMode
+from headwater.log.causes import ERROR, Cause
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
@@ -41,6 +42,7 @@ class _Transfer:
     released: dict[str, AgentSlot] = field(default_factory=dict)
     started: dict[str, AgentResult] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
+    causes: dict[str, Cause] = field(default_factory=dict)
 
     @property
     def remaining_s(self) -> float:
@@ -73,20 +75,21 @@ class Handover:
         nodes = [peer for peer in self._peers() if peer.node_id == target]
         placement = next(_placements(_kinds(slots), lambda: nodes), Placement())
         for agent_id, error in placement.refused.items():
-            yield AgentResult(agent_id=agent_id, ok=False, error=error)
+            yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=ERROR)
         accepted = [slot for slot in slots if slot.agent_id in placement.targets]
         transfer = _Transfer(grace_s=grace_s, command=command)
         self._move(placement.targets, accepted, transfer)
         yield from transfer.started.values()
         back = {i: slot.kind for i, slot in transfer.released.items() if i in transfer.failed}
         released = {agent_id: transfer.released[agent_id] for agent_id in back}
-        paused = {name: slot.pause_reason for name, slot in released.items() if slot.paused}
+        paused = {name: (s.pause_reason, s.pause_cause) for name, s in released.items() if s.paused}
         reason = f"node {target!r} did not start it"
         for result in self._host.claim(back, _REPLY_S, paused=paused, reason=reason):
             error = transfer.failed[result.agent_id]
             log.info("agent %s stays on this node: %s", result.agent_id, error)
         for agent_id, error in transfer.failed.items():
-            yield AgentResult(agent_id=agent_id, ok=False, error=error)
+            cause = transfer.causes.get(agent_id, ERROR)
+            yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=cause)
 
     def distribute(
         self,
@@ -137,6 +140,7 @@ class Handover:
             log.warning("moving agents failed: %s", error)
         finally:
             client.close()
+        transfer.causes |= answers.causes
         for slot in slots:
             agent_id = slot.agent_id
             if agent_id not in transfer.released:
@@ -195,6 +199,7 @@ class Handover:
                 # The other node may not have read their routes yet.
                 {"paused": [a for a, _ in agents if transfer.released[a].paused]},
                 epochs={slot.agent_id: slot.epoch for slot in released},
+                causes={slot.agent_id: slot.pause_cause for slot in released if slot.paused},
                 reason=f"moved from node {self._config.node_id!r}",
                 failure_id=transfer.command.failure_id if transfer.command is not None else "",
                 expires_in_s=_REPLY_S,
@@ -215,5 +220,10 @@ def _placements(kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]) -> 
 
 def _result(slot: AgentSlot, error: str = "") -> AgentResult:
     return AgentResult(
-        agent_id=slot.agent_id, ok=not error, error=error, epoch=slot.epoch, version=slot.version
+        agent_id=slot.agent_id,
+        ok=not error,
+        error=error,
+        cause=ERROR if error else None,
+        epoch=slot.epoch,
+        version=slot.version,
     )

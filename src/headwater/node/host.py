@@ -16,28 +16,28 @@ from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.hosting import SessionControl
-from headwater.agent.owning import undo_claim
 from headwater.agent.session import Session
 from headwater.client import Client
 from headwater.client.aio import AsyncSession
 from headwater.client.hosting import claim_many, lifecycle_of
 from headwater.clock import suspended_clock, wall_ms
 from headwater.errors import (
-    AgentNotFound,
     AgentOwned,
     EffectUnknown,
     Fenced,
     HeadwaterError,
     SessionClosed,
     StateTooNew,
-    TerminalError,
     Unavailable,
     Unprovable,
 )
 from headwater.fleet.records import NodeMode, Route, RouteStatus
-from headwater.life.lives import done_reason
+from headwater.life import failures
+from headwater.life.failures import FailureAction, FailureStreak, FailureVerdict
+from headwater.life.lives import why_done
+from headwater.log.causes import OTHER_CODE, PERSON, Cause, is_cause
 from headwater.log.fold import Head
-from headwater.node.agent_slot import AgentRun, AgentSlot, needs_other_code
+from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
 from headwater.node.limited import RunningPlace, deferral_s
@@ -47,18 +47,17 @@ from headwater.node.schedules import built_in_kinds
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
-from headwater.state.life import BLOCKS, outcome_of, parent_of
+from headwater.state.life import BLOCKS, outcome_of
 from headwater.state.runtime import runtime_of
-from headwater.text import Content, clean_text, error_text
+from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
 
 RECLAIM_TIMEOUT_S = 100.0
-_LONGEST_REASON = 600
-_MOST_BLOCKS = 3
 _STOP_GRACE_S = 5.0
-OTHER_LIFE = "the command is for an agent of this id that was deleted since"
-_BLOCKED = "it blocked the event loop, and its node had to restart"
+
+Pauses = Mapping[str, tuple[str, Cause | None]]
+"""The reason and the cause of each paused agent."""
 
 
 class StepTimeout(SessionClosed):
@@ -167,15 +166,16 @@ class AgentHost:
         agents: Mapping[str, AgentKind],
         timeout_s: float,
         *,
-        paused: Mapping[str, str] = MappingProxyType({}),
+        paused: Pauses = MappingProxyType({}),
         reason: str = "",
+        cause: Cause | None = None,
         owner: bytes = b"",
         explicit: bool = False,
         routed_first: bool = False,
         epochs: Mapping[str, int] = MappingProxyType({}),
         young: Mapping[str, Recovered] = MappingProxyType({}),
     ) -> Iterator[ClaimResult]:
-        """Claim agents, and start all but the ``paused`` ones, which are given with their reasons;
+        """Claim agents, and start all but the ``paused`` ones, unless they wait for other code;
         yields each result as it is known. Agents that the node already has count as claimed. With
         ``owner``, only agents that this process still owns by the log are claimed. An agent in
         ``epochs`` is claimed only in the life that had that epoch. ``young`` agents were read
@@ -185,7 +185,7 @@ class AgentHost:
         ``routed_first``, steps begin once the routes are written: without its route, an agent that
         crashes the node would never be quarantined.
         """
-        paused = {name: why for name, why in paused.items() if not needs_other_code(why)}
+        paused = {name: why for name, why in paused.items() if not is_cause(why[1], OTHER_CODE)}
         new: dict[str, AgentSlot] = {}
         known: list[AgentSlot] = []
         with self._lock:
@@ -196,17 +196,15 @@ class AgentHost:
                 slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind, self.clock)
                 slot.step_interval_s, slot.admit = self.step_interval_s, self.admit
                 slot.held, slot.lease_holds = int(routed_first), self.lease_holds
-                slot.set_mode(
-                    paused=agent_id in paused,
-                    read_only=self.read_only,
-                    reason=paused.get(agent_id, ""),
-                )
+                slot.set_mode(read_only=self.read_only)
+                if (why := paused.get(agent_id)) is not None:
+                    slot.set_mode(paused=True, reason=why[0], cause=why[1] or PERSON)
         try:
             yield from self._claim(
                 new,
                 timeout_s,
                 again=False,
-                reason=reason,
+                why=(reason, cause),
                 owner=owner,
                 explicit=explicit,
                 epochs=epochs,
@@ -225,7 +223,7 @@ class AgentHost:
     def reclaim(self, slots: Iterable[AgentSlot]) -> Iterator[ClaimResult]:
         """Claim agents again whose run was abandoned, if this process still owns them."""
         mine = {slot.agent_id: slot for slot in slots if slot.begin_claim()}
-        yield from self._claim(mine, RECLAIM_TIMEOUT_S, again=True, reason="")
+        yield from self._claim(mine, RECLAIM_TIMEOUT_S, again=True)
 
     def _claim(
         self,
@@ -233,7 +231,7 @@ class AgentHost:
         timeout_s: float,
         *,
         again: bool,
-        reason: str,
+        why: tuple[str, Cause | None] = ("", None),
         owner: bytes = b"",
         explicit: bool = False,
         epochs: Mapping[str, int] = MappingProxyType({}),
@@ -241,13 +239,13 @@ class AgentHost:
     ) -> Iterator[ClaimResult]:
         if not slots:
             return
-        left, heads = dict(slots), dict[str, Head]()
+        left, heads, checks = dict(slots), dict[str, Head](), self.routes
 
         def objection(head: Head) -> str:
             heads[head.agent_id] = head
             if explicit:
                 return "was deleted" if head.deleted and head.agent_id in epochs else ""
-            return self.routes.objection(head)
+            return checks.objection(head)
 
         try:
             opened = claim_many(
@@ -267,17 +265,17 @@ class AgentHost:
                 if each.session is None:
                     assert each.error is not None
                     yield self._claim_failed(slot, each.error, again=again)
-                elif (refusal := self._check_epoch(each.session, epochs, explicit=explicit)) or (
+                elif (refusal := checks.check_epoch(each.session, epochs, explicit=explicit)) or (
                     not (again or explicit)
                     and (
-                        refusal := self._check_life(slot, each.session, heads, is_kept=bool(owner))
+                        refusal := checks.check_life(slot, each.session, heads, is_kept=bool(owner))
                     )
                 ):
                     yield self._claim_failed(slot, refusal, again=False)
                 else:
                     if slot.paused and not again:
                         self.outbox.agent_still_paused(slot)
-                    yield self._start(slot, each.session, reason)
+                    yield self._start(slot, each.session, *why)
         except HeadwaterError as error:
             log.warning("claiming %d agents failed: %s", len(left), error)
             for slot in left.values():
@@ -295,23 +293,6 @@ class AgentHost:
     def _receives(self, slot: AgentSlot) -> bool:
         return slot.kind.is_async or slot.kind.name in self._receiving
 
-    def _check_epoch(
-        self, session: Session, epochs: Mapping[str, int], *, explicit: bool
-    ) -> HeadwaterError | None:
-        """Give up the claim of another life than the one that a command names."""
-        agent_id = session.agent_id
-        epoch, route = epochs.get(agent_id), self.routes.known(agent_id)
-        if epoch is None or (not explicit and route is not None and route.epoch == epoch):
-            return None  # the route is checked
-        try:
-            if self.life.lives.has_epoch(session.recovered, epoch):
-                return None
-            undo_claim(session)
-        except HeadwaterError as error:
-            session.release_soon()
-            return error
-        return AgentNotFound(OTHER_LIFE)
-
     def is_later_life(self, slot: AgentSlot, epoch: int) -> bool:
         """Whether the node has a successor of the agent that had ``epoch``."""
         run = slot.run
@@ -321,28 +302,9 @@ class AgentHost:
         found = self.life.recovery.look(slot.agent_id) if session is None else session.recovered
         return not self.life.lives.has_epoch(found, epoch)
 
-    def _check_life(
-        self, slot: AgentSlot, session: Session, heads: Mapping[str, Head], *, is_kept: bool
-    ) -> HeadwaterError | None:
-        """Give up a claim that no route of the agent's present life asks for. One that ``is_kept``
-        for the process that owned it needs none: a program may name a kind.
-        """
-        found, before = session.recovered, heads.get(slot.agent_id)
-        try:
-            route = self.routes.route_for(found, slot.kind, before)
-            if route is not None:
-                slot.noted = route.status if route.kind == slot.kind.name else None
-                return None
-            if is_kept and self.life.lives.has_epoch(found, session.epoch - 1):
-                return None
-            undo_claim(session)
-        except HeadwaterError as error:
-            session.release_soon()
-            return error
-        self.routes.remove_if_void(slot.agent_id)
-        return AgentNotFound(f"agent {slot.agent_id!r} was deleted, or is no longer started")
-
-    def _start(self, slot: AgentSlot, session: Session, reason: str) -> ClaimResult:
+    def _start(
+        self, slot: AgentSlot, session: Session, reason: str, cause: Cause | None
+    ) -> ClaimResult:
         handle = AsyncSession(session) if slot.kind.is_async else session
         self._count_blocks(slot, session)
         cycle = slot.kind.cycle(session, slot.failure)
@@ -368,9 +330,11 @@ class AgentHost:
         if slot.ending is not None:
             self._release_soon(slot, slot.ending)
         elif slot.paused:
-            self.outbox.route(slot, RouteStatus.PAUSED, slot.pause_reason or reason)
+            self.outbox.route(
+                slot, RouteStatus.PAUSED, slot.pause_reason or reason, slot.pause_cause
+            )
         else:
-            self.outbox.route(slot, RouteStatus.RUNNING, reason)
+            self.outbox.route(slot, RouteStatus.RUNNING, reason, cause)
         return ClaimResult(agent_id=slot.agent_id, slot=slot)
 
     def _is_for_newer(self, slot: AgentSlot, session: Session) -> bool:
@@ -393,11 +357,15 @@ class AgentHost:
         stored = runtime_of(SessionControl(session).document).get(BLOCKS, 0)
         if not (blocks := stored + slot.has_blocked):
             return
-        slot.restarts, slot.last_error = max(slot.restarts, blocks), slot.last_error or _BLOCKED
-        if blocks >= min(slot.kind.max_attempts or _MOST_BLOCKS, _MOST_BLOCKS) and not slot.paused:
-            self._give_up(slot, blocks, _BLOCKED, is_child=_is_child(session))
-        elif not slot.paused:
-            slot.yield_loop()
+        slot.restarts, fault = max(slot.restarts, blocks), failures.BLOCKED
+        if not slot.last_error:
+            slot.last_error, slot.error_cause = fault.text, fault.cause
+        if not slot.paused:
+            verdict = slot.judge(session, fault, FailureStreak(blocks - 1))
+            if verdict.action is FailureAction.RETRY:
+                slot.yield_loop()
+            else:
+                self._carry_out(slot, verdict)
         try:
             SessionControl(session).store_blocks(None if slot.paused else blocks)
             slot.has_blocked = False
@@ -422,7 +390,7 @@ class AgentHost:
             self.remove(slot)
             slot.claim_failed()
             if slot.ending is not None:  # its release had arrived
-                self.outbox.route(slot, slot.ending, slot.end_reason)
+                self.outbox.route(slot, slot.ending, slot.end_reason, slot.end_cause)
             elif again and not self.draining:
                 self._tasks.submit(lambda: self.on_lost(slot))
         return ClaimResult(
@@ -446,7 +414,12 @@ class AgentHost:
         self.changed.discard(slot)
 
     def release(
-        self, slot: AgentSlot, grace_s: float, status: RouteStatus | None, reason: str
+        self,
+        slot: AgentSlot,
+        grace_s: float,
+        status: RouteStatus | None,
+        reason: str,
+        cause: Cause | None = PERSON,
     ) -> None:
         """Release an agent when its step has ended, or after ``grace_s``. Its route changes to
         ``status``, if given. Raises the error of a release that failed; the node then keeps it.
@@ -461,7 +434,7 @@ class AgentHost:
                     raise Unavailable(f"agent {slot.agent_id!r} is being claimed; try again")
                 self.remove(slot)  # if the claim succeeds, it is released at once
                 return
-            publish = None if status is None else self.outbox.ending(slot, status, reason)
+            publish = None if status is None else self.outbox.ending(slot, status, reason, cause)
             self._release(slot)
             if publish is not None:
                 publish()
@@ -546,15 +519,15 @@ class AgentHost:
 
     def time_out(self, slot: AgentSlot) -> None:
         """Abandon a step that exceeded its deadline."""
-        text = f"a step took longer than {slot.kind.deadline_s:g} s"
-        run = slot.abandon(error=text, if_overdue=True)
-        if run is None:
+        run, fault = slot.run, failures.timed_out(slot.kind.deadline_s)
+        if run is None or (verdict := slot.fail(run, fault)) is None:
             return
+        text = fault.text
         self.outbox.step_failed(run, text, run.task)
         self._end_runs([(slot, run)], StepTimeout(f"agent {slot.agent_id!r}: {text}"))
         slot.kind.statistics.timed_out()
         log.warning("agent %s: %s", slot.agent_id, text)
-        self._restart_or_pause(slot, text, terminal=False)
+        self._carry_out(slot, verdict)
 
     def _on_step_end(
         self, slot: AgentSlot, run: AgentRun, result: Any, problem: BaseException | None
@@ -591,17 +564,16 @@ class AgentHost:
         return True
 
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
-        cause = _terminal_cause(problem) or problem
-        text = error_text(cause)
-        retry_s = deferral_s(problem, self.now_ms(), slot.deferred_steps)
-        if not (slot.abandon(run, text) if retry_s is None else slot.defer(run, text, retry_s)):
+        fault = failures.raised(problem, deferral_s(problem, self.now_ms(), slot.deferred_steps))
+        text, error = fault.text, fault.error
+        if (verdict := slot.fail(run, fault)) is None:
             log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))
             return
         self.changed.add(slot)
         run.control.invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
-        if retry_s is not None:
+        if verdict.action is FailureAction.DEFER:
             again = "agent %s: its step is repeated in %.1f s: %s"
-            log.info(again, slot.agent_id, retry_s, Content(text))
+            log.info(again, slot.agent_id, fault.retry_s, Content(text))
             self.outbox.step_failed(run, text, None)
             return
         slot.kind.statistics.failed()
@@ -610,22 +582,32 @@ class AgentHost:
             self.remove(slot)
             return
         self.outbox.step_failed(run, text, problem)
-        if isinstance(cause, EffectUnknown):
-            self._stop_undecided(slot, cause)
-            return
-        if isinstance(cause, StateTooNew) and run.control.is_too_new:
+        if isinstance(error, StateTooNew) and run.control.is_too_new:
             return  # it was paused when it was claimed; the next claim leaves it to newer nodes
-        log.warning("agent %s: its step failed: %s", slot.agent_id, Content(text), exc_info=problem)
-        self._restart_or_pause(slot, text, terminal=isinstance(cause, TerminalError))
+        if isinstance(error, EffectUnknown):
+            self.outbox.effects_unknown(slot, error.effects)
+        else:
+            failed = "agent %s: its step failed: %s"
+            log.warning(failed, slot.agent_id, Content(text), exc_info=problem)
+        self._carry_out(slot, verdict)
 
-    def _stop_undecided(self, slot: AgentSlot, problem: EffectUnknown) -> None:
-        """Stop an agent whose effects a person has to decide, and report it. It is released, so
-        that `headwater effects` can change it.
-        """
-        log.warning("agent %s is stopped: %s", slot.agent_id, problem)
-        slot.set_mode(paused=True, reason=str(problem))
-        self.outbox.effects_unknown(slot, problem.effects)
-        self._release_soon(slot, RouteStatus.STOPPED)
+    def _carry_out(self, slot: AgentSlot, verdict: FailureVerdict) -> None:
+        action, reason, cause, _ = verdict
+        if action is FailureAction.RETRY:
+            self.outbox.agent_restarted(slot, reason)
+        elif action is FailureAction.FAIL:
+            slot.failure = slot.failure or reason
+            log.warning("agent %s has failed: %s", slot.agent_id, Content(reason))
+        elif action is FailureAction.STOP:
+            log.warning("agent %s is stopped: %s", slot.agent_id, Content(reason))
+            slot.set_mode(paused=True, reason=reason, cause=cause)
+            self._release_soon(slot, RouteStatus.STOPPED)
+        else:
+            slot.set_mode(paused=True, reason=reason, cause=cause)
+            self.changed.add(slot)
+            self.outbox.route(slot, RouteStatus.PAUSED, reason, cause)
+            self.outbox.agent_paused(slot, reason)
+            log.warning("agent %s is paused: %s", slot.agent_id, Content(reason))
 
     def publish_route(self, agent_id: str) -> None:
         """Write an agent's route again, if the node has the agent: another process has written an
@@ -634,7 +616,7 @@ class AgentHost:
         slot = self.slots.get(agent_id)
         if slot is not None and slot.run is not None and slot.ending is None:
             status = RouteStatus.PAUSED if slot.paused else RouteStatus.RUNNING
-            self.outbox.route(slot, status, slot.pause_reason)
+            self.outbox.route(slot, status, slot.pause_reason, slot.pause_cause)
 
     def follow_route(self, route: Route) -> None:
         """Do as a route without a node says, if the node has the agent: an act is in its log, whose
@@ -647,7 +629,7 @@ class AgentHost:
             self._tasks.submit(partial(self.release, slot, _STOP_GRACE_S, None, route.reason))
             return
         if (paused := route.status is RouteStatus.PAUSED) != slot.paused:
-            slot.set_mode(paused=paused, reason=route.reason)
+            slot.set_mode(paused=paused, reason=route.reason, cause=route.cause)
             self.schedule(slot)
         slot.noted = route.status if route.kind == slot.kind.name else None
         self.publish_route(route.agent_id)
@@ -658,41 +640,8 @@ class AgentHost:
         """
         slot.ending = status
         session = slot.run.session if slot.run is not None else slot.abandoned
-        slot.end_reason = slot.pause_reason
+        slot.end_reason, slot.end_cause = slot.pause_reason, slot.pause_cause
         document = None if session is None else SessionControl(session).document
         if status is RouteStatus.DONE and document is not None and outcome_of(document):
-            slot.noted, slot.end_reason = status, done_reason(document)
-        self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.end_reason))
-
-    def _restart_or_pause(self, slot: AgentSlot, error: str, *, terminal: bool) -> None:
-        """After a failed step: pause an agent that has no attempts left. The node keeps it."""
-        attempts = slot.count_failure(terminal=terminal)
-        if attempts is None:
-            self.outbox.agent_restarted(slot, error)
-            return
-        self._give_up(slot, attempts, error, is_child=_is_child(slot.abandoned))
-
-    def _give_up(self, slot: AgentSlot, attempts: int, error: str, *, is_child: bool) -> None:
-        """Pause an agent, or let a child fail with its next run."""
-        steps = "a step" if attempts == 1 else f"{attempts} steps in a row"
-        reason = f"{steps} failed: {clean_text(error, _LONGEST_REASON)}"
-        if is_child and not needs_other_code(reason):
-            slot.failure = slot.failure or reason  # its parent waits, and decides what follows
-            log.warning("agent %s has failed: %s", slot.agent_id, Content(reason))
-            return
-        slot.set_mode(paused=True, reason=reason)
-        self.changed.add(slot)
-        self.outbox.route(slot, RouteStatus.PAUSED, reason)
-        self.outbox.agent_paused(slot, reason)
-        log.warning("agent %s is paused: %s", slot.agent_id, Content(reason))
-
-
-def _is_child(session: Session | None) -> bool:
-    return session is not None and parent_of(SessionControl(session).document) is not None
-
-
-def _terminal_cause(problem: BaseException) -> TerminalError | None:
-    """The terminal error that a step raised, also from within a task group."""
-    if isinstance(problem, BaseExceptionGroup):
-        return next(filter(None, map(_terminal_cause, problem.exceptions)), None)
-    return problem if isinstance(problem, TerminalError) else None
+            slot.noted, (slot.end_reason, slot.end_cause) = status, why_done(document)
+        self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.end_reason, slot.end_cause))

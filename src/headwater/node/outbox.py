@@ -21,6 +21,7 @@ from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
 from headwater.kafka.delivery import DeliveryReport
+from headwater.log.causes import NEWER_STATE, NODE, Cause
 from headwater.log.lives import SleepNote
 from headwater.log.steps import FAILURE_HEADER, encode_step
 from headwater.node.agent_slot import AgentRun, AgentSlot
@@ -53,23 +54,27 @@ class Outbox:
         """By topic and agent, the last note or route in flight: an older one must not follow it."""
         self.address = ""
 
-    def route(self, slot: AgentSlot, status: RouteStatus, reason: str = "") -> None:
+    def route(
+        self, slot: AgentSlot, status: RouteStatus, reason: str = "", cause: Cause | None = None
+    ) -> None:
         """Publish an agent's route to this node, with a note if its log has another status. A pause
         is noted in each epoch, since the note of an earlier one may have been void.
         """
-        route = self._route_of(slot, status, reason)
+        route = self._route_of(slot, status, reason, cause)
         is_act = status is not slot.noted or status is RouteStatus.PAUSED
         if is_act:
             self._note(slot, route)
         self._publish(route, is_act=is_act)
 
-    def ending(self, slot: AgentSlot, status: RouteStatus, reason: str) -> Callable[[], None]:
+    def ending(
+        self, slot: AgentSlot, status: RouteStatus, reason: str, cause: Cause | None = None
+    ) -> Callable[[], None]:
         """Before a release: note the agent's status, while no other process can claim it. Returns
         the function that publishes its route afterwards.
         """
         if status is slot.noted:
-            return partial(self.route, slot, status, reason)
-        route = self._route_of(slot, status, reason)
+            return partial(self.route, slot, status, reason, cause)
+        route = self._route_of(slot, status, reason, cause)
         try:
             self._sender.settle(*filter(None, [self._note(slot, route)]))
         except HeadwaterError as error:  # the compactor takes it from the route
@@ -87,7 +92,9 @@ class Outbox:
         send = partial(self._sender.send, "routes", key, route, headers=headers)
         self._dispatch("routes", key, send)
 
-    def _route_of(self, slot: AgentSlot, status: RouteStatus, reason: str) -> Route:
+    def _route_of(
+        self, slot: AgentSlot, status: RouteStatus, reason: str, cause: Cause | None = None
+    ) -> Route:
         return Route(
             agent_id=slot.agent_id,
             kind=slot.kind.name,
@@ -97,6 +104,7 @@ class Outbox:
             epoch=slot.epoch,
             status=status,
             reason=reason,
+            cause=cause or (NODE if reason else None),
             updated_at=wall_ms(),
             lease_ms=self._lease_ms,
         )
@@ -107,8 +115,9 @@ class Outbox:
             f"its state has version {state_version}, and node {self._node_id!r} knows versions "
             f"up to {slot.kind.state_version or 1}"
         )
+        cause = replace(NEWER_STATE, version=state_version)
         route = route_without_node(
-            slot.agent_id, slot.kind.name, RouteStatus.RUNNING, epoch, reason
+            slot.agent_id, slot.kind.name, RouteStatus.RUNNING, epoch, reason, cause
         )
         if is_act := slot.noted is not RouteStatus.RUNNING:
             self._note(slot, route)

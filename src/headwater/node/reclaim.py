@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 
 from headwater.agent.claim import CLAIM_TRIPS
@@ -25,7 +25,7 @@ from headwater.kafka.round_trips import round_trips_of
 from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.fleet import FleetFollower
-from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost
+from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost, Pauses
 from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
@@ -174,7 +174,7 @@ class OrphanClaimer:
         route = self._fleet.route(slot.agent_id)
         ours = route is not None and route.node_id == self._node_id and route.needs_node
         if route is not None and ours and not self._read_head(slot.agent_id).owned:
-            paused = [slot.agent_id] if slot.paused else []
+            paused = {slot.agent_id: (slot.pause_reason, slot.pause_cause)} if slot.paused else {}
             self.claim([route], "it was orphaned", paused, RECLAIM_TIMEOUT_S)
 
     def claim_returned(self, routes: Iterable[Route]) -> None:
@@ -199,19 +199,19 @@ class OrphanClaimer:
         self,
         routes: Iterable[Route],
         reason: str,
-        paused: Collection[str] = (),
+        paused: Pauses | None = None,
         timeout_s: float = _START_S,
     ) -> None:
         """Claim agents by their routes; a paused one stays paused."""
-        wanted, not_running = {}, {}
+        wanted, not_running = {}, dict(paused or {})
         lacking: defaultdict[str, list[str]] = defaultdict(list)
         for route in (each for each in routes if each.needs_node):
             if (kind := self._host.kinds_by_name.get(route.kind)) is None:
                 lacking[route.kind].append(route.agent_id)
                 continue
             wanted[route.agent_id] = kind
-            if route.status is RouteStatus.PAUSED or route.agent_id in paused:
-                not_running[route.agent_id] = route.reason
+            if route.status is RouteStatus.PAUSED:
+                not_running.setdefault(route.agent_id, (route.reason, route.cause))
         for name, agent_ids in lacking.items():
             log.warning(
                 "%d agents are not run, because this node lacks their kind %r: %s; add its class, "

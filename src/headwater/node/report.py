@@ -41,6 +41,7 @@ _STEPPED = 100
 _WAITING = 250
 # The numbers in an AgentReport, in Avro.
 _NUMBERS_BYTES = 64
+_CAUSE_BYTES = 40
 
 
 class HeartbeatReporter:
@@ -177,6 +178,7 @@ class _AgentReports:
         if slot.agent_id not in self._found:
             texts = (slot.agent_id, slot.kind.name, report["last_error"])
             self._bytes += _NUMBERS_BYTES + sum(len(text.encode()) for text in texts)
+            self._bytes += _CAUSE_BYTES * ("cause" in report)
         self._found[slot.agent_id] = report
 
 
@@ -197,7 +199,9 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
         "last_error": slot.last_error,
         "size_bytes": size,
     }
-    return record | STORED_WAITING if mode is AgentMode.WAITING else record
+    if mode is AgentMode.WAITING:
+        return record | STORED_WAITING
+    return record | {"cause": slot.error_cause} if record["last_error"] else record
 
 
 def kind_report(kind: AgentKind, agents: int, failing: int) -> KindReport:

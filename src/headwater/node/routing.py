@@ -5,14 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from headwater.agent.owning import undo_claim
+from headwater.agent.session import Session
+from headwater.errors import AgentNotFound, HeadwaterError
 from headwater.fleet.records import Route, RouteStatus
 from headwater.life.lifecycle import Lifecycle
 from headwater.log.fold import Head
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.hosted import AgentKind
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.state.life import start_of
+
+OTHER_LIFE = "the command is for an agent of this id that was deleted since"
 
 
 class RouteChecks:
@@ -39,6 +45,44 @@ class RouteChecks:
         if route is None or route.epoch < head.epoch or not route.needs_node:
             route = self._life.directory.route(head.agent_id)
         return "was stopped" if route and not (route.node_id or route.needs_node) else ""
+
+    def check_epoch(
+        self, session: Session, epochs: Mapping[str, int], *, explicit: bool
+    ) -> HeadwaterError | None:
+        """Give up the claim of another life than the one that a command names."""
+        agent_id = session.agent_id
+        epoch, route = epochs.get(agent_id), self.known(agent_id)
+        if epoch is None or (not explicit and route is not None and route.epoch == epoch):
+            return None  # the route is checked
+        try:
+            if self._life.lives.has_epoch(session.recovered, epoch):
+                return None
+            undo_claim(session)
+        except HeadwaterError as error:
+            session.release_soon()
+            return error
+        return AgentNotFound(OTHER_LIFE)
+
+    def check_life(
+        self, slot: AgentSlot, session: Session, heads: Mapping[str, Head], *, is_kept: bool
+    ) -> HeadwaterError | None:
+        """Give up a claim that no route of the agent's present life asks for. One that ``is_kept``
+        for the process that owned it needs none: a program may name a kind.
+        """
+        found, before = session.recovered, heads.get(slot.agent_id)
+        try:
+            route = self.route_for(found, slot.kind, before)
+            if route is not None:
+                slot.noted = route.status if route.kind == slot.kind.name else None
+                return None
+            if is_kept and self._life.lives.has_epoch(found, session.epoch - 1):
+                return None
+            undo_claim(session)
+        except HeadwaterError as error:
+            session.release_soon()
+            return error
+        self.remove_if_void(slot.agent_id)
+        return AgentNotFound(f"agent {slot.agent_id!r} was deleted, or is no longer started")
 
     def route_for(self, found: Recovered, kind: AgentKind, before: Head | None) -> Route | None:
         """After a claim, which followed the head ``before``: the route by which this life runs as

@@ -31,6 +31,9 @@ from headwater.state.values import unpack
 
 log = logging.getLogger("headwater.node")
 
+SHADOW_KIND = "headwater.drill.Shadow"
+"""The kind of a drill's agents."""
+
 _CHECKS_S = (2, 60)
 """The least and the most between two checks of a run for which the next one waits."""
 
@@ -109,5 +112,4 @@ def _wait_until(at_s: int) -> Wait:
 
 def built_in_kinds(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
     """What a node runs beside ``kinds``. A drill's nodes, which it breaks, run nothing else."""
-    is_drilled = any(getattr(kind.cls, "_is_shadow", False) for kind in kinds.values())
-    return {} if is_drilled else {SCHEDULE_KIND: kind_of(ScheduleAgent)}
+    return {} if SHADOW_KIND in kinds else {SCHEDULE_KIND: kind_of(ScheduleAgent)}

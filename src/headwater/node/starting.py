@@ -108,7 +108,7 @@ class PendingStarts:
             host.publish_route(agent_id)
             del kinds[agent_id]
         routes = (each.route for each in chosen)
-        paused = {r.agent_id: r.reason for r in routes if r.status is RouteStatus.PAUSED}
+        paused = {r.agent_id: (r.reason, r.cause) for r in routes if r.status is RouteStatus.PAUSED}
         why = "it was started"
         young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
         # Only a repeated attempt waits for longer: the steps of all others wait with it.

@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
 from functools import cache
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -173,5 +174,5 @@ def codec(name: str) -> RecordCodec:
     history = root / "history"
     older = []
     if history.is_dir():
-        older = [_parse(p) for p in history.iterdir() if p.name.startswith(f"{name}.")]
+        older = [_parse(p) for p in history.iterdir() if fnmatchcase(p.name, f"{name}.*avsc")]
     return RecordCodec(_parse(root / f"{name}.avsc"), older)

@@ -10,6 +10,8 @@ from headwater.backup.format import INDEX, Kept
 from headwater.backup.hosted import load_hosted
 from headwater.config import Config
 from headwater.fleet.deriving import DERIVED_HEADERS, labels_record
+from headwater.fleet.records import Route, RouteStatus
+from headwater.log.causes import PERSON
 from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
 from headwater.tiers import open_tier
 
@@ -110,3 +112,16 @@ def test_a_topic_that_was_created_again_is_read_from_its_start(source):
     for number in range(500):
         source.label(f"old-{number}", "u", is_derived=True)
     assert saved(source, archive).keys() == {"new"}
+
+
+def test_an_act_is_saved_with_its_cause():
+    source, archive = LabelSource(), Archive(open_tier("memory:"))
+    value, headers = Route(
+        agent_id="a", kind="K", node_id="n", epoch=1, status=RouteStatus.PAUSED,
+        reason="a step failed: UpgradeFailed: x", cause=PERSON,
+    ).to_message()  # fmt: skip
+    source.records.append(
+        Message(partition=0, offset=0, key=b"a", value=value, headers=headers, timestamp=(1, 5))
+    )
+    saved(source, archive)
+    assert [each.route().cause for each in load_hosted(archive)] == [PERSON]

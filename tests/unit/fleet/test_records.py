@@ -43,8 +43,13 @@ def test_round_trip(cls: Any) -> None:
 
 @pytest.mark.parametrize("cls", CLASSES)
 def test_a_class_has_the_fields_of_its_schema(cls: Any) -> None:
-    """None is missing, and the defaults can be encoded."""
-    assert list(cls.__struct_fields__) == [f["name"] for f in codec(cls.__name__).schema["fields"]]
+    """None is missing, and those that were added later default to None."""
+    names, fields = (
+        [f["name"] for f in codec(cls.__name__).schema["fields"]],
+        msgspec.structs.fields(cls),
+    )
+    assert [field.name for field in fields[: len(names)]] == names
+    assert all(field.default is None for field in fields[len(names) :])
 
 
 def test_text_that_cannot_be_encoded_is_written_out() -> None:

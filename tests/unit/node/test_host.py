@@ -334,8 +334,8 @@ def test_a_finished_agent_is_released_again_until_that_succeeds(
     host._tasks = SimpleNamespace(submit=tasks.append)  # type: ignore[assignment]
     routes: list[RouteStatus] = []
     host.outbox = SimpleNamespace(
-        route=lambda _, status, __: routes.append(status),
-        ending=lambda _, status, __: lambda: routes.append(status),
+        route=lambda _, status, *__: routes.append(status),
+        ending=lambda _, status, *__: lambda: routes.append(status),
     )
     slot = abandoned(host, "a", 1)
     slot.done, slot.ending = True, RouteStatus.DONE

@@ -148,7 +148,7 @@ def test_a_lost_agent_is_claimed_if_it_has_no_owner(owner: str, claimed: list[st
     stage = Stage()
     if owner:
         stage.head = owned(owner)
-    slot: Any = SimpleNamespace(agent_id="a", paused=True)
+    slot: Any = SimpleNamespace(agent_id="a", paused=True, pause_reason="", pause_cause=None)
     stage.orphans.claim_lost(slot)
     assert stage.claimed == claimed
     assert stage.paused == set(claimed)

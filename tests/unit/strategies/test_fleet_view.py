@@ -32,7 +32,7 @@ class OldRecords:
     def __init__(self, _: Config, topic: str = "", *__: Any, **___: Any) -> None:
         records: dict[str, list[Any]] = {"routes": [ROUTE], "commands": [START]}
         self._unread = [
-            SimpleNamespace(key=lambda: b"x", value=each.encode, partition=lambda: 0)
+            SimpleNamespace(key=lambda: b"x", value=each.encode, headers=list, partition=lambda: 0)
             for each in records.get(topic, ())
         ]
 

@@ -23,7 +23,7 @@ def record(offset: int) -> Any:
     )  # fmt: skip
     return SimpleNamespace(
         error=lambda: None, partition=lambda: 0, offset=lambda: offset, value=found.encode,
-        key=lambda: b"", topic=lambda: "recovery",
+        key=lambda: b"", topic=lambda: "recovery", headers=list,
     )  # fmt: skip
 
 
