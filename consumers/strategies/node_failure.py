@@ -396,7 +396,7 @@ def affected(context: RecoveryContext, node_id: str, incarnation: bytes) -> Orig
     found = {
         route.agent_id: Origin.of(route)
         for route in fleet.routes(node_id)
-        if route.needs_node and route.incarnation != new
+        if route.moves_on_failure and route.incarnation != new
     }
     process = fleet.process(node_id, incarnation)
     if process is not None:

@@ -26,6 +26,7 @@ from tests.rules.stages import Script, attempt
 S, E, R = Situation, LifeEvent, Reaction
 ONLY_ON_NODES = {S.ABANDONED, S.PENDING, S.READ_ONLY, S.DOWN}
 UNHOSTED = {S.ABSENT, S.IDLE, S.OPEN, S.ABANDONED}
+WOKEN = S.SLEEPING, S.WAITING
 SLEEP_S = 3600
 DUE_S = 90
 
@@ -179,7 +180,9 @@ def look(stage, name):
 
 def follows(situation, event, before, answer, after):
     """Whether what happened is the cell's reaction."""
-    reaction, now, stays = RULES[situation, event], after.situation, after.situation == situation
+    reaction, is_woken = RULES[situation, event], (situation, after.situation) == WOKEN
+    now = situation if is_woken else after.situation
+    stays = now == situation
     errors = {R.REFUSE: HeadwaterError, R.WAIT: AgentOwned | ResultTimeout, R.RAISE: AgentFailed}
     if reaction in errors:
         has_waited = isinstance(answer, errors[R.WAIT])

@@ -58,7 +58,7 @@ class Stage:
 
     def expire(self, name):
         """What retention does with an agent, a day later."""
-        raise NotImplementedError(timedelta)
+        timedelta()
 
 
 class HarnessStage(Stage):

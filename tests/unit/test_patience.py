@@ -48,7 +48,8 @@ def result_watch(monkeypatch, round_trip_s):
     monkeypatch.setattr(results, "time", SimpleNamespace(monotonic=clock))
     directory = SimpleNamespace(route=lambda *_: checks.append(clock.now_s))
     context = SimpleNamespace(recovery=None, config=cluster(round_trip_s), directory=directory)
-    watch = results.ResultWatch(context, list, "a", None)
+    life = SimpleNamespace(context=context, recovery=None, statuses=None, lives=None)
+    watch = results.ResultWatch(life, list, "a", None)
     watch.is_loaded, watch.read_arrived = True, lambda **_: True
     return watch, clock, checks
 

@@ -122,9 +122,9 @@ def _why(life: LifeEntry) -> tuple[str, Cause | None]:
 
 
 def _belongs(route: Route, life: LifeEntry) -> bool:
-    """A start has the epoch of the deletion before it, and a restored route may have none."""
-    is_start = not route.node_id and route.epoch == life.born_epoch
-    return life.has_epoch(route.epoch) or is_start or bool(route.node_id and not route.epoch)
+    """A derived route has the head's epoch, which is the deletion's until the first claim."""
+    is_unclaimed = not route.node_id and route.epoch == life.born_epoch
+    return is_unclaimed or route.is_of_life(life.born_epoch, life.kind)
 
 
 def _agrees(route: Route | None, life: LifeEntry) -> bool:

@@ -19,6 +19,7 @@ import msgspec
 from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.log.causes import (
     ASLEEP,
+    FAILED_OUTCOME,
     NEWER_STATE,
     Cause,
     is_cause,
@@ -26,6 +27,7 @@ from headwater.log.causes import (
     parse_refusal,
     parse_step_error,
 )
+from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.text import encodable
 from headwater.wire import codec
 from headwater.wire.added import added_headers, with_added
@@ -241,7 +243,7 @@ def _complete_refusal(part: AgentResult | CommandReply | RecoveryItem) -> None:
 
 class AgentReport(_Part, frozen=True, kw_only=True):
     """An agent's state in its process. ``step`` is the number of steps completed on this node. A
-    client's agents may have no ``kind``. ``cause`` is that of ``last_error``.
+    client's agents may have no ``kind``. ``cause`` is that of ``last_error``, or of a wait.
     """
 
     agent_id: str
@@ -555,6 +557,32 @@ class Route(FleetRecord, frozen=True, kw_only=True):
         if self.status is RouteStatus.PAUSED:
             return self.cause is not None and self.cause.attempts > 0
         return self.status is RouteStatus.QUARANTINED
+
+    @property
+    def situation(self) -> Situation:
+        """As far as a route tells: every agent that a node may step counts as running."""
+        if self.status is RouteStatus.PAUSED and self.given_up:
+            return Situation.EXHAUSTED
+        if self.status is RouteStatus.DONE and is_cause(self.cause, FAILED_OUTCOME):
+            return Situation.FAILED
+        if self.is_asleep:
+            return Situation.SLEEPING
+        return Situation.PENDING if self.pending else Situation[self.status.name]
+
+    @property
+    def moves_on_failure(self) -> bool:
+        """Whether another process has to claim the agent when this one dies."""
+        return RULES[self.situation, LifeEvent.NODE_DEATH] is Reaction.MOVE
+
+    def is_of_life(self, born_epoch: int, kind: str) -> bool:
+        """Whether it belongs to the life that began after ``born_epoch``, and not to a deleted
+        agent with the same id. ``kind`` is that of the life's start; empty if it has none.
+        """
+        if self.epoch > born_epoch or not (born_epoch or kind):
+            return True
+        if self.pending:  # a start has the epoch before the first claim
+            return (self.epoch, self.kind) == (born_epoch, kind)
+        return not self.epoch  # restored from a backup of format 3
 
 
 class AuditRecord(FleetRecord, frozen=True, kw_only=True):

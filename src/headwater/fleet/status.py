@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from headwater.errors import ConfigError, describe
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole, Route, RouteStatus
-from headwater.log.causes import FAILED_OUTCOME, is_cause
+from headwater.log.causes import QUEUED, is_cause
 from headwater.log.lists import LifeStage
 from headwater.log.lives import FAILED, NO_LIFE, Duty, LifeEntry, with_runtime
+from headwater.log.rules import Situation
 from headwater.state.runtime import runtime_of
 
 if TYPE_CHECKING:
@@ -50,6 +51,16 @@ _STAGES = {
     LifeStatus.OWNER_GONE: [LifeStage.OWNED],
     LifeStatus.IDLE: [LifeStage.IDLE],
 }
+STATUSES = {
+    **{each: LifeStatus[each.name] for each in Situation if each.name in LifeStatus.__members__},
+    Situation.OPEN: LifeStatus.OWNED,
+    Situation.BORROWED: LifeStatus.OWNED,
+    Situation.ABANDONED: LifeStatus.OWNER_GONE,
+    Situation.QUEUED: LifeStatus.WAITING,
+    Situation.SLEEPING: LifeStatus.WAITING,
+    Situation.EXHAUSTED: LifeStatus.PAUSED,
+}
+"""The status of an agent in each situation."""
 _ON_ITS_WAY = LifeStatus.PENDING, LifeStatus.RUNNING, LifeStatus.WAITING, LifeStatus.OWNED
 """A cancelled agent is "cancelling" in place of these. The others say what delays its clean-up."""
 
@@ -60,57 +71,55 @@ StatusLike = str | Iterable[str]
 def life_status(
     head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
 ) -> LifeStatus:
-    """The status of an existing agent. ``owner`` is the process that owns it, if that is live.
+    """The status for :func:`situation_of`."""
+    return STATUSES[situation_of(head, life, route, owner)]
+
+
+def situation_of(
+    head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+) -> Situation:
+    """The situation of an existing agent. ``owner`` is the process that owns it, if that is live.
 
     The log comes first, since a route follows it late; then the route; then the heartbeats.
     """
-    status = _status(head, life, route, owner)
-    if life.is_cancelled and life.outcome:
-        return LifeStatus.CANCELLED
-    return LifeStatus.CANCELLING if life.is_cancelled and status in _ON_ITS_WAY else status
-
-
-def _status(
-    head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
-) -> LifeStatus:
     if life.outcome:
-        return LifeStatus.FAILED if life.outcome == FAILED else LifeStatus.DONE
-    route = _present(route, life)
+        ended = Situation.FAILED if life.outcome == FAILED else Situation.DONE
+        return Situation.CANCELLED if life.is_cancelled else ended
+    found = _by_route(head, life, route, owner)
+    return Situation.CANCELLING if life.is_cancelled and STATUSES[found] in _ON_ITS_WAY else found
+
+
+def _by_route(
+    head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+) -> Situation:
+    if route is not None and life.has_start and not route.is_of_life(life.born_epoch, life.kind):
+        route = None
     if route is None and not life.has_start:
         if not head.owned:
-            return LifeStatus.IDLE
-        return LifeStatus.OWNER_GONE if owner is None else LifeStatus.OWNED
-    if route is not None and route.status is RouteStatus.DONE:
-        if life.has_start:  # an earlier version was restored, and waits for a start
-            return LifeStatus.STOPPED
-        return LifeStatus.FAILED if is_cause(route.cause, FAILED_OUTCOME) else LifeStatus.DONE
+            return Situation.IDLE
+        return Situation.ABANDONED if owner is None else Situation.OPEN
+    if route is not None and route.status is RouteStatus.DONE and life.has_start:
+        return Situation.STOPPED  # an earlier version was restored, and waits for a start
     if route is not None and route.status is not RouteStatus.RUNNING:
-        return LifeStatus[route.status.name]
+        return route.situation
     if route is not None and route.is_asleep and not head.owned:
-        return LifeStatus.WAITING
-    return _by_owner(head.agent_id, owner) if head.owned else LifeStatus.PENDING
+        return Situation.SLEEPING
+    return _by_owner(head.agent_id, owner) if head.owned else Situation.PENDING
 
 
-def _by_owner(agent_id: str, owner: NodeProcess | None) -> LifeStatus:
-    """The status of an agent that should run, and has an owner."""
+def _by_owner(agent_id: str, owner: NodeProcess | None) -> Situation:
+    """The situation of an agent that should run, and has an owner."""
     if owner is None or owner.mode is NodeMode.FENCED:
-        return LifeStatus.DOWN
+        return Situation.DOWN
     if owner.beat.role is not ProcessRole.NODE:
-        return LifeStatus.OWNED
+        return Situation.BORROWED
     report = owner.agents.get(agent_id)
     if report is None or report.state is AgentMode.DONE:  # that report does not say how it ended
-        return LifeStatus.RUNNING
+        return Situation.RUNNING
     is_retried = report.state is AgentMode.RUNNING and report.restarts > 0
     if is_retried or report.state is AgentMode.BACKING_OFF:
-        return LifeStatus.FAILING
-    return LifeStatus[report.state.name]
-
-
-def _present(route: Route | None, life: LifeEntry) -> Route | None:
-    """The route, unless it was left by a deleted agent with the same id."""
-    if route is None or not life.has_start or not route.epoch:  # a restored route has epoch 0
-        return route
-    return route if life.has_epoch(route.epoch) else None
+        return Situation.FAILING
+    return Situation.QUEUED if is_cause(report.cause, QUEUED) else Situation[report.state.name]
 
 
 def stages_of(statuses: Iterable[LifeStatus]) -> set[LifeStage]:

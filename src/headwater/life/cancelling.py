@@ -35,6 +35,7 @@ from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.life.lives import AgentLives, patience_s, why_done
 from headwater.log.lives import CancelNote, LifeNote
+from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.state.life import (
@@ -162,11 +163,11 @@ class Cancellation:
     def _is_open(self, found: Recovered) -> bool:
         """Whether its state has to be changed."""
         document = found.agent.document
-        if outcome_of(document) is not None:
-            return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
-        if cancel_reason(document) is not None:
+        if RULES[situation_in(document), LifeEvent.CANCEL] is Reaction.CANCEL:
+            return not self._has_returned_done(found)
+        if _is_cleaning(document):
             return not self._note.cleans_up
-        return not self._has_returned_done(found)
+        return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
 
     def _has_returned_done(self, found: Recovered) -> bool:
         """An agent without a start stores no outcome for ``DONE``."""
@@ -252,7 +253,7 @@ def complete_cancellation(lives: AgentLives, found: Recovered, note: CancelNote)
 
 
 def _is_cleaning(document: Document) -> bool:
-    return cancel_reason(document) is not None and outcome_of(document) is None
+    return situation_in(document) is Situation.CANCELLING
 
 
 def _each(

@@ -46,6 +46,7 @@ from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
 from headwater.log.lives import Duty
+from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
@@ -109,7 +110,8 @@ class AgentLives:
         (created, document), head = outcome, found.head
         crash_point("start.after_create")
         first = start_of(document)
-        present = None if created else present_route(route, document)
+        is_stale = created or (route and first and not route.is_of_life(first.epoch, first.kind))
+        present = None if is_stale else route
         kind = present.kind if present else (first or start).kind
         if start.parent is not None and not (created or self._is_child(start.parent, document)):
             if parent_version is not None:  # raises if this call is the one that is late
@@ -253,12 +255,10 @@ class AgentLives:
         """Whether a route is that of the agent's present life."""
         if route is None or not found.head.exists:
             return False
-        if route.node_id and not route.epoch:  # from a backup of format 3
-            return True
-        start = start_of(found.agent.document)
-        if start is not None and not route.node_id and route.epoch == start.epoch:
-            return route.kind == start.kind and route.needs_node
-        return self.has_epoch(found, route.epoch)
+        if (start := start_of(found.agent.document)) is not None:
+            return route.is_of_life(start.epoch, start.kind)
+        last = self._context().recovery.deletions.last(found.agent_id)
+        return route.is_of_life(0 if last is None else last.epoch, "")
 
     def forget(self, agent_id: str, *, with_labels: bool = True) -> None:
         """Remove from ``routes`` what a deleted agent has left, and nothing of its successor."""
@@ -315,7 +315,7 @@ class AgentLives:
         found = context.recovery.look(agent_id)
         if not found.head.exists:
             raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
-        if outcome_of(found.agent.document) is not None:
+        if RULES[situation_in(found.agent.document), LifeEvent.DUE_TIME] is Reaction.IGNORE:
             return False
         context.inboxes.request(agent_id, InboxRequest.to_wake(found.version))
         return True
@@ -337,7 +337,7 @@ class AgentLives:
             and start_of(self._context().recovery.look(agent_id).agent.document) is None
         ):
             raise AgentNotFound(f"agent {agent_id!r} was never started")
-        if route is None or route.needs_node:
+        if route is None or RULES[route.situation, LifeEvent.STOP] is Reaction.STOP:
             self.seize(agent_id, timeout_s, reason).release()
 
     def seize(
@@ -407,22 +407,12 @@ def patience_s(config: Config, found: Recovered) -> float:
     return ask_s + (found.head.lease_ms / 500 if found.head.owned else 0.0)
 
 
-def present_route(route: Route | None, document: Document) -> Route | None:
-    """The route, unless it was left by a deleted agent with the same id."""
-    start = start_of(document)
-    if route is None or start is None:
-        return route
-    if route.pending:
-        is_start = (route.epoch, route.kind) == (start.epoch, start.kind)
-        return route if is_start or route.epoch > start.epoch else None
-    return None if 0 < route.epoch <= start.epoch else route  # a restored route has epoch 0
-
-
 def _is_resumable(route: Route, start: StartRecord | None, head: Head) -> bool:
     """For an agent without an outcome. If its route says DONE, an earlier version was restored. One
     that waits for a node may have overtaken a stop, if the agent was claimed since its start.
     """
     if route.needs_node and not route.node_id and start is not None and head.epoch > start.epoch:
         return True
-    restored = route.status is RouteStatus.DONE and start is not None
-    return restored or route.status is RouteStatus.STOPPED or bool(route.needed_version)
+    is_restored = route.status is RouteStatus.DONE and start is not None
+    situation = Situation.STOPPED if is_restored else route.situation
+    return RULES[situation, LifeEvent.START] is Reaction.RESUME or bool(route.needed_version)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
 import time
@@ -15,19 +16,30 @@ from typing import Any
 from headwater.agent.steps import is_asked_again
 from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.status import STATUSES, life_of, situation_of
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lifecycle import Lifecycle
-from headwater.life.lives import present_route
 from headwater.life.selecting import resting
 from headwater.log.fold import PATCHING, Agent, advance
+from headwater.log.lives import NO_LIFE
 from headwater.log.records import StateChange
+from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.recovery import Recovered
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
 from headwater.state.model import Document, new_document
-from headwater.text import utc
+from headwater.text import Content, utc
 from headwater.threads import check_cancelled, in_thread, waker
 
+log = logging.getLogger("headwater.client")
+
+_DOING = {
+    Situation.QUEUED: "it waits for a limit, or for a place within max_running",
+    Situation.READ_ONLY: "its node has made it read-only",
+    Situation.BORROWED: "a program has opened it",
+    Situation.DOWN: "its node is down; see `headwater nodes`",
+}
+"""What a route does not tell."""
 _FIRST_ROUTE_S, _ROUTE_S = 0.25, 1.0
 """When and how often the route is checked: a quarantine is not in an agent's chain."""
 _LIFE_TRIPS, _ROUTE_TRIPS = 12, 3
@@ -45,7 +57,7 @@ class ResultWatch(FollowedAgent):
         self, life: Lifecycle, check: Callable[[], None], agent_id: str, timeout: timedelta | None
     ) -> None:
         super().__init__(life.recovery, agent_id)
-        self._context, self._statuses = life.context, life.statuses
+        self._context, self._statuses, self._lives = life.context, life.statuses, life.lives
         self._check = check
         self.timeout_s = math.inf if timeout is None else timeout.total_seconds()
         self._round_trips = round_trips_of(life.context.config)
@@ -56,7 +68,9 @@ class ResultWatch(FollowedAgent):
         self._done: Done | None = None
         self._route: Route | None = None
         self._wait: StoredWait | None = None
+        self._entry = NO_LIFE
         self._has_changed = self._is_released = self._is_late = False
+        self._was_restarted = self._has_warned = False
 
     def wait(self) -> Any:
         """See ``Client.result``."""
@@ -98,9 +112,7 @@ class ResultWatch(FollowedAgent):
         return False
 
     def _pause_s(self) -> float:
-        if not self._is_late:
-            return max(0.0, self._route_s - time.monotonic())
-        raise self.timed_out()
+        return max(0.0, self._route_s - time.monotonic())
 
     def poll(self) -> Done | None:
         """The result, if the agent has one now. Raises as :meth:`wait` does."""
@@ -114,11 +126,21 @@ class ResultWatch(FollowedAgent):
 
     def unfinished(self, when: str = "") -> str:
         """Says what the agent is doing."""
+        situation, doing = self._describe()
+        status = "" if situation is None else f" (status: {STATUSES[situation]})"
+        return f"agent {self._agent_id!r} has not finished{when}: {doing}{status}"
+
+    def _describe(self) -> tuple[Situation | None, str]:
         doing = _whereabouts(self._route, None if self._has_changed else self._wait)
-        owner = self._statuses.owner(self.head)
-        if owner and (report := owner.agents.get(self._agent_id)) and report.last_error:
-            doing = f"its last step raised {report.last_error}"
-        return f"agent {self._agent_id!r} has not finished{when}: {doing}"
+        if self._entry.outcome:
+            return None, "a message has asked for another run, which has not begun"
+        try:
+            situation, report = self._statuses.describe(self.head, self._entry, self._route)
+        except HeadwaterError:  # the caller expects a ResultTimeout
+            return None, doing
+        if situation is Situation.FAILING and report is not None:
+            return situation, f"its last step raised {report.last_error}"
+        return situation, _DOING.get(situation, doing)
 
     def _look(self) -> Done | None:
         self._check()
@@ -146,7 +168,18 @@ class ResultWatch(FollowedAgent):
             self.close()
             if time.monotonic() >= self._deadline_s:
                 raise
+        if self._done is None and self._is_late:
+            raise self.timed_out()
+        if self._done is None and is_route_due and self._was_restarted:
+            self._warn_if_failing()
         return self._done
+
+    def _warn_if_failing(self) -> None:
+        """A wait without a timeout would never name the error."""
+        self._was_restarted = False
+        if not self._has_warned and (found := self._describe())[0] is Situation.FAILING:
+            self._has_warned = True
+            log.warning("waiting for the result of agent %s: %s", self._agent_id, Content(found[1]))
 
     def _route_interval_s(self) -> float:
         return self._round_trips.patience_s(_ROUTE_S, _ROUTE_TRIPS)
@@ -156,6 +189,7 @@ class ResultWatch(FollowedAgent):
 
     def _take(self, change: StateChange, offset: int) -> None:
         self._records += 1
+        self._was_restarted |= change.kind == "CLAIM" and self.head.owned
         if self._has_state and self._records <= _UNPACED:
             super()._take(change, offset)
         else:
@@ -202,7 +236,7 @@ class ResultWatch(FollowedAgent):
     def _continue_from(self, found: Recovered) -> None:
         context = self._context
         context.causality.recovered(found.partition, found.next_offset)
-        self._wait = wait_of(found.agent.document)
+        self._wait, self._entry = wait_of(found.agent.document), life_of(found.agent.document)
         self._has_changed = self._is_released = False
         self._done = self._result(found)
         if self._done is None:
@@ -228,17 +262,17 @@ class ResultWatch(FollowedAgent):
             return None
         if (done := self._outcome(document)) is not None:
             return done
-        route = present_route(self._route, document)
-        if route is None and start_of(document) is None:
+        route, has_start = self._route, start_of(document) is not None
+        if route is None and not has_start:
             route = resting(self._context.recovery, self._agent_id)
-        if route is None or not (route.given_up or route.status is RouteStatus.DONE):
+        if route is None:
             return None
-        if route.epoch and not self._context.lives.has_epoch(found, route.epoch):
+        reaction = RULES[situation_of(found.head, self._entry, route, None), LifeEvent.RESULT]
+        if reaction is Reaction.WAIT or not self._lives.is_routed(found, route):
             return None
-        if route.given_up:
-            why = f"it is {route.status.lower()}: {route.reason}"
-            raise failure_of(self._agent_id, document, why)
-        return Done() if route.status is RouteStatus.DONE and start_of(document) is None else None
+        if reaction is Reaction.RETURN:
+            return Done()  # an agent without a start stores no outcome for DONE
+        raise failure_of(self._agent_id, document, f"it is {route.status.lower()}: {route.reason}")
 
 
 def describe_wait(wait: StoredWait) -> str:

@@ -17,11 +17,18 @@ from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.feed import partitions_of
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.processes import HISTORY_S, process_views
-from headwater.fleet.records import Route
-from headwater.fleet.status import LifeStatus, life_of, life_status, needs_state
+from headwater.fleet.records import AgentReport, Route
+from headwater.fleet.status import (
+    STATUSES,
+    LifeStatus,
+    life_of,
+    needs_state,
+    situation_of,
+)
 from headwater.life.selecting import FIRST_BATCH, AgentFinder, directory_of, in_batches, resting
 from headwater.log.fold import Head
 from headwater.log.lives import LifeEntry
+from headwater.log.rules import Situation
 from headwater.log.snapshots import IndexEntry
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import agent_lives, look_many
@@ -61,29 +68,35 @@ class StatusReader:
 
     def status(self, agent_id: str) -> LifeStatus:
         """See ``Client.status``."""
+        return STATUSES[self.situation(agent_id)]
+
+    def situation(self, agent_id: str) -> Situation:
+        """An agent's row in the table of a life. Raises :class:`AgentNotFound`."""
         # Before the state, so that a route that says DONE is not newer than it.
         route = self._directory.route(agent_id)
         try:
             found = self._recovery.recover(agent_id)
         except Unprovable:  # a damaged agent has a status, too
             for each in self.listed([agent_id]):
-                return each.status
+                return self.describe(each.entry.head, each.life, each.route)[0]
             raise
-        head = found.head
-        life = life_of(found.agent.document)
+        return self.describe(found.head, life_of(found.agent.document), route)[0]
+
+    def describe(
+        self, head: Head, life: LifeEntry, route: Route | None
+    ) -> tuple[Situation, AgentReport | None]:
+        """The situation of an agent that has been read, and what its live owner reports."""
         if not life.outcome and (route is None or (route.needs_node and not head.owned)):
-            route = resting(self._recovery, agent_id) or route
-        return self._status(head, life, route, self.owner(head))
-
-    def _status(
-        self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
-    ) -> LifeStatus:
-        return life_status(head, life, route, owner)
-
-    def owner(self, head: Head) -> NodeProcess | None:
-        """The process that owns an agent, if that is live."""
+            route = resting(self._recovery, head.agent_id) or route
         live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
-        return live.get(head.incarnation)
+        owner = live.get(head.incarnation)
+        report = None if owner is None else owner.agents.get(head.agent_id)
+        return self._situation(head, life, route, owner), report
+
+    def _situation(
+        self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
+    ) -> Situation:
+        return situation_of(head, life, route, owner)
 
     def having(self, statuses: Collection[LifeStatus], agent_ids: Iterable[str]) -> Iterator[str]:
         """Those of some sorted ids whose agents have one of these statuses."""
@@ -123,8 +136,8 @@ class StatusReader:
                 head, name = entry.head, entry.head.agent_id
                 owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
                 owner = owners.get(head.incarnation)
-                status = self._status(head, proved.get(name, life), routes.get(name), owner)
-                is_gone = head.owned and owner is None
+                situation = self._situation(head, proved.get(name, life), routes.get(name), owner)
+                status, is_gone = STATUSES[situation], head.owned and owner is None
                 labels = recorded.get(name) or life.labels
                 rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))
             yield from rows

@@ -30,6 +30,8 @@ NODE = Cause(name="node")
 
 # What a status alone does not say.
 ASLEEP = Cause(name="asleep")
+QUEUED = Cause(name="queued")
+"""It waits for a permit, or for a place within ``max_running``."""
 FAILED_OUTCOME = Cause(name="failed")
 NEWER_STATE = Cause(name="newer_state")
 CRASHES = Cause(name="crashes")

@@ -129,7 +129,7 @@ class OrphanClaimer:
                 _START_S, ORPHANED_AFTER_S,
             )  # fmt: skip
             return
-        routes = fleet.own_routes()
+        routes = [route for route in fleet.own_routes() if route.moves_on_failure]
         suspects = {r.agent_id for r in routes if fleet.may_have_caused_crash(r)}
         if suspects:
             log.warning(

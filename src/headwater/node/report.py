@@ -23,6 +23,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
+from headwater.log.causes import QUEUED
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
@@ -200,7 +201,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
         "size_bytes": size,
     }
     if mode is AgentMode.WAITING:
-        return record | STORED_WAITING
+        return record | STORED_WAITING | ({} if slot.waiting else {"cause": QUEUED})
     return record | {"cause": slot.error_cause} if record["last_error"] else record
 
 

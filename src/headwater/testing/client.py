@@ -19,12 +19,12 @@ from headwater.config.convert import DurationLike
 from headwater.errors import ConfigError, SessionClosed
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, ProcessRole, Route
-from headwater.fleet.status import LifeStatus
 from headwater.life.results import ResultWatch
 from headwater.life.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.lives import LifeEntry
 from headwater.log.records import IdLike, check_agent_id
+from headwater.log.rules import Situation
 from headwater.recovery.follower import Replica
 from headwater.state.life import kind_name
 from headwater.testing.memory import (
@@ -166,13 +166,13 @@ class _MemoryStatuses(StatusReader):
     def _live(self, partition: int) -> dict[bytes, NodeProcess]:
         return self._fleet.live
 
-    def _status(
+    def _situation(
         self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
-    ) -> LifeStatus:
+    ) -> Situation:
         """The next node has started already, so the agents of a dead one are pending."""
         if owner is None and life.has_start:
             head = structs.replace(head, nonce=None)
-        return super()._status(head, life, route, owner)
+        return super()._situation(head, life, route, owner)
 
 
 @dataclass(slots=True)

@@ -17,6 +17,7 @@ from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer
+from headwater.node.report import agent_record
 from headwater.node.sleeping import put_to_sleep
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, MemorySender
@@ -69,12 +70,8 @@ class MemoryNode(AgentHost):
         return (self._cluster.now_ms - self._started_ms) / 1000 + self._rounded_s
 
     def _report(self, agent_id: str) -> AgentReport | None:
-        if (slot := self.slots.get(agent_id)) is None:
-            return None
-        return AgentReport(
-            agent_id=agent_id, kind=slot.kind.name, state=slot.mode, restarts=slot.restarts,
-            last_error=slot.last_error,
-        )  # fmt: skip
+        slot = self.slots.get(agent_id)
+        return None if slot is None else AgentReport.from_record(agent_record(slot))
 
     def _is_for_newer(self, slot: AgentSlot, session: Session) -> bool:
         return not self._raises and super()._is_for_newer(slot, session)
