@@ -111,7 +111,8 @@ def test_tasks_wait_for_one_another(harness, patient):
     async def listen(hw):
         async for each in hw.watch("a"):
             if "bye" in each.state.messages:
-                return sorted(each.state.messages[:-1])
+                break
+        return sorted(each.state.messages[:-1])
 
     async def talk(hw):
         await asyncio.gather(*(hw.send("a", number) for number in range(20)))
@@ -190,7 +191,5 @@ def test_the_services_complete_what_a_crash_interrupts():
 
 
 def test_shared_states_and_tokens(harness):
-    board = harness.hw.shared("board")
-    with board.change() as state:
-        state.data["a"] = 1
+    harness.hw.shared("board").write(a=1)
     assert harness.hw.get("board", after=harness.hw.token).state.data == {"a": 1}

@@ -37,7 +37,7 @@ from headwater.testing.memory import (
     Surroundings,
 )
 from headwater.testing.transactions import MemoryTransaction
-from headwater.threads import in_watch_thread
+from headwater.threads import stepped
 
 
 def _taking_steps(call: Callable[..., Any]) -> Any:
@@ -92,7 +92,7 @@ class MemoryClient(Client):
             claimer=MemoryClaimer(fleet.recovery, stand_in, self._claims),
             replica=Replica(fleet.recovery, limit_bytes=0),
             now_ms=lambda: cluster.now_ms,
-            monotonic=fleet.now_s,
+            monotonic=process.now_s,
         )
         publisher: Any = _ReportingPublisher(process)
         self._unclaimed = replace(self._context, publisher=publisher)
@@ -188,7 +188,9 @@ class _SteppedResult:
             return done.value
 
     async def wait_async(self) -> Any:
-        return await in_watch_thread(self.wait)
+        """On a thread of its own: in a pool, waits could keep one another from ending."""
+        (value,) = [each async for each in stepped(lambda: iter([self.wait()]))]
+        return value
 
 
 @dataclass(slots=True)
@@ -202,10 +204,8 @@ class _SteppedWatch:
             while self._await_item():
                 yield self.watch._ready.popleft()
 
-    async def __aiter__(self) -> AsyncIterator[Any]:
-        with closing(self.watch):
-            while await in_watch_thread(self._await_item):
-                yield self.watch._ready.popleft()
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return stepped(self.__iter__)
 
     def _await_item(self) -> bool:
         what = f"the watched agent {self.watch.head.agent_id!r} makes no further change"

@@ -75,8 +75,6 @@ class MemoryFleet:
         self._services = MemoryServices(self)
         self._unrouted: dict[str, None] = {}
         self._lock = threading.Lock()
-        self._is_serving = False
-        self._skipped_s = 0.0
         self._thread, self._older_threads = threading.current_thread(), set(threading.enumerate())
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(_report_unless_crash)
@@ -116,10 +114,6 @@ class MemoryFleet:
             raise ConfigError(f"agent {agent_id!r} is of kind {kind!r}: pass it to Harness()")
 
     # Time.
-
-    def now_s(self) -> float:
-        """See `Surroundings`. It includes the timeouts that could not move the clock."""
-        return self.cluster.now_ms / 1000 + self._skipped_s
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -170,20 +164,16 @@ class MemoryFleet:
             with self.turn():
                 cluster.now_ms = cluster.now_ms if has_news() else int(due_ms)
 
-    def wait_for_owner(self, is_free: Callable[[], bool], timeout_s: float) -> None:
+    def wait_for_owner(self, is_free: Callable[[], bool], timeout_s: float) -> bool:
         """See `Surroundings`."""
 
         def is_released() -> bool:
             _drain(self.releases)
             return is_free()
 
-        if is_released() or timeout_s <= 0:
-            return
-        timeout_s += 0.001  # whatever the rounding, the caller's deadline passes
-        if not (_turn_of.get() is self or self.in_step or self._is_serving):
-            self.wait(is_released, timeout_s, lambda: "an agent is not released")
-        elif self._is_serving or not _await_others(is_released, min(timeout_s, _PATIENCE_S)):
-            self._skipped_s += timeout_s
+        if _turn_of.get() is self or self.in_step or timeout_s <= 0:
+            return _await_others(is_released, min(timeout_s, _PATIENCE_S))
+        return self.wait(is_released, timeout_s, lambda: "an agent is not released")
 
     def _differs_from(self, records: int, now_ms: int) -> bool:
         has_moved = (len(self.cluster.records), self.cluster.now_ms) != (records, now_ms)
@@ -233,11 +223,7 @@ class MemoryFleet:
                 if (route := self.cluster.routes.get(name)) is not None:
                     detached(partial(self.node.follow, route))
                 del self._unrouted[name]
-            self._is_serving = True
-            try:
-                detached(partial(self._services.work, self.node.is_due))
-            finally:
-                self._is_serving = False
+            detached(partial(self._services.work, self.node.is_due))
             if not (self.cluster.lives.changed or self.node.tasks):
                 return
 

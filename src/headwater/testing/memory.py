@@ -53,11 +53,8 @@ class Surroundings(Protocol):
     def wait(self, is_over: Callable[[], bool], timeout_s: float, what: Callable[[], str]) -> bool:
         """Take steps until a condition holds; False after the timeout."""
 
-    def wait_for_owner(self, is_free: Callable[[], bool], timeout_s: float) -> None:
-        """:meth:`wait` for a claim, which a step or a service may make, too."""
-
-    def now_s(self) -> float:
-        """The time by which timeouts expire."""
+    def wait_for_owner(self, is_free: Callable[[], bool], timeout_s: float) -> bool:
+        """:meth:`wait` for a claim. During a step, it does not move the clock."""
 
 
 class MemoryProcess:
@@ -72,7 +69,18 @@ class MemoryProcess:
         self.node_id, self.incarnation = "harness", secrets.token_bytes(INCARNATION_BYTES)
         self.lease_ms = fleet.cluster.config.timing.lease_ms
         self.is_dead = False
-        self._dies_at = dies_at
+        self.is_patient = True
+        """Whether it waits for owners at all."""
+        self._dies_at, self._skipped_s = dies_at, 0.0
+
+    def now_s(self) -> float:
+        """The time by which its timeouts expire, also where they cannot move the clock."""
+        return self.cluster.now_ms / 1000 + self._skipped_s
+
+    def await_owner(self, is_free: Callable[[], bool], deadline_s: float) -> None:
+        """Return when an agent is free, or else just after the deadline."""
+        if not self.fleet.wait_for_owner(is_free, (deadline_s - self.now_s()) * self.is_patient):
+            self._skipped_s += max(0.0, deadline_s - self.now_s()) + 1e-6
 
     def reach(self, point: str) -> None:
         """Raise :class:`Crash` if the process dies here, or has died."""
@@ -246,17 +254,17 @@ class _MemoryTakeover(Takeover):
         replicas: Mapping[str, Recovered],
         **options: Any,
     ) -> Generator[Taken, None, None]:
-        fleet: Surroundings = self._lease.fleet
-        left, deadline_s = dict.fromkeys(names), fleet.now_s() + timeout_s
+        process: MemoryProcess = self._lease
+        left, deadline_s = dict.fromkeys(names), process.now_s() + timeout_s
 
         def is_free(name: str) -> bool:
-            return self._is_free(fleet.cluster.head(name))
+            return self._is_free(process.cluster.head(name))
 
         while left:
-            fleet.wait_for_owner(lambda: any(map(is_free, left)), deadline_s - fleet.now_s())
-            for name in [name for name in left if is_free(name) or fleet.now_s() >= deadline_s]:
-                with fleet.cluster.lock:  # no other thread claims it in between
-                    if not is_free(name) and fleet.now_s() < deadline_s:
+            process.await_owner(lambda: any(map(is_free, left)), deadline_s)
+            for name in [name for name in left if is_free(name) or process.now_s() >= deadline_s]:
+                with process.cluster.lock:  # no other thread claims it in between
+                    if not is_free(name) and process.now_s() < deadline_s:
                         continue
                     found = {name: self._recovery.look(name)}
                     (taken,) = super().run([name], whose, 0.0, found, **options)

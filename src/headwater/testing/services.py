@@ -28,7 +28,9 @@ class MemoryServices:
 
     @cached_property
     def _life(self) -> Lifecycle:
-        return lifecycle_of(MemoryClient(MemoryProcess(self._fleet)))
+        process = MemoryProcess(self._fleet)
+        process.is_patient = False
+        return lifecycle_of(MemoryClient(process))
 
     @property
     def due_ms(self) -> float:
