@@ -33,7 +33,7 @@ steps = dict.fromkeys([*REASONS, *ERRORS], 0)
 
 
 class Counting(headwater.HostedAgent):
-    pause = timedelta(seconds=2)
+    pause = timedelta(seconds=0.9)
     max_attempts = 1
 
     def step(self, agent):

@@ -49,7 +49,9 @@ def with_added(name: str, record: Record, header: bytes) -> Record:
 
 def _added(value: Any, shape: _RecordShape) -> Record:
     if isinstance(value, list):
-        return {str(at): found for at, item in enumerate(value) if (found := _added(item, shape))}
+        names, parts = shape  # a heartbeat has thousands of items, and few with additions
+        items = ((at, item) for at, item in enumerate(value) if parts or not names.issuperset(item))
+        return {str(at): found for at, item in items if (found := _added(item, shape))}
     added = {
         key: value[key] for key in sorted(value.keys() - shape.names) if value[key] is not None
     }
