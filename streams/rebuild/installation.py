@@ -16,10 +16,10 @@ from headwater.crash import crash_point
 from headwater.errors import Conflict, TopicsReplaced
 from headwater.kafka import binding, clients, topics
 from headwater.kafka.guard import RECOVER, TABLES, guard_topics
+from headwater.kafka.headers import first_data_key
 from headwater.kafka.layout import (
     encode_layout,
     encryption_headers,
-    first_data_key,
     read_layout,
     recorded_format,
     recorded_partitions,

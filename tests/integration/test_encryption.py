@@ -37,7 +37,7 @@ pytestmark = pytest.mark.kafka
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     monkeypatch.setattr(keyring, "RETRY_S", 0)
-    monkeypatch.setattr(module, "RETRY_S", 0)
+    monkeypatch.setattr("headwater.kafka.key_cache.RETRY_S", 0)
 
 
 @pytest.fixture

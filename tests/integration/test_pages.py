@@ -103,7 +103,7 @@ def test_a_new_id_costs_few_records_and_a_missing_page_hides_no_agent(written, m
         fetched.extend(batch := read_batch(*arguments))
         return batch
 
-    monkeypatch.setattr(reader, "read_batch", counted)
+    monkeypatch.setattr("headwater.kafka.scanner.read_batch", counted)
     with closing(Recovery(written.config, 1)) as recovery:
         eventually(lambda: written.is_shown_by(recovery, []), 30, "the commit is visible")
         fetched.clear()

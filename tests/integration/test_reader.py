@@ -140,7 +140,7 @@ def test_a_partition_that_grows_all_the_time_has_an_end(
     config: Config, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a while its end is asked for, and that is where reading stops."""
-    monkeypatch.setattr("headwater.kafka.reader._BUSY_S", -1.0)
+    monkeypatch.setattr("headwater.kafka.scanner._BUSY_S", -1.0)
     reader = Reader(config, clients.SCANS_TO_THE_END)
     asked: list[int] = []
 

@@ -64,7 +64,7 @@ OF_KAFKA = (
     Mutation(
         name="offsets-asked-by-a-timer",
         # A reader repeats a request for offsets after 250 ms.
-        module="headwater.kafka.reader",
+        module="headwater.kafka.scanner",
         replace={
             "back_off(attempt, patience_s, longest_s)": "0.25",
             "self._consumer, topic, timeout_s)": "self._consumer, topic, 0.25)",

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-import headwater.kafka.data_keys
 import headwater.kafka.encrypted
+import headwater.kafka.key_cache
 from headwater.encryption import DataKey
 from headwater.encryption.keys import LocalMasterKey
 from headwater.encryption.records import RecordOpener, data_key_of, record_place
@@ -19,7 +19,7 @@ from tests.simulation.broker import cluster as brokers
 from tests.simulation.broker import log
 from tests.simulation.ledger import BrokenPromise
 
-headwater.kafka.data_keys._REFRESH_S = 3.0
+headwater.kafka.key_cache._REFRESH_S = 3.0
 _MOST_MASTERS = 4
 service: KeyService | None = None
 

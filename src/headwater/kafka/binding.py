@@ -29,11 +29,11 @@ from headwater.kafka.guard import (
     guard_of,
     guard_topics,
 )
+from headwater.kafka.headers import first_data_key
 from headwater.kafka.layout import (
     INSPECTION_TIMEOUT,
     append_layout,
     encode_layout,
-    first_data_key,
     format_headers,
     read_layout,
     recorded_partitions,

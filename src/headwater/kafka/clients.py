@@ -10,8 +10,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
-from types import ModuleType
 from typing import Any, TypeVar, cast
 
 from confluent_kafka import KafkaError, KafkaException
@@ -33,6 +31,7 @@ from headwater.kafka.properties import ClientKind, client_properties, security_p
 from headwater.kafka.quotas import Throttling
 from headwater.kafka.resent_ends import EndTxnLog
 from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
+from headwater.kafka.scanner import Scanner
 from headwater.kafka.stranded import StrandedCheck
 
 T = TypeVar("T")
@@ -166,14 +165,13 @@ def producer(config: Config, **properties: Any) -> Producer:
         merged = _properties(config, "producer", base, _dotted(properties))
         ends = EndTxnLog(_client_log, merged) if "transactional.id" in merged else None
         create = partial(_create, properties=merged, logger=ends or _client_log)
-        is_plain = config.encryption_key is None
-        client: Any = create(Producer) if is_plain else _encrypted().producer(config, create)
+        if config.encryption_key is None:
+            client: Any = create(Producer)
+        else:
+            from headwater.kafka import encrypted
+
+            client = encrypted.producer(config, create, key_scanner)
     return cast("Producer", CheckedProducer(client, merged, ends))
-
-
-def _encrypted() -> ModuleType:
-    """By name, because it reads its keys through the clients of this module."""
-    return import_module("headwater.kafka.encrypted")
 
 
 class _ClosedProducer:
@@ -313,7 +311,14 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
         merged = _properties(config, "consumer", base, tuning, _dotted(properties))
         if config.encryption_key is None:
             return _create(Consumer, merged)
-        return cast("Consumer", _encrypted().consumer(config, partial(_create, properties=merged)))
+        from headwater.kafka import encrypted
+
+        return encrypted.consumer(config, partial(_create, properties=merged), key_scanner)
+
+
+def key_scanner(config: Config) -> Scanner:
+    """The reader through which encrypting clients get their data keys."""
+    return Scanner(config, partial(consumer, config, NEAR_READS), stranded_check(config))
 
 
 def leader_search(config: Config, client: LastingProducer | Consumer) -> LeaderSearch:

@@ -19,10 +19,10 @@ from confluent_kafka.cimpl import Consumer, Producer
 from headwater.config import Config
 from headwater.encryption.records import HiddenHeaders, record_place
 from headwater.errors import ConfigError, CorruptData, KeyUnavailable
-from headwater.kafka.data_keys import DataKeys, data_keys
+from headwater.kafka.headers import ATTEMPT_HEADER, HEADER, headers_of
+from headwater.kafka.key_cache import DataKeys, NewScanner, cached_keys
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER, headers_of
-from headwater.kafka.topics import ALL, FLEET, LAYOUT
+from headwater.kafka.topic_specs import ALL, FLEET, LAYOUT
 from headwater.log.past import PAST_HEADER
 from headwater.log.steps import STEP_HEADER
 from headwater.text import Throttle
@@ -45,18 +45,22 @@ def _own_topics(config: Config) -> dict[str | None, str]:
     return {config.topic(spec.name): spec.name for spec in ALL + FLEET if spec is not LAYOUT}
 
 
-def producer(config: Config, create: Callable[[type[Producer]], Any]) -> Producer:
+def producer(
+    config: Config, create: Callable[[type[Producer]], Any], new_scanner: NewScanner
+) -> Producer:
     """The producer for a configuration with keys; ``create`` makes a client of a class."""
-    keys = data_keys(config)
+    keys = cached_keys(config, new_scanner)
     client: Producer = create(EncryptingProducer if keys.keyring.encrypts else Producer)
     if isinstance(client, EncryptingProducer):
         client.keys, client.topics = keys, _own_topics(config)
     return client
 
 
-def consumer(config: Config, create: Callable[[type[Consumer]], Any]) -> Consumer:
+def consumer(
+    config: Config, create: Callable[[type[Consumer]], Any], new_scanner: NewScanner
+) -> Consumer:
     """As :func:`producer`."""
-    keys = data_keys(config)
+    keys = cached_keys(config, new_scanner)
     client: DecryptingConsumer = create(DecryptingConsumer)
     client.keys, client.topics = keys, _own_topics(config)
     client.held, client.warnings = {}, Throttle(_LOG_EVERY_S)

@@ -1,4 +1,4 @@
-"""``produce()`` with headers, without losing a signal's exception.
+"""Record headers: reading them, and producing them without losing a signal's exception.
 
 confluent-kafka calls ``str()`` on each header's name. That runs pending signal handlers, and the
 library replaces whatever they raise by a TypeError. Handlers run on the main thread only.
@@ -10,10 +10,42 @@ import _signal  # type: ignore[import-not-found]  # `signal` converts each answe
 import _thread
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from operator import methodcaller
 from typing import Any
 
+from confluent_kafka import Message
+
+HEADER = "headwater-transaction"
+"""The header by which each event in a transaction names its transactional id."""
+ATTEMPT_HEADER = "headwater-attempt"
+"""With that one: a number that tells the transaction from others of the same id."""
+KEY_HEADER = "headwater.encryption"
+"""In the layout: the id of the first data key."""
+
 _SIGNALS = range(1, signal.NSIG)
+_NO_HEADERS: Mapping[str, str | bytes | None] = {}
+
+raw_headers = methodcaller("headers")
+"""A record's headers; SystemError for a name that is not UTF-8. Once the interpreter has optimised
+a plain call, that error would come from some later call instead.
+"""
+
+
+def headers_of(message: Message) -> Mapping[str, str | bytes | None]:
+    """A record's headers by name."""
+    try:
+        headers = raw_headers(message)
+    except SystemError:  # raised for a name that is not UTF-8, so this is no record of Headwater's
+        message.set_headers([])  # it keeps a half-made list, which would crash the next reader
+        return _NO_HEADERS
+    return dict(headers) if headers else _NO_HEADERS
+
+
+def first_data_key(records: list[Message]) -> bytes | None:
+    """The id of the first data key, by the records of the layout topic; None without encryption."""
+    named = (dict(each.headers() or ()).get(KEY_HEADER) for each in records)
+    return next((each for each in named if isinstance(each, bytes)), None)
 
 
 def with_headers(produce: Callable[..., object], *args: Any, **options: Any) -> None:

@@ -23,6 +23,7 @@ from confluent_kafka import Message
 from headwater.config import Config
 from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, UnsupportedFormat
 from headwater.kafka import clients
+from headwater.kafka.headers import KEY_HEADER, first_data_key
 from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.writer import Headers, Writer
 from headwater.wire import MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
@@ -30,7 +31,6 @@ from headwater.wire import MARKER, OLDEST_FORMAT, check_not_newer, codec, is_out
 log = logging.getLogger("headwater.kafka")
 
 _FORMAT_HEADER = "headwater.format"
-_KEY_HEADER = "headwater.encryption"
 # Format 3 parses the format of every record as a number, and so refuses to connect with this text.
 _ENCRYPTED_FORMAT = b"4: these topics are encrypted; upgrade headwater"
 INSPECTION_TIMEOUT = timedelta(seconds=3)
@@ -94,12 +94,6 @@ def recorded_format(records: list[Message]) -> int | None:
     return first or (OLDEST_FORMAT if OLDEST_FORMAT in later else None)
 
 
-def first_data_key(records: list[Message]) -> bytes | None:
-    """The id of the first data key, by the records of the layout topic; None without encryption."""
-    named = (dict(each.headers() or ()).get(_KEY_HEADER) for each in records)
-    return next((each for each in named if isinstance(each, bytes)), None)
-
-
 def mark_encrypted(config: Config, key_id: bytes) -> None:
     """Name the first data key. If another process has done so before, its record counts."""
     append_layout(config, read_layout(config)[0].value() or b"", encryption_headers(key_id))
@@ -107,7 +101,7 @@ def mark_encrypted(config: Config, key_id: bytes) -> None:
 
 def encryption_headers(key_id: bytes) -> Headers:
     """The headers of the layout record that names the first data key."""
-    return [(_FORMAT_HEADER, _ENCRYPTED_FORMAT), (_KEY_HEADER, key_id)]
+    return [(_FORMAT_HEADER, _ENCRYPTED_FORMAT), (KEY_HEADER, key_id)]
 
 
 def format_of_data(config: Config, existing: dict[str, int]) -> int | None:

@@ -9,23 +9,29 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from operator import methodcaller
+from collections.abc import Callable, Collection, Sequence
 
 from confluent_kafka import Message
 
 from headwater.clock import back_offs
 from headwater.errors import HeadwaterError, Unavailable
+from headwater.kafka.headers import ATTEMPT_HEADER, HEADER, headers_of, raw_headers
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.log.deadletters import Header
 
-log = logging.getLogger("headwater.kafka")
+__all__ = [
+    "ATTEMPT_HEADER",
+    "HEADER",
+    "LONGEST_S",
+    "TransactionOutcomes",
+    "header_pairs",
+    "headers_of",
+    "raw_headers",
+    "transactional_id",
+]
 
-HEADER = "headwater-transaction"
-"""The header by which each event in a transaction names its transactional id."""
-ATTEMPT_HEADER = "headwater-attempt"
-"""With that one: a number that tells the transaction from others of the same id."""
+log = logging.getLogger("headwater.kafka")
 
 LONGEST_S = 1.0
 """A transaction that keeps a reader waiting for longer is aborted. Its writer makes it again."""
@@ -33,24 +39,6 @@ LONGEST_S = 1.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.02
 # Records of a transaction are often near each other; starting anew costs a millisecond.
 _GAP = 200
-
-
-_NO_HEADERS: Mapping[str, str | bytes | None] = {}
-
-raw_headers = methodcaller("headers")
-"""A record's headers; SystemError for a name that is not UTF-8. Once the interpreter has optimised
-a plain call, that error would come from some later call instead.
-"""
-
-
-def headers_of(message: Message) -> Mapping[str, str | bytes | None]:
-    """A record's headers by name."""
-    try:
-        headers = raw_headers(message)
-    except SystemError:  # raised for a name that is not UTF-8, so this is no record of Headwater's
-        message.set_headers([])  # it keeps a half-made list, which would crash the next reader
-        return _NO_HEADERS
-    return dict(headers) if headers else _NO_HEADERS
 
 
 def header_pairs(message: Message) -> tuple[Header, ...]:

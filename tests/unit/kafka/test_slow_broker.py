@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from headwater import Config
-from headwater.kafka import clients, leaders, reader, round_trips
+from headwater.kafka import clients, leaders, reader, round_trips, scanner
 from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, RoundTrips
 from tests.support.metadata import cluster_metadata
 
@@ -46,7 +46,7 @@ class Connection:
 def broker(monkeypatch):
     made = Connection()
     clock = SimpleNamespace(monotonic=lambda: made.now, sleep=made.sleep)
-    for module in (leaders, reader, round_trips):
+    for module in (leaders, round_trips, scanner):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(round_trips, "_clusters", {})
     monkeypatch.setattr(clients, "Consumer", lambda *_, **__: made)
