@@ -37,7 +37,7 @@ from headwater.cli.output import (
 )
 from headwater.cli.services import bind
 from headwater.config import services
-from headwater.errors import CorruptData, HeadwaterError
+from headwater.errors import ConfigError, CorruptData, HeadwaterError, Unavailable
 
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from headwater.backup.prove import Proved
     from headwater.config import Config
 
-_COMPARE_TIMEOUT = timedelta(seconds=3)
+_PROBE_TIMEOUT = timedelta(seconds=1.5)
 _VERIFY_CACHE_BYTES = 128 << 20
 _RESTORE_CACHE_BYTES = 256 << 20
 _FORMER = (
@@ -179,8 +179,13 @@ def _partition_row(part: Any) -> list[object]:
 
 @backup.command()
 @_to_option
+@click.option(
+    "--compare",
+    is_flag=True,
+    help="Fail unless the cluster confirms that this is its backup, and a whole pass is in it.",
+)
 @json_option
-def verify(url: str | None, as_json: bool) -> Exit:
+def verify(url: str | None, compare: bool, as_json: bool) -> Exit:
     """Read the whole backup, and verify every agent in it.
 
     Needs no Kafka. If the cluster answers, also reports how many versions each agent in the backup
@@ -205,7 +210,7 @@ def verify(url: str | None, as_json: bool) -> Exit:
         archive = Archive(tier, _VERIFY_CACHE_BYTES)
         archive.manifest()
         # Read first: what agents write during the verification is not missing.
-        versions, not_compared = _cluster_versions(config, archive)
+        versions, obstacle = _cluster_versions(config, archive, is_required=compare)
         view = BackupView(archive, partial=True)
         for found in prove(view, advance):
             if isinstance(found, str):
@@ -217,18 +222,10 @@ def verify(url: str | None, as_json: bool) -> Exit:
         except CorruptData as error:
             damaged.append(str(error))
     failed = [each for each in agents if each.problem is not None]
+    not_compared = None if obstacle is None else str(obstacle)
     if as_json:
-        missing = sorted(versions.keys() - {each.agent_id for each in agents})
-        rows = [_verified_json(each, versions.get(each.agent_id)) for each in agents]
-        emit_json(
-            {
-                "agents": rows,
-                "missing": missing,
-                "damaged": damaged,
-                "warnings": view.warnings,
-                "not_compared": not_compared,
-            }
-        )
+        findings = {"damaged": damaged, "warnings": view.warnings, "not_compared": not_compared}
+        emit_json(_agents_json(agents, versions) | findings)
     for text in damaged:
         say(f"damaged: {text}")
     for text in view.warnings:
@@ -243,23 +240,39 @@ def verify(url: str | None, as_json: bool) -> Exit:
     else:
         say(f"cannot compare with the cluster: {not_compared}")
     lacks_agents = not agents and (bool(versions) or not_compared is not None)
-    is_former = not_compared == _FORMER
-    return Exit.FAILED if failed or damaged or lacks_agents or is_former else Exit.OK
+    if failed or damaged or lacks_agents or not_compared == _FORMER:
+        return Exit.FAILED
+    if compare and (obstacle or view.warnings):
+        say("FAILED: --compare needs a comparison with the cluster, and a backup without warnings")
+        return Exit.TIMEOUT if isinstance(obstacle, Unavailable) else Exit.FAILED
+    return Exit.OK
 
 
-def _cluster_versions(config: Config, archive: Archive) -> tuple[dict[str, int], str | None]:
+def _cluster_versions(
+    config: Config, archive: Archive, *, is_required: bool
+) -> tuple[dict[str, int], HeadwaterError | None]:
     """Each agent's version in the cluster; or none, and why they are unknown."""
     from headwater.backup.discover import precedes_rebuild
+    from headwater.kafka.clients import is_absent
 
     if config.bootstrap_servers == NO_SERVER:
-        return {}, "no Kafka is configured"
-    config = config.with_(read_timeout=min(config.read_timeout, _COMPARE_TIMEOUT))
+        return {}, ConfigError("no Kafka is configured")
+    brief = min(config.read_timeout, _PROBE_TIMEOUT)
     try:
+        if not is_required and is_absent(config, brief.total_seconds()):
+            config = config.with_(read_timeout=brief)  # the attempt names the cause
         return apps.backup.cluster_versions(config, archive), None
     except apps.backup.OtherTopics as error:
-        return {}, _FORMER if precedes_rebuild(config, archive) else str(error)
+        return {}, ConfigError(_FORMER) if precedes_rebuild(config, archive) else error
     except HeadwaterError as error:
-        return {}, str(error)
+        return {}, error
+
+
+def _agents_json(agents: list[Proved], versions: dict[str, int]) -> dict[str, Any]:
+    return {
+        "agents": [_verified_json(each, versions.get(each.agent_id)) for each in agents],
+        "missing": sorted(versions.keys() - {each.agent_id for each in agents}),
+    }
 
 
 def _verified_json(found: Proved, cluster_version: int | None) -> dict[str, Any]:

@@ -377,6 +377,19 @@ def metadata(client: AdminClient, config: Config) -> ClusterMetadata:
                 raise
 
 
+def is_absent(config: Config, timeout_s: float) -> bool:
+    """Whether the connections to all bootstrap servers fail within the timeout, and none answers.
+    Silence alone is no failure: the cluster may be slow.
+    """
+    codes: set[int] = set()
+    client = admin(config, error_cb=lambda error: codes.add(error.code()))
+    with suppress(KafkaException):
+        client.list_topics(timeout=timeout_s)
+        return False
+    client.poll(0)
+    return KafkaError._ALL_BROKERS_DOWN in codes
+
+
 def _list_topics(client: AdminClient, config: Config, timeout_s: float) -> ClusterMetadata:
     # A listener for another protocol closes the connection without a reason.
     protocol = security_protocol(config.kafka)
