@@ -8,20 +8,21 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from contextlib import suppress
 from hashlib import sha256
+from itertools import chain
 from typing import NamedTuple
 
 from confluent_kafka import Message
 from msgspec.structs import replace
 
-from headwater.errors import UnsupportedFormat
+from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.kafka.reader import Topic
 from headwater.log.chain import NO_RECORD, partition_of
 from headwater.log.checkpoints import decode_checkpoint, is_state_key
 from headwater.log.deletions import Deletion, is_deletion_key
-from headwater.log.fold import OUTSIDE, Head, genesis
 from headwater.log.life_table import life_in
+from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
 from headwater.log.lives import LIFE_KEY, after_missed_deletion, encode_life
-from headwater.log.records import parse
+from headwater.log.records import SKIPPED, StateChange, parse
 from headwater.log.snapshots import (
     PROOF_ERRORS,
     IndexEntry,
@@ -57,19 +58,52 @@ class ReplayEvidence:
         self._store, self._partitions, self._have_gap = store, partitions, have_gap
         self._ahead: dict[bytes, _Sighting] = {}
         self._confirmed: set[bytes] = set()
+        self._forked: set[bytes] = set()
+        self._deleted: set[bytes] = set()
+
+    def read_fork(self, start: int, until: int) -> None:
+        """Find the agents that an earlier rebuild gave another head than they have now. Call it
+        when the replay is at ``start``, where the events ended at that rebuild.
+
+        No process ran then, so an agent's next change extends that head, or a claim of it. The
+        replay would refuse all changes of another head, although they were acknowledged.
+        """
+        heads: dict[bytes, list[Head]] = {}
+        fits: dict[bytes, bool] = {}
+        skipped = frozenset(skip.digest for skip in self._store.skips.values())
+        for message in chain.from_iterable(self._store.events.batches(start, until)):
+            if not (key := message.key()) or fits.get(key):
+                continue
+            try:
+                change = parse(key, message.value(), skipped)
+            except UndecodableRecord:
+                continue
+            except UnsupportedFormat:
+                break  # it parks the replay
+            if change.kind in OUTSIDE:
+                continue
+            known = heads.get(key) or heads.setdefault(key, [self._head(key)])
+            if change.kind in ("CLAIM", SKIPPED):
+                if admit(known[-1], change) is Admission.ADMITTED:
+                    known.append(advance(known[-1], change))
+            else:
+                fits[key] = any(_extends(change, head) for head in known)
+                if fits[key]:
+                    del heads[key]
+        self._forked.update(key for key, is_fitting in fits.items() if not is_fitting)
 
     def read_checkpoints(self) -> None:
-        """Call it first, because it also applies the deletions that the replay has missed."""
+        """Call it first after the replay, because it also applies missed deletions."""
         for key, value in self._store.checkpoints.items():
             if not is_state_key(key):
                 found = decode_checkpoint(value)
-                if self._note(found.agent_id.encode(), 0, 0, found.version, "checkpoints") and (
-                    is_deletion_key(key)
-                ):
+                agent = found.agent_id.encode()
+                if self._note(agent, 0, 0, found.version, "checkpoints") and is_deletion_key(key):
                     self._delete(Deletion.of(found))
 
     def _delete(self, deletion: Deletion) -> None:
         key, index, head = deletion.agent_id.encode(), self._store.index, deletion.head
+        self._deleted.add(key)
         life = life_in(index.get(LIFE_KEY + key))
         life = after_missed_deletion(life, deletion.version, deletion.epoch, deletion.at)
         index.put(key, encode_entry(IndexEntry(head, head.hash, ())))
@@ -103,13 +137,14 @@ class ReplayEvidence:
                 yield from ((each.key() or b"", each.value() or b"") for each in own)
 
     def read_events(self) -> None:
-        """Compare with the events that follow a missing or unreadable one. Other refused events
-        were never acknowledged.
+        """Compare with the events that follow a missing or unreadable one, or a fork. Other
+        refused events were never acknowledged.
         """
         store = self._store
-        if self._have_gap or store.with_letters:
+        suspects = store.with_letters | self._forked
+        if self._have_gap or suspects:
             for batch in store.events.batches(store.events.first, store.position.next_offset):
-                self._take_events(batch, None if self._have_gap else store.with_letters)
+                self._take_events(batch, None if self._have_gap else suspects)
 
     def _take_events(self, batch: list[Message], keys: Container[bytes] | None) -> None:
         for message in batch:
@@ -126,7 +161,8 @@ class ReplayEvidence:
     def _note(self, key: bytes, epoch: int, sequence: int, version: int, topic: str) -> bool:
         seen = _Sighting(epoch, sequence, version, topic)
         is_own = partition_of(key, self._partitions) == self._store.events.partition
-        if not (is_own and _is_ahead(seen, self._head(key))):
+        is_ahead = is_own and _is_ahead(seen, self._head(key))
+        if not (is_ahead or (is_own and key in self._forked)):
             return False
         known = self._ahead.get(key, seen)
         self._ahead[key] = known._replace(
@@ -134,7 +170,7 @@ class ReplayEvidence:
             sequence=max(sequence, known.sequence),
             version=max(version, known.version),
         )
-        return True
+        return is_ahead
 
     def _confirm(self, key: bytes, record: bytes | None) -> None:
         if self._have_gap and record == self._head(key).record:
@@ -153,17 +189,24 @@ class ReplayEvidence:
         """
         reasons = {}
         for key, seen in self._ahead.items():
-            if _is_ahead(seen, head := self._head(key)):
-                reasons[head.agent_id] = (
-                    f"its replay ends at version {head.version}, but the topic {seen.topic} shows "
-                    "later records"
-                )
-                self._block(key, head, seen)
+            head = self._head(key)
+            if key in self._forked and key not in self._deleted:
+                cause = "it continued from another state after an earlier rebuild"
+            elif _is_ahead(seen, head):
+                cause = f"the topic {seen.topic} shows later records"
+            else:
+                continue
+            reasons[head.agent_id] = f"its replay ends at version {head.version}, but {cause}"
+            self._block(key, head, seen)
         return reasons
 
     def _block(self, key: bytes, head: Head, seen: _Sighting) -> None:
-        sequence, unknown = max(seen.sequence, head.sequence + 1), _unknown_hash(key)
-        version = max(seen.version, head.version + sequence - head.sequence)
+        """Events have no versions, so this takes an upper bound: no version may be used twice. A
+        version never exceeds its sequence number, which is the only bound after a fork.
+        """
+        sequence, unknown = max(seen.sequence, seen.version, head.sequence + 1), _unknown_hash(key)
+        unversioned = 0 if key in self._forked else head.sequence - head.version
+        version = max(seen.version, sequence - unversioned)
         numbers = {"epoch": max(seen.epoch, head.epoch), "sequence": sequence, "version": version}
         lost = replace(head, hash=unknown, record=NO_RECORD, nonce=None, deleted=False, **numbers)
         entry = self._store.entry(key)
@@ -172,6 +215,11 @@ class ReplayEvidence:
             Pointer(_NOWHERE, head.version, version, 0),
         )
         self._store.index.put(key, encode_entry(IndexEntry(lost, unknown, pointers)))
+
+
+def _extends(change: StateChange, head: Head) -> bool:
+    # An agent's blocked heads all have the same hash.
+    return (change.prev, change.sequence) == (head.hash, head.sequence + 1)
 
 
 def _is_ahead(seen: _Sighting, head: Head) -> bool:

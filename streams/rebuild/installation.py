@@ -27,8 +27,6 @@ from headwater.kafka.layout import (
 from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.positions import PositionCheck, lacks_markers, last_position, next_offset_in
 from headwater.kafka.reader import ReaderPool
-from headwater.kafka.writer import Writer
-from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.log.lists import decode_rows
 from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
 from headwater.upgrade.lock import UpgradeLock
@@ -49,7 +47,7 @@ class Installation:
 
     ``existing`` has the number of partitions by topic. ``identities`` are the times of creation
     that the layout has had: each rebuild sets a new one, so that no backup continues with other
-    offsets.
+    offsets. ``forks`` are those of `TopicBinding`.
     """
 
     def __init__(self, config: Config) -> None:
@@ -69,6 +67,7 @@ class Installation:
         self.cluster, self.was_interrupted = here.cluster, bound.is_rebuilding
         created_at = codec("Layout").decode(self._layout[0].value() or b"")["created_at"]
         self.identities = {*bound.identities, created_at}
+        self.forks = set(bound.forks)
         guard_topics(config, {config.topic("events"): here.ids["events"]})
         self.committed = ReaderPool(config, _SCANS)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
@@ -119,8 +118,9 @@ class Installation:
         """From the deletion of the tables to the last step, no other process can connect."""
         advance("replacing the topics")
         self._empty_tables(lock)
-        self._complete_others(staged, pins)
-        self._write_snapshots(staged, lock, advance)
+        there = TopicSet(self.config, _paced_check(lock))
+        _complete_others(staged, there, pins)
+        self._write_snapshots(staged, there, advance)
         crash_point("rebuild.snapshots_written")
         with closing(Readers(self.config, self.partitions)) as readers:
             for part in staged:
@@ -163,7 +163,9 @@ class Installation:
 
     def _set_layout(self, lock: UpgradeLock, *, is_rebuilding: bool) -> None:
         here = topics.present_binding(self.config, must_exist=not is_rebuilding)
-        here = replace(here, identities=tuple(sorted(self.identities)))
+        here = replace(
+            here, identities=tuple(sorted(self.identities)), forks=tuple(sorted(self.forks))
+        )
         key = first_data_key(self._layout)
         lock.set_layout(
             encode_layout(self.partitions, max(self.identities)),
@@ -173,43 +175,45 @@ class Installation:
         )
 
     def _write_snapshots(
-        self, staged: Sequence[StagedPartition], lock: UpgradeLock, advance: Callable[[str], None]
+        self, staged: Sequence[StagedPartition], there: TopicSet, advance: Callable[[str], None]
     ) -> None:
         def records() -> Iterator[tuple[int, LogRecord]]:
             for part in staged:
                 advance(f"writing the snapshots: partition {part.number + 1} of {self.partitions}")
                 yield from ((part.number, record) for record in part.snapshots)
 
-        checked_s = -math.inf
-
-        def check() -> None:
-            # With slow brokers each check renews the lease, which must not happen for each record.
-            nonlocal checked_s
-            if suspended_clock() - checked_s > _CHECK_S:
-                lock.check()
-                checked_s = suspended_clock()
-
         ranges = [(0, part.snapshots.end) for part in staged]
-        TopicSet(self.config, check).fill("snapshots", ranges, records())
+        there.fill("snapshots", ranges, records())
 
-    def _complete_others(
-        self, staged: Sequence[StagedPartition], pins: Mapping[int, BackupPin]
-    ) -> None:
-        """Write to checkpoints and dead-letters. The former backup's pin keeps holding the events
-        after it, but that backup has none of the new snapshots.
-        """
-        config, timeout_s = self.config, self.config.send_timeout.total_seconds()
-        producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
-        with closing(Writer(producer, timeout_s, "rebuilding")) as writer:
-            for part in staged:
-                for record in part.checkpoints:
-                    writer.put(config.topic("checkpoints"), part.number, record.key, record.value)
-                for record in part.letters:
-                    writer.put(config.topic("dead-letters"), 0, None, record.value)
-            for number, pin in pins.items():
-                value = encode_pin(replace(pin, snapshots=0, checkpoints=0))
-                writer.put(config.topic("checkpoints"), number, BACKUP_KEY, value)
-            writer.settle()
+
+def _paced_check(lock: UpgradeLock) -> Callable[[], None]:
+    """With slow brokers each check renews the lease, which must not happen for each record."""
+    checked_s = -math.inf
+
+    def check() -> None:
+        nonlocal checked_s
+        if suspended_clock() - checked_s > _CHECK_S:
+            lock.check()
+            checked_s = suspended_clock()
+
+    return check
+
+
+def _complete_others(
+    staged: Sequence[StagedPartition], there: TopicSet, pins: Mapping[int, BackupPin]
+) -> None:
+    """Write to checkpoints and dead-letters. The former backup's pin keeps holding the events
+    after it, but that backup has none of the new snapshots.
+    """
+
+    def checkpoints() -> Iterator[tuple[int, LogRecord]]:
+        yield from ((part.number, record) for part in staged for record in part.checkpoints)
+        for number, pin in pins.items():
+            value = encode_pin(replace(pin, snapshots=0, checkpoints=0))
+            yield number, LogRecord(0, 0, BACKUP_KEY, value)
+
+    there.append("checkpoints", checkpoints())
+    there.append("dead-letters", ((0, record) for part in staged for record in part.letters))
 
 
 def _write_index(store: KafkaStore, part: StagedPartition) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from headwater.backup.archive import Archive
 from headwater.backup.pin import read_pin
@@ -96,6 +97,8 @@ def rebuild(
         if lock is not None and result.refused is None:
             work.check_unchanged()
             crash_point("rebuild.proved")
+            if target.forks or not result.is_whole:
+                target.forks.add(tuple(each.end for each in logs))
             target.replace_tables(staged, pins, lock, advance)
             result.replaced = True
     result.seconds = time.monotonic() - began_s
@@ -143,17 +146,12 @@ class _Derivation:
         show("reading")
         former_position = target.check_events(number)
         with scratch_store(target.config, events) as store:
-            have_gap = self._load(store)
-            replay = TableReplay(target.config, target.partitions, store)
-            if parked := replay.run(
-                lambda at: show(f"replayed to offset {at:,} of {events.end:,}")
-            ):
-                result.warnings.append(
-                    f"events[{number}] is parked at offset {parked.offset}: {parked.reason}; "
-                    f"{parked.remedy}"
-                )
+            evidence = ReplayEvidence(store, target.partitions, have_gap=self._load(store))
+            replay = self._replay(
+                store, evidence, lambda at: show(f"replayed to offset {at:,} of {events.end:,}")
+            )
             show("proving the states")
-            self._compare(store, have_gap, is_index_recent=former_position >= events.first)
+            self._compare(evidence, number, is_index_recent=former_position >= events.first)
             staged = stage(store, self._spool, target.partitions, replay.last)
         for agent_id, problem in staged.prove():
             if problem is not None:
@@ -184,9 +182,25 @@ class _Derivation:
             load_letters(store, read("dead-letters"), target.undecided.topic("dead-letters").end(0))
         return reached < events.first
 
-    def _compare(self, store: ScratchStore, have_gap: bool, *, is_index_recent: bool) -> None:
-        target, number = self._target, store.events.partition
-        evidence = ReplayEvidence(store, target.partitions, have_gap=have_gap)
+    def _replay(
+        self, store: ScratchStore, evidence: ReplayEvidence, advance: Callable[[int], None]
+    ) -> TableReplay:
+        target, number, end = self._target, store.events.partition, store.events.end
+        replay = TableReplay(target.config, target.partitions, store)
+        forks = {ends[number] for ends in target.forks}
+        ahead = sorted(at for at in forks if store.position.next_offset <= at < end)
+        for fork, following in pairwise([*ahead, end]):
+            if replay.run(fork, advance) is None:
+                evidence.read_fork(fork, following)
+        if parked := replay.run(end, advance):
+            self.result.warnings.append(
+                f"events[{number}] is parked at offset {parked.offset}: {parked.reason}; "
+                f"{parked.remedy}"
+            )
+        return replay
+
+    def _compare(self, evidence: ReplayEvidence, number: int, *, is_index_recent: bool) -> None:
+        target = self._target
         evidence.read_checkpoints()
         if target.has("index", number):
             evidence.read_index(target.committed.topic("index"), is_recent=is_index_recent)

@@ -39,18 +39,18 @@ class TableReplay:
         self._window = self._agents = 0
         self._ledger = self._new_ledger()
 
-    def run(self, advance: Callable[[int], None]) -> Parked | None:
-        """Replay to the end, or up to the record that parks the partition. ``advance`` is called
-        with the offset that was reached.
+    def run(self, until: int, advance: Callable[[int], None]) -> Parked | None:
+        """Replay to offset ``until``, or up to the record that parks the partition. ``advance`` is
+        called with the offset that was reached.
         """
         events = self._store.events
-        for batch in events.batches(self._ledger.next_offset, events.end):
+        for batch in events.batches(self._ledger.next_offset, until):
             while batch and self._ledger.parked is None:
                 batch = batch[self._take(batch) :]
             advance(self._ledger.next_offset)
             if self._ledger.parked is not None:
                 break
-        self._ledger.end_at(events.end)
+        self._ledger.end_at(until)
         self._commit()
         return self._ledger.parked
 

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 import pytest
 
 import headwater
-from consumers.backup import run_once
 from consumers.retention import Retention
 from headwater import (
     AgentNotFound,
@@ -22,9 +21,8 @@ from headwater.backup.archive import Archive
 from headwater.clock import wall_ms
 from headwater.encryption import new_key
 from headwater.fleet.records import ProcessRole
-from headwater.kafka import clients
-from headwater.kafka.reader import Reader
 from headwater.kafka.topics import accept_topics, connect_topics
+from headwater.kafka.writer import Writer
 from headwater.local import LocalKafka
 from headwater.log.checkpoints import decode_state, is_held_key, state_key
 from headwater.node import sleeping
@@ -41,10 +39,22 @@ from streams.snapshots import paging
 from streams.snapshots.skip import skip_records, unreadable_records
 from tests.support.clusters import fresh_config
 from tests.support.company import company_with
-from tests.support.damage import delete_events, erase_partition, spoil_snapshots
+from tests.support.damage import erase_partition, spoil_snapshots
 from tests.support.fleet import await_compacted
 from tests.support.living import Echo, Sleeper, node_in_process
 from tests.support.processes import eventually
+from tests.support.rebuilding import (
+    BOTH,
+    back_up,
+    compact,
+    events_of_a_chat,
+    lose,
+    produce,
+    prune,
+    records,
+    say,
+    states,
+)
 from tests.support.relay import Relay
 from tests.support.restoring import hashes, restored
 from tests.support.scheduling import first_by_default
@@ -54,7 +64,6 @@ from tools.write_fixture import read_fixture
 
 pytestmark = pytest.mark.kafka
 
-BOTH = ("snapshots", "index")
 SECRET = "the secret of an erased agent"
 DAY_MS = 86_400_000
 
@@ -72,55 +81,9 @@ def config(headwater_kafka):
     return fresh_config(headwater_kafka, partitions=1, profile="default", lease="30s")
 
 
-def say(hw, name, *texts):
-    with hw.agent(name) as agent:
-        for text in texts:
-            with agent.change() as state:
-                state.messages.append(text)
-
-
-def compact(config):
-    with compacting(config):
-        await_compacted(config, config.partitions)
-
-
-def back_up(config, place, **options):
-    with open_tier(place, config) as tier:
-        run_once(config, tier, **options)
-
-
-def prune(config):
-    for partition, (_, end) in enumerate(TopicSet(config).ranges("events", config.partitions)):
-        delete_events(config, partition, end)
-
-
 def retain(config, days):
     with closing(Retention(config, connect_topics(config))) as retention:
         return retention.run(wall_ms() + days * DAY_MS)
-
-
-def lose(config, names=BOTH):
-    topics = TopicSet(config)
-    topics.delete(names)
-    eventually(lambda: not topics.existing().keys() & names, 60, "the topics are deleted")
-
-
-def records(config, name):
-    with closing(Reader(config, clients.SCANS_TO_THE_END)) as reader:
-        numbers = range(TopicSet(config).existing()[name])
-        batches = (each for p in numbers for each in reader.scan(config.topic(name), p, None))
-        return [(each.key(), each.value()) for batch in batches for each in batch]
-
-
-def produce(config, name, key, value, **options):
-    producer = clients.producer(config)
-    producer.produce(config.topic(name), value, key, 0, **options)
-    assert not producer.flush(60)
-
-
-def states(config):
-    with headwater.connect(config) as hw:
-        return hashes(hw)
 
 
 def use_everything(hw, age):
@@ -492,17 +455,6 @@ def test_an_unfinished_pass_of_the_backup_is_left_out(config, pruned, tmp_path, 
     assert partition_states(config, 1)[0].stale == 0  # no event met an entry that was ahead of it
 
 
-def events_of_a_chat(config, turns):
-    """A claim, large changes and a release, as written under another prefix."""
-    source = config.with_(prefix=f"source-{config.prefix}")
-    with headwater.connect(source) as hw, hw.agent("chat") as agent:
-        for number in range(turns):
-            with agent.change() as state:
-                state.data["page"] = str(number) * 5000
-    connect_topics(config)
-    return [value for key, value in records(source, "events") if key == b"chat"]
-
-
 def test_versions_of_different_minutes_outlast_older_events(config):
     began_ms = wall_ms() - DAY_MS
     for minute, value in zip([0, 0, 9, 4, 20, 30, 30], events_of_a_chat(config, 5), strict=True):
@@ -578,3 +530,24 @@ def test_doctor_recommends_a_rebuild_of_a_truncated_table(config, tmp_path):
     )
     assert rebuild(config).replaced
     assert (truncated_tables(config, 1), states(config)) == ([], before)
+
+
+@pytest.mark.long
+def test_checkpoints_and_dead_letters_are_written_in_portions(config, monkeypatch):
+    with headwater.connect(config) as hw:
+        say(hw, "chat", "one")
+        for _ in range(4):
+            hw.checkpoint("chat")
+            produce(config, "events", None, b"garbage")
+    put, in_flight = Writer.put, []
+
+    def counted(writer, topic, *args, **options):
+        if topic.endswith(("checkpoints", "dead-letters")):
+            in_flight.append(len(writer.producer))
+        put(writer, topic, *args, **options)
+
+    monkeypatch.setattr(Writer, "put", counted)
+    monkeypatch.setattr("headwater.upgrade.topic_set._PORTION_BYTES", 1)
+    assert rebuild(config).replaced
+    assert in_flight == [0] * 8
+    assert [len(records(config, name)) for name in ("checkpoints", "dead-letters")] == [4, 4]

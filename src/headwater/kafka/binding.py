@@ -66,12 +66,17 @@ class TopicBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Where data is. ``ids`` has each of `BOUND`: None if it does not exist, empty if the brokers
     give no ids. ``identities`` are the times of creation that rebuilds have found or set in the
     layout: the backups with any of them are of these events.
+
+    ``forks`` has the end offsets of ``events``, by partition, at each rebuild since the first one
+    that accepted a loss. Later events extend the heads of that rebuild, which a replay from another
+    backup may not reach.
     """
 
     prefix: str
     cluster: str
     ids: dict[str, str | None]
     identities: tuple[int, ...] = ()
+    forks: tuple[tuple[int, ...], ...] = ()
 
     @property
     def is_rebuilding(self) -> bool:
@@ -134,14 +139,15 @@ def accept(config: Config, existing: dict[str, int], here: TopicBinding) -> bool
 
 
 def check_rebuildable(records: list[Message], here: TopicBinding) -> TopicBinding:
-    """The binding in the layout's ``records``, with the identities of all of them. Raises
+    """The binding in the layout's ``records``, with the identities and forks of all of them. Raises
     :class:`TopicsReplaced` if another topic than the tables is not the one that it names.
     """
     bound = _last_binding(records) or here
     others = {name: each for name, each in here.ids.items() if name not in TABLES}
     if cause := mismatch(bound, msgspec.structs.replace(here, ids=others)):
         raise TopicsReplaced(f"{cause}. {RECOVER}. {_ACCEPT}")
-    return msgspec.structs.replace(bound, identities=identities_in(records))
+    forks = {ends for each in map(_binding_in, records) if each for ends in each.forks}
+    return msgspec.structs.replace(bound, identities=identities_in(records), forks=tuple(forks))
 
 
 def identities_in(records: list[Message]) -> tuple[int, ...]:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, suppress
+from itertools import chain
 
 import msgspec
 from confluent_kafka import KafkaError
@@ -145,20 +146,27 @@ class TopicSet:
         if not any(end for _, end in ranges):
             return
         topic, timeout_s = self.config.topic(name), self.config.send_timeout.total_seconds()
-        producer = clients.producer(self.config, linger_ms=20, message_max_bytes=MESSAGE_BYTES)
-        with mapped(f"asking for the leaders of {topic}"):  # unasked, that can take a second
-            producer.list_topics(topic, timeout=timeout_s)
         # Older than every record, or it would be the result of each search by time.
         filler = LogRecord(0, 1, FILLER_KEY, None)
         fillers = [(p, filler) for p, (first, _) in enumerate(ranges) for _ in range(first)]
-        with closing(Writer(producer, timeout_s, f"writing to {topic}")) as writer:
-            self._write(writer, topic, fillers)
-            self._write(writer, topic, records)
+        self.append(name, chain(fillers, records))
         crash_point("upgrade.filled")
         self._guard()
         delete_before(self._admin, topic, {p: ranges[p][0] for p, _ in fillers}, timeout_s)
         if self.ranges(name, len(ranges)) != ranges:
             raise Conflict(f"another process wrote to {topic}: stop it, and run the command again")
+
+    def append(self, name: str, records: Iterable[tuple[int, LogRecord]]) -> None:
+        """Write each record at the end of its partition. A timestamp of 0 means now."""
+        rest = iter(records)
+        if (first := next(rest, None)) is None:
+            return
+        topic, timeout_s = self.config.topic(name), self.config.send_timeout.total_seconds()
+        producer = clients.producer(self.config, linger_ms=20, message_max_bytes=MESSAGE_BYTES)
+        with closing(Writer(producer, timeout_s, f"writing to {topic}")) as writer:
+            with mapped(f"asking for the leaders of {topic}"):  # unasked, that can take a second
+                producer.list_topics(topic, timeout=timeout_s)
+            self._write(writer, topic, chain([first], rest))
 
     def _write(self, writer: Writer, topic: str, records: Iterable[tuple[int, LogRecord]]) -> None:
         """In portions, so that a slow broker neither fills the memory nor lets records expire."""
