@@ -79,7 +79,7 @@ def test_fingerprints_are_published() -> None:
         for path in sorted(schemas_root().rglob("*.avsc"))
         for schema in [fastavro.parse_schema(json.loads(path.read_text()))]
     ]
-    published = re.findall(r"^\| \[.*", README, re.MULTILINE)
+    published = re.findall(r"^\| \[\w.*", README, re.MULTILINE)
     assert published == rows, "\n".join(["the table in schemas/README.md must be:", *rows])
 
 

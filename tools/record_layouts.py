@@ -1,0 +1,202 @@
+"""Stored layouts that the source builds from plain maps and arrays, as types for their schemas.
+
+`tests/simulation/test_published_records.py` compares them with what Headwater writes.
+"""
+
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
+
+from msgspec import Meta
+
+from headwater.life.schedules import SchedulePlan
+from headwater.log.limits import QueueEntry
+from headwater.state.inbox import WakeRequest
+
+
+def about(type_: Any, description: str) -> Any:
+    """A type with the description that its schema gets."""
+    return Annotated[type_, Meta(description=description)]
+
+
+def optional_fields(name: str, fields: dict[str, Any]) -> Any:
+    """The type of a map in which each of these keys may be missing."""
+    return TypedDict(name, fields, total=False)
+
+
+Time = about(int, "Milliseconds since 1970.")
+Path = about(list[str | int], "Map keys and list indexes. The first is a field of the state.")
+
+OPERATIONS = (
+    about(tuple[Literal[0], Path, Any], "Set a value."),
+    about(tuple[Literal[1], Path], "Remove a key or an item."),
+    about(tuple[Literal[2], Path, Any], "Append an item."),
+    about(tuple[Literal[3], Path, int, int, list[Any]], "Splice: index, count, new items."),
+    about(tuple[Literal[4], Path, str], "Append text."),
+)
+
+
+class StartEntry(TypedDict):
+    """How an agent was started."""
+
+    kind: str
+    labels: about(dict[str, str], "The labels at the start. Life notes replace them.")
+    parent: str | None
+    topic: about(str, "The topic of the message in which the parent gets the outcome.")
+    epoch: NotRequired[about(int, "Epochs up to this one belong to deleted agents with this id.")]
+
+
+class NextEntry(TypedDict, total=False):
+    """What follows the last step: a wait if it has `topics`, and otherwise the outcome."""
+
+    value: about(Any, "The result of an agent that is done.")
+    error: about(str, "Why the agent failed or was cancelled.")
+    topics: about(list[str] | None, "The topics of the messages that end the wait. Null means any.")
+    until: about(int, "When the wait ends, in milliseconds since 1970.")
+    after_ms: about(int, "The wait ends this long after `at`.")
+    at: Time
+    number: about(int, "Distinguishes a wait from an equal one before it.")
+    since: about(int, "The agent's version when the step began.")
+    woken: about(int, "The id of the last wake request before the step began.")
+
+
+class CursorEntry(NamedTuple):
+    """The agent has taken every message up to the id `last`, except for those in `passed`."""
+
+    last: int
+    passed: list[int]
+    attempts: about(list[tuple[int, int]], "Message ids, each with its number of failed attempts.")
+    aside: about(list[int], "The ids of the messages that are set aside.")
+
+
+class RuntimeEntries(TypedDict, total=False):
+    """Headwater's data about an agent. The first five entries are public, the others internal."""
+
+    start: StartEntry
+    next: NextEntry
+    inbox: CursorEntry
+    children: about(dict[str, str], "The kind of each child, by id.")
+    cancelled: about(str, "The reason for the agent's cancellation.")
+    attached: about(dict[str, bool], "Ids that are deleted with it. True: only by an erasure.")
+    outbox: about(dict[str, tuple[StartEntry, Any]], "Start and task of each child to be started.")
+    versions: about(dict[str, int], "The state versions of the children in `outbox`.")
+    traces: about(dict[str, str], "The W3C traceparent of each spawn in `outbox`.")
+    awaited: about(dict[str, int], "The round of each child's report that was not taken yet.")
+    failed: about(dict[str, bool], "The children whose last report had an error.")
+    retries: about(dict[str, int], "How often each child was retried.")
+    topics: about(dict[str, str], "The topic of each child that does not report to `children`.")
+    spawned: about(int, "In a child: a version of the parent's life that gets the outcome.")
+    reported: about(bool, "In a child: the parent has the outcome.")
+    retry: about(int, "In a child: the number of its last retry.")
+    former: about(NextEntry, "In a restored or reopened child: the outcome that it had reported.")
+    fresh: about(int, "The version of the start, if the node chooses the state version.")
+    strict: about(bool, "A kind with upgrades has run it, so no kind ignores its state version.")
+    blocks: about(int, "How many steps in a row have blocked a node's event loop.")
+    reopened: about(int, "The id of the last message for which the outcome was removed.")
+    cleans: about(bool, "Its kind has `on_cancel`.")
+    trace: about(str, "The W3C traceparent that its next step continues.")
+
+
+class EffectEntry(NamedTuple):
+    """An effect, stored as a tuple extension. Entries named `headwater.note` are internal."""
+
+    name: str
+    epoch: about(int, "With `version`, the fencing token.")
+    version: int
+    began_at: Time
+    step: about(int | None, "The state's step, if the effect has no key of its own.")
+    ended_at: about(int | None, "Null while no result is stored.")
+    result: about(Any, "What the call returned, or [time, reason] if that could not be stored.")
+
+
+def _beside_the_applications(name: str, fields: dict[str, Any]) -> Any:
+    return about(optional_fields(name, fields), "Other keys belong to the application.")
+
+
+class StateDocument(TypedDict):
+    """The state of an agent."""
+
+    session_id: str
+    request_id: str | None
+    status: str
+    step: int
+    max_steps: int | None
+    task: Any
+    data: dict[str, Any]
+    messages: list[Any]
+    execution_history: list[Any]
+    tool_contexts: _beside_the_applications(
+        "ToolContexts",
+        {"headwater.runtime": RuntimeEntries, "headwater.effects": dict[str, EffectEntry]},
+    )
+    metadata: _beside_the_applications(
+        "StateMetadata",
+        {
+            "headwater.state_version": about(int, "The application's state version; 1 if missing."),
+            "headwater.versions": about(
+                dict[str, list[Any]],
+                "Internal. For each field of a shared state: the time of its last write, the "
+                "counters by writer, and the values of concurrent writes.",
+            ),
+        },
+    )
+
+
+class InboxMessage(NamedTuple):
+    """A message to an agent. Ids increase."""
+
+    id: int
+    topic: str
+    payload: about(bytes, "A value in MessagePack.")
+    key: str | None
+    sender: str
+    sent_at: Time
+
+
+InboxMetadata = optional_fields(
+    "InboxMetadata",
+    {
+        "wake": WakeRequest,
+        "redeliver": about(dict[str, int], "By message id, its failed attempts at its redelivery."),
+        "reused": about(bool, "The id had an inbox or another life before."),
+        "runs": about(dict[str, bool], "The ids of the messages that ask for a run."),
+        "headwater.run": about(tuple[str, int], "The agent, and the newest message in `runs`."),
+        "sources": about(dict[str, int], "The highest offset of each partition of a source."),
+        "traces": about(dict[str, str], "By message id, the sender's W3C traceparent."),
+    },
+)
+
+
+class InboxDocument(StateDocument):
+    """The state of an inbox. `task` and `messages` are public, the other fields internal."""
+
+    task: about(str | None, "The agent's id.")
+    step: about(int, "The agent's version when the inbox was created.")
+    messages: about(list[InboxMessage], "Oldest first. Senders remove those that were taken.")
+    data: about(dict[str, tuple[int, int]], "By the digest of a key, its message's id and time.")
+    metadata: InboxMetadata
+
+
+class LimitQueue(TypedDict):
+    """The permits of a limit, or of one of its keys. Times are in milliseconds since 1970."""
+
+    entries: about(dict[str, QueueEntry], "Stages: 0 is waiting, 1 granted, and 2 started.")
+    starts: about(list[tuple[int, int, int]], "Time, number and period of recent starts.")
+    paused_until: int
+
+
+class LimitDocument(StateDocument):
+    """The state of a limit."""
+
+    data: about(dict[str, LimitQueue], "By the digest of a key. The empty name means no key.")
+
+
+class ScheduleDocument(StateDocument):
+    """The state of a schedule."""
+
+    task: SchedulePlan | None
+
+
+class JobMarker(TypedDict):
+    """When a job wrote this record, and on which node."""
+
+    at: Time
+    node_id: NotRequired[str]
