@@ -90,8 +90,9 @@ class RuntimeEntries(TypedDict, total=False):
     fresh: about(int, "The version of the start, if the node chooses the state version.")
     strict: about(bool, "A kind with upgrades has run it, so no kind ignores its state version.")
     blocks: about(int, "How many steps in a row have blocked a node's event loop.")
-    reopened: about(int, "The id of the last message for which the outcome was removed.")
+    reopened: about(int, "The id of the last message or redelivery that removed the outcome.")
     cleans: about(bool, "Its kind has `on_cancel`.")
+    restored_run: about(tuple[str, int], "Run id and step to which a hosted graph was restored.")
     trace: about(str, "The W3C traceparent that its next step continues.")
 
 
@@ -151,14 +152,26 @@ class InboxMessage(NamedTuple):
     sent_at: Time
 
 
+class InboxSeal(TypedDict):
+    """An expiry has claimed the agent `root` in `epoch`. A sender must call it off first."""
+
+    root: str
+    epoch: int
+    version: about(int | None, "If set, the agent expires only at this version.")
+
+
 InboxMetadata = optional_fields(
     "InboxMetadata",
     {
         "wake": WakeRequest,
         "redeliver": about(dict[str, int], "By message id, its failed attempts at its redelivery."),
         "reused": about(bool, "The id had an inbox or another life before."),
-        "runs": about(dict[str, bool], "The ids of the messages that ask for a run."),
-        "headwater.run": about(tuple[str, int], "The agent, and the newest message in `runs`."),
+        "runs": about(
+            dict[str, bool | int],
+            "By the id of a message that asks for a run: true, or the id of its redelivery.",
+        ),
+        "seal": InboxSeal,
+        "headwater.run": about(tuple[str, int], "The agent, and the newest id in `runs`."),
         "sources": about(dict[str, int], "The highest offset of each partition of a source."),
         "traces": about(dict[str, str], "By message id, the sender's W3C traceparent."),
     },

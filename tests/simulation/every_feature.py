@@ -134,6 +134,7 @@ class EveryFeature(World):
                     part(hw)
                 self.sim.sleep(3)
         self._kill("compactor", "detector", "strategies", "node")
+        self._expiry(config.with_(prefix="expiring.", finished_keep="1s"))
         self._maintenance(config)
         self.sim.done = True
 
@@ -218,6 +219,16 @@ class EveryFeature(World):
     def _failure(self, hw):
         self._kill("node", "compactor")
         self.sim.sleep(40)
+
+    def _expiry(self, config):
+        with headwater.connect(config) as hw, closing(Retention(config, 1)) as retention:
+            self.sim.process("compactor", lambda: Compactor(config).run(threading.Event()))
+            hw.start("expired", kind=Order)
+            hw.send("expired", "late")
+            hw.cancel("expired")
+            self.sim.sleep(15)
+            assert retention.expire(wall_ms()) == 1
+        self._kill("compactor")
 
     def _maintenance(self, config):
         with open_tier("memory:backup", config) as tier:

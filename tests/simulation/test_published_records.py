@@ -63,6 +63,7 @@ def test_an_outside_reader_decodes_a_run_with_every_feature(tmp_path, is_encrypt
     written, schemas = msgpack.decode((tmp_path / "records").read_bytes()), PublishedSchemas()
     reader = read([*written["headwater"], *records_of_insights()], schemas)
     restored = read(written["restored"], schemas)
+    assert read(written["expiring"], schemas).chains["expired"].state == schemas.empty_state
 
     labels = {"user": "u2", "tier": "gold"}
     assert reader.agent("order") == {
@@ -153,6 +154,7 @@ def names_in_the_source():
         for name, value in zip(names.split(", "), ast.literal_eval(f"[{values}]"), strict=False):
             constants[name].add(value)
     entries = re.findall(r'\b(?:set_runtime|put_entry)\(\s*[\w.]+,\s+([A-Z_]+\b|"\w+")', text)
+    entries += re.findall(r"(?:\bruntime|runtime_of\([\w.]+\))\.get\(([A-Z_]+)\b", text)
     return (
         set(re.findall(r'["}](![a-z]+)', text)) - {"!failure"},  # that is a key in a node's memory
         {each for name in constants if name.endswith("HEADER") for each in constants[name]},
