@@ -67,6 +67,15 @@ class CursorEntry(NamedTuple):
     aside: about(list[int], "The ids of the messages that are set aside.")
 
 
+class GraphWork(TypedDict):
+    """In a LangGraph thread: the last work that a hosted graph began on it."""
+
+    life: about(str, "The graph's entry `graph_life`.")
+    work: str
+    after: about(int, "The thread's version before that work.")
+    rewind: about(bool, "The work began by returning to an earlier version of the thread.")
+
+
 class RuntimeEntries(TypedDict, total=False):
     """Headwater's data about an agent. The first five entries are public, the others internal."""
 
@@ -93,6 +102,8 @@ class RuntimeEntries(TypedDict, total=False):
     reopened: about(int, "The id of the last message or redelivery that removed the outcome.")
     cleans: about(bool, "Its kind has `on_cancel`.")
     restored_run: about(tuple[str, int], "Run id and step to which a hosted graph was restored.")
+    graph_life: about(str, "A random id that distinguishes the lives of a hosted graph.")
+    graph_work: GraphWork
     trace: about(str, "The W3C traceparent that its next step continues.")
 
 

@@ -208,9 +208,11 @@ class EveryFeature(World):
         say(hw, "repaired", 2)
         say(hw, "later", 1)  # or the loss would look like a truncated partition
         self.sim.sleep(3)
-        for name in ("snapshots", "events"):
-            (partition,) = brokers.cluster.topics[self.topic(name)]
-            partition._keep([r for r in partition.records if b"repaired" not in (r.key or b"")])
+        (snapshots,), (events,) = (
+            brokers.cluster.topics[self.topic(n)] for n in ("snapshots", "events")
+        )
+        snapshots._keep([r for r in snapshots.records if b"repaired" not in (r.key or b"")])
+        events.delete_before(next(r.offset for r in events.records if r.key == b"later"))
         hw.repair("repaired")
         self._produce(hw, self.topic("events"), b"foreign", b"\xc3\x01of a later release")
         found = list(unreadable_records(hw.config, 0, 0))
@@ -244,7 +246,8 @@ class EveryFeature(World):
             for _ in range(2):
                 self.sim.sleep(5)
                 retention.run(wall_ms())
-        assert rebuild(config.with_(backup="memory:backup")).replaced
+        rebuilt = rebuild(config.with_(backup="memory:backup"))
+        assert rebuilt.replaced, rebuilt
 
 
 def main(path, *master_key):
