@@ -181,6 +181,7 @@ class SessionEffects:
         self.large_results: dict[str, int] = {}
         """By name, the size of the last result if that was unusual."""
         self.warned = False
+        self.restores = 0
 
     def turn(self, key: str) -> KeyTurn:
         """The turn of a key, which exists as long as a block refers to it."""
@@ -189,6 +190,7 @@ class SessionEffects:
 
     def restart(self) -> None:
         """Forget what the program has had in this step."""
+        self.restores += 1
         self.returned.clear()
         self.attempt.reset()
 
@@ -313,7 +315,9 @@ class LedgerWriter:
             while heap and heap[0][0] < limit:
                 age, key = heappop(heap)
                 effect = entries.get(key)
-                if effect is not None and effect.finished and age_of(entries, effect) == age:
+                if effect is None or entries.is_kept_for_forks(effect):
+                    continue
+                if effect.finished and age_of(entries, effect) == age:
                     entries.expire(effect)
                     self.mine.returned.pop(key, None)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from headwater.agent.context import Context
 from headwater.agent.notes import send_note
@@ -16,6 +16,7 @@ from headwater.errors import (
     AgentNotFound,
     AgentOwned,
     PointNotFound,
+    Unprovable,
 )
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.exports import encode_export
@@ -27,8 +28,11 @@ from headwater.recovery.checkpoints import (
     head_of,
     list_checkpoints,
 )
-from headwater.recovery.travel import Moment, travel
-from headwater.state.model import check_structure
+from headwater.recovery.travel import Moment, last_state, travel
+from headwater.state.ledger import LedgerEntries, restore_ledger
+from headwater.state.life import cancel_reason, outcome_of, start_of
+from headwater.state.model import Document, check_structure
+from headwater.state.values import copy_value
 from headwater.wire.compression import check_codec
 
 
@@ -42,13 +46,55 @@ class AgentHistories:
         self._recovery = context.recovery
         self._own = own
 
-    def fork(self, agent_id: str, at: Moment, new_id: str, session: IdLike | None) -> Recovered:
+    def fork(
+        self,
+        agent_id: str,
+        at: Moment,
+        new_id: str,
+        session: IdLike | None,
+        *,
+        later_effects: bool = False,
+    ) -> Recovered:
         """Begin an agent with a past state of another."""
         trip = travel(self._recovery, agent_id, at)
         trip.check_usable()
+        document = self._forked(trip.recovered)
+        if later_effects:
+            restore_ledger(document, self._forked(self._newest(trip.recovered)))
         with self._beginning(new_id, session) as opened:
-            opened._put(trip.recovered.agent.document)
+            opened._put(document)
         return self._written(new_id)
+
+    def _forked(self, origin: Recovered) -> Document:
+        document: Document = copy_value(origin.agent.document)
+        is_cancelled = cancel_reason(document) is not None
+        needs_past = is_cancelled and LedgerEntries(document["tool_contexts"]).lacks_cancelled_step
+        _continue_last_step(document, self._before_cancellation(origin) if needs_past else None)
+        return document
+
+    def _before_cancellation(self, cancelled: Recovered) -> Document | None:
+        """None if it is no longer kept. No bisection, which could end in an earlier life."""
+        with suppress(PointNotFound, Unprovable):
+            for version in range(cancelled.version - 1, 0, -1):
+                found = travel(self._recovery, cancelled.agent_id, version).recovered.agent.document
+                if found["session_id"] and cancel_reason(found) is None:
+                    return found
+        return None
+
+    def _newest(self, past: Recovered) -> Recovered:
+        """The last state of the agent that had the state ``past``."""
+        now = self._recovery.look(past.agent_id)
+        has_state = now.agent.document["session_id"]
+        last = now if has_state else last_state(self._recovery, past.agent_id, now.version)
+        if last is None or start_of(past.agent.document) not in (
+            None,
+            start_of(last.agent.document),
+        ):
+            raise PointNotFound(
+                f"agent {past.agent_id!r}: version {past.version} is that of an earlier agent with "
+                "this id, whose later effects are not known; fork its last version instead"
+            )
+        return last
 
     def _written(self, agent_id: str) -> Recovered:
         """With all that this process has written: an isolated broker may have an older log."""
@@ -90,6 +136,7 @@ class AgentHistories:
 
         checkpoint, document = read_export(decrypt_export(keyring_of(self._recovery.config), data))
         check_structure(document, checkpoint.agent_id)
+        _continue_last_step(document, None)
         with self._beginning(new_id, session) as opened:
             opened._put(document)
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
@@ -111,6 +158,15 @@ class AgentHistories:
             if opened.recovered.head.sequence != known.sequence + 1:
                 raise _exists(new_id)
             yield opened
+
+
+def _continue_last_step(document: Document, before_cancellation: Document | None) -> None:
+    """A copy has neither cancellation nor outcome, so it repeats the step that those have ended."""
+    entries = LedgerEntries(document["tool_contexts"])
+    if cancel_reason(document) is not None:
+        document["step"] = entries.undo_cancellation(document["step"], before_cancellation)
+    elif outcome_of(document) is not None:
+        entries.repeat_step(document["step"])
 
 
 def _exists(agent_id: str) -> AgentExists:

@@ -14,7 +14,7 @@ from headwater import AsyncSession, ChangeRejected, Session
 _Body = Callable[[], Awaitable[object]]
 
 _enclosing: ContextVar[str] = ContextVar("headwater_enclosing_effect", default="")
-_taken: WeakKeyDictionary[Session, tuple[int, dict[str, set[int]]]] = WeakKeyDictionary()
+_taken: WeakKeyDictionary[Session, tuple[object, dict[str, set[int]]]] = WeakKeyDictionary()
 _counting = threading.RLock()
 
 
@@ -57,8 +57,9 @@ async def _within(name: str, body: _Body) -> object:
 
 def _numbers(session: Session, step: int, call: str) -> set[int]:
     with _counting:
-        if session not in _taken or _taken[session][0] != step:
-            _taken[session] = step, {}
+        attempt = step, session._effects.restores
+        if session not in _taken or _taken[session][0] != attempt:
+            _taken[session] = attempt, {}
         return _taken[session][1].setdefault(call, set())
 
 

@@ -13,7 +13,7 @@ result     what the call returned; ``(ended_at, reason)`` if that could not be s
 A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
 those before them are lost.
 
-There are three kinds of notes: `StepCall`, `Rounds` and `AttemptNote`. Readers of format 2 reject
+The notes are `StepCall`, `Rounds`, `AttemptNote` and `CancelledStep`. Readers of format 2 reject
 any other shape of entry, so a note is stored as the result of a finished effect named `NOTE`.
 """
 
@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, Self
 from headwater.errors import EffectUnknown, InvalidState
 from headwater.state.model import Document
 from headwater.state.patch import SET, Op, PatchError, apply_patch
+from headwater.state.runtime import CANCELLED, RUNTIME
 from headwater.state.types import NO_TYPES, Stored
 from headwater.state.values import copy_value
 from headwater.state.views import MapView, unwrap
@@ -47,6 +48,7 @@ _FIELD = "tool_contexts"
 _ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
 _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
 _ATTEMPT = f"{NOTE}.attempt:"
+_CANCELLED = f"{NOTE}.cancelled"
 _MOST_NAMED = 5
 _LAST_STEP = 2**63 - 1  # an entry of this step never expires
 
@@ -167,6 +169,14 @@ class AttemptNote(NamedTuple):
     failures: tuple[FailedCall, ...] = ()
 
 
+class CancelledStep(NamedTuple):
+    """The note on the step that a cancellation has interrupted, and that a fork continues."""
+
+    position: StepPosition
+    attempts: tuple[tuple[str, tuple[Any, ...]], ...] = ()
+    """Keys and entries of its attempt notes, which a clean-up drops."""
+
+
 class LedgerEntries:
     """Reads and changes the ledger in a draft's or a document's ``tool_contexts``.
 
@@ -281,6 +291,9 @@ class LedgerEntries:
         position = self.position_of(effect)
         if position is not None and not self.call_of(effect).idempotent:
             self._forget_through(position)
+        self._remove(effect)
+
+    def _remove(self, effect: RecordedEffect) -> None:
         self._delete(effect.key)
         self._delete(f"{NOTE}:{effect.key}")
 
@@ -312,6 +325,97 @@ class LedgerEntries:
                 self._forget_through((self.rounds.current, effect.step - 1))
                 self.note(effect, self.call_of(effect))
         self._set_rounds(self.rounds._replace(current=number))
+
+    # Cancellations and forks.
+
+    @property
+    def cancelled_step(self) -> CancelledStep | None:
+        """That note. Older releases write none."""
+        entry = self._entries.get(_CANCELLED)
+        return None if entry is None else CancelledStep(*entry[_RESULT][:2])
+
+    def _as_cancelled(self, step: int) -> CancelledStep:
+        attempts = (item for item in self._entries.items() if item[0].startswith(_ATTEMPT))
+        return CancelledStep((self.rounds.current, step), tuple(attempts))
+
+    def _set_cancelled(self, note: CancelledStep | None) -> None:
+        if note is None:
+            self._delete(_CANCELLED)
+        else:
+            self._set(_CANCELLED, (NOTE, 0, 0, 0, _LAST_STEP, 0, tuple(note)))
+
+    def cancel(self, step: int, *, cleans_up: bool) -> None:
+        """Note the interrupted step, and begin the round of the clean-up."""
+        if cleans_up or self._entries:
+            self._set_cancelled(self._as_cancelled(step))
+            self.enter_round(self.rounds.current + 1)
+
+    def is_kept_for_forks(self, effect: RecordedEffect) -> bool:
+        """Whether an effect outlasts its step, because its agent is cancelled."""
+        if effect.step is None or CANCELLED not in unwrap(self._contexts).get(RUNTIME, ()):
+            return False
+        call = self.call_of(effect)
+        return not call.idempotent or call.round != self.rounds.current
+
+    def _at(self, position: StepPosition) -> list[RecordedEffect]:
+        return [each for each in self.keyless() if self.position_of(each) == position]
+
+    def repeat_step(self, step: int) -> None:
+        """Let a step that has returned get its recorded results again."""
+        for effect in self._at((self.rounds.current, step)):
+            if (call := self.call_of(effect)).spent:
+                self.note(effect, call._replace(spent=False))
+
+    @property
+    def lacks_cancelled_step(self) -> bool:
+        """Whether :meth:`undo_cancellation` needs the state before the cancellation."""
+        note = self.cancelled_step
+        return bool(self._entries) if note is None else self.rounds.has_forgotten(note.position)
+
+    def undo_cancellation(self, step: int, before: Document | None) -> int:
+        """Return to the interrupted step, without the clean-up's finished effects that have no key.
+        Returns the step at which the state has to continue.
+        """
+        if not self._entries:
+            return step
+        if before is not None:
+            self._take_back(LedgerEntries(before[_FIELD]), before["step"])
+        note = self.cancelled_step or self._guess_cancelled(step)
+        number, interrupted = note.position
+        if number < self.rounds.current:  # else a restore has left the clean-up's round
+            has_calls = self._at(note.position) or self.rounds.has_forgotten(note.position)
+            step = interrupted if has_calls or note.attempts else step
+            self.enter_round(number)
+        for effect in self.keyless():
+            if effect.finished and self.call_of(effect).round > number:
+                self._remove(effect)
+        for key, entry in note.attempts:
+            self._set(key, entry)
+        self._set_cancelled(None)
+        return step
+
+    def _take_back(self, before: LedgerEntries, step: int) -> None:
+        """Add what a clean-up has removed from the ledger ``before`` the cancellation."""
+        if self.cancelled_step is None:
+            self._set_cancelled(before._as_cancelled(step))
+        if not (before.keyless() or NOTE in before._entries):  # the clean-up may have no round
+            for effect in self.keyless():
+                if effect.finished:
+                    self._remove(effect)
+        for effect in before.keyless():
+            found, call = self.get(effect.key), before.call_of(effect)
+            has_expired = self.may_have_expired(effect.key, (call.round, effect.step or 0))
+            if (has_expired or call.idempotent) and not (found and found.token == effect.token):
+                self.put(effect, call)
+        self._set_rounds(before.rounds._replace(current=self.rounds.current))
+
+    def _guess_cancelled(self, step: int) -> CancelledStep:
+        """Without note and history. Where that leaves doubt, missing effects become unknown."""
+        current = self.rounds.current
+        position = max(current - 1, 0), step
+        if current and any(self.call_of(each).round >= current for each in self.keyless()):
+            self._forget_through(position)
+        return CancelledStep(position)
 
 
 def recorded_effects(
