@@ -72,6 +72,12 @@ class TaskOutput:
         self._send([(RESUME, pad.resume)])
 
 
+def has_checkpoint(saver: BaseCheckpointSaver[Any], place: TaskPlace) -> bool:
+    """Whether a task's checkpoint is in its thread."""
+    names = "thread_id", "checkpoint_ns", "checkpoint_id"
+    return saver.get_tuple({"configurable": dict(zip(names, place, strict=False))}) is not None
+
+
 def stored_calls(
     saver: BaseCheckpointSaver[Any], places: Mapping[str, TaskPlace | None]
 ) -> Iterator[str]:

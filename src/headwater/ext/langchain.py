@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ConfigError, Session, current_agent
 from headwater.ext._common import needs_extra
+from headwater.ext.graph_threads.marks import MARK
 
 with needs_extra("langchain"):
     from langchain.agents.middleware import AgentMiddleware, ModelRequest, ModelResponse
@@ -20,14 +23,18 @@ with needs_extra("langchain"):
     from langgraph.config import get_config
     from langgraph.errors import GraphBubbleUp, is_invalid_resume
     from langgraph.prebuilt.tool_node import ToolCallRequest, msg_content_output
+    from langgraph.types import Command
 
-    from headwater.ext._graph_tasks import TaskOutput, stored_calls
+    from headwater.ext._graph_tasks import TaskOutput, has_checkpoint, stored_calls
 
 __all__ = ["HeadwaterMiddleware"]
 
 _SERIALIZED = "langchain.serialized"
 _OUTPUT, _PLACE = "langchain.output", "langchain.place"
+_CALL = "langchain.call"
 _numbering = threading.Lock()
+_heirs: WeakKeyDictionary[Session, dict[str, str]] = WeakKeyDictionary()
+"""By the key of a call that a rewind has undone: the key of the call that takes its result."""
 
 
 class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
@@ -88,7 +95,7 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
         idempotent = self._all_idempotent or name in self._idempotent
         with _numbered(task, repr((name, request.tool_call["args"])), idempotent) as number:
             key = f"{id_}@{task.id}/{number}" if number else f"{id_}@{task.id}"
-            yield _LedgerCall(task, name, key, idempotent, id_)
+            yield _LedgerCall(task, name, key, idempotent, id_, request.tool_call["args"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +160,17 @@ def _fields_of(response: ModelResponse[Any]) -> dict[str, Any]:
     return {"result": response.result, "structured_response": response.structured_response}
 
 
+def _tool_messages(result: Any) -> Iterator[ToolMessage]:
+    """Those in a tool's result, which may be a ``Command``, or several."""
+    if isinstance(result, ToolMessage):
+        yield result
+    elif isinstance(result, list | tuple | dict):
+        for each in result.values() if isinstance(result, dict) else result:
+            yield from _tool_messages(each)
+    elif isinstance(result, Command):
+        yield from _tool_messages(result.update)
+
+
 class _Suspended(BaseException):
     """Carries LangGraph's control flow past the ledger, which would record it as a failure."""
 
@@ -166,7 +184,9 @@ class _LedgerCall:
     key: str
     idempotent: bool
     tool_call_id: str | None = None
+    arguments: Any = None
     returned: Any = None
+    is_inherited: bool = False
 
     def make(self, call: Callable[[], Any]) -> Any:
         def dumped() -> Any:
@@ -175,6 +195,8 @@ class _LedgerCall:
             return self._dump(first_write)
 
         agent = self.task.agent
+        if self._may_inherit():
+            self._inherit()
         if self._may_diverge():
             self._mark_stored_calls()
         try:
@@ -194,6 +216,8 @@ class _LedgerCall:
             return self._dump(first_write)
 
         agent = AsyncSession(self.task.agent)
+        if self._may_inherit():
+            await asyncio.to_thread(self._inherit)
         if self._may_diverge():
             await asyncio.to_thread(self._mark_stored_calls)
         try:
@@ -208,6 +232,38 @@ class _LedgerCall:
 
     def _effect(self, agent: Session | AsyncSession) -> Any:
         return agent.effect(self.name, key=self.key, idempotent=self.idempotent, generated=True)
+
+    def _digest(self) -> str:
+        step = self.task.agent._peek_ledger()[1]
+        text = ascii((step, sorted(self.arguments.items())))
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    def _may_inherit(self) -> bool:
+        agent = self.task.agent
+        mark = agent._document["data"].get(MARK)
+        has_travelled = isinstance(mark, dict) and "travelled" in mark
+        return has_travelled and not self.idempotent and agent.effect.find(self.key) is None
+
+    def _inherit(self) -> None:
+        """Take the key of an equal call of this step whose checkpoint the thread no longer has.
+        After a rewind, checkpoints and tasks get new ids.
+        """
+        task, digest = self.task, self._digest()
+        for each in task.agent._peek_ledger()[0].effects():
+            if each.name != self.name or each.step is not None:
+                continue
+            if isinstance(each.result, dict) and _PLACE in each.result:
+                place = task.output.place[0], *each.result[_PLACE][1:]
+                is_equal = each.result.get(_CALL) == digest and not has_checkpoint(
+                    task.saver, place
+                )
+            else:  # a confirmed result
+                is_equal = each.key.startswith(f"{self.tool_call_id}@")
+            with _numbering:
+                heirs = _heirs.setdefault(task.agent, {})
+                if is_equal and heirs.setdefault(each.key, self.key) == self.key:
+                    self.key, self.is_inherited = each.key, True
+                    return
 
     def _may_diverge(self) -> bool:
         return not self.idempotent and bool(self.task.agent.effect.unused())
@@ -239,6 +295,7 @@ class _LedgerCall:
         output = self.task.output
         recorded = {_SERIALIZED: self.task.saver.serde.dumps_typed(self.returned)}
         more = {_OUTPUT: output.since(first_write), _PLACE: not self.idempotent and output.place}
+        more[_CALL] = not self.idempotent and self._digest()
         return recorded | {name: value for name, value in more.items() if value}
 
     def _load(self, recorded: Any) -> Any:
@@ -246,6 +303,10 @@ class _LedgerCall:
             return self.returned
         if isinstance(recorded, dict) and _SERIALIZED in recorded:
             self.task.output.replay(recorded.get(_OUTPUT, ()))
-            return self.task.saver.serde.loads_typed(recorded[_SERIALIZED])
+            result = self.task.saver.serde.loads_typed(recorded[_SERIALIZED])
+            for message in _tool_messages(result) if self.is_inherited else ():
+                if self.key.startswith(f"{message.tool_call_id}@"):
+                    message.tool_call_id = self.tool_call_id or ""
+            return result
         content: Any = msg_content_output(recorded)  # given to confirm()
         return ToolMessage(content, name=self.name, tool_call_id=self.tool_call_id)

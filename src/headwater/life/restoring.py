@@ -30,7 +30,12 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.checkpoints import RESTORES
 from headwater.recovery.travel import PastState, at, last_state
-from headwater.state.belongings import belongings_of, keep_belongings, thread_labels
+from headwater.state.belongings import (
+    belongings_of,
+    keep_belongings,
+    note_restored_run,
+    thread_labels,
+)
 from headwater.state.inbox import CURSOR, InboxCursor
 from headwater.state.ledger import restore_ledger
 from headwater.state.life import (
@@ -134,6 +139,7 @@ def _restored_state(session: Session, target: Recovered) -> Document:
     restore_ledger(document, present)
     restore_runtime(document, present)
     keep_belongings(agent_id, document, present)
+    note_restored_run(agent_id, document, present)
     if NEXT in runtime_of(past) and CANCELLED not in runtime_of(present):
         _entries(document)[NEXT] = copy_value(runtime_of(past)[NEXT])
     _keep_own_report(context, agent_id, document, present, was_deleted)

@@ -32,6 +32,8 @@ from headwater.state.runtime import (
 )
 
 ATTACHED = "attached"
+RESTORED_RUN = "restored_run"
+"""A runtime entry: run id and step of a restored state, until its graph has checked its thread."""
 THREAD_PREFIX, PAGE_PREFIX, LAYOUT_KEY = "langgraph/", "langgraph-page/", "langgraph_layout"
 
 
@@ -105,6 +107,16 @@ def keep_belongings(agent_id: str, document: Document, present: Document) -> Non
         if name not in known:
             entries = document["tool_contexts"].setdefault(RUNTIME, {})
             entries.setdefault(ATTACHED, {})[name] = keep
+
+
+def note_restored_run(agent_id: str, document: Document, present: Document) -> None:
+    """Tell a hosted graph that it was restored to a point between two runs."""
+    if prefixed_id(THREAD_PREFIX, agent_id) in attached_to(agent_id, present):
+        entries, data = document["tool_contexts"][RUNTIME], document["data"]
+        if document["status"] not in ("interrupted", "idle") or "run_id" not in data:
+            entries.pop(RESTORED_RUN, None)
+        elif data != present["data"]:
+            entries[RESTORED_RUN] = [data["run_id"], document["step"]]
 
 
 def attach(draft: RuntimeDraft, agent_id: IdLike, keep: bool) -> None:

@@ -51,6 +51,7 @@ from headwater.ext.graph_threads.history import (
     ThreadHistory,
     blocks_of,
 )
+from headwater.ext.graph_threads.marks import WORK, ThreadMark
 from headwater.ext.graph_threads.segment import (
     BlockCodec,
     CheckpointKey,
@@ -59,6 +60,9 @@ from headwater.ext.graph_threads.segment import (
     WholeCheckpoint,
 )
 from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
+from headwater.state.model import Document
+from headwater.state.runtime import runtime_of, set_runtime
+from headwater.state.values import copy_value
 
 T = TypeVar("T")
 ThreadWrite: TypeAlias = Callable[[ThreadHistory], object]
@@ -156,6 +160,16 @@ class ThreadStore:
             raise _PageMissing(page_id) from None
         return HistorySegment(self.codec, blocks_of(data))
 
+    def history_of(self, data: Mapping[str, Any]) -> ThreadHistory:
+        """The history in a thread's ``state.data``."""
+        return ThreadHistory(
+            HistorySegment(self.codec, blocks_of(data)),
+            _pages_of(data),
+            self.load_page,
+            self.connect().config.max_state_bytes,
+            data.get("carried", 0),
+        )
+
     def thread_ids(self, labels: Mapping[str, Any] | None) -> list[str]:
         """All threads, or those with these labels. Reads only states whose id is a hash."""
         hw = self.connect()
@@ -223,13 +237,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         # A restore of the agent keeps the edition.
         extends = len(known) <= len(blocks) and (not known or known[-1] == blocks[len(known) - 1])
         if history is None or stamp.edition != self._stamp.edition or not extends:
-            history = self._history = ThreadHistory(
-                HistorySegment(self._store.codec),
-                _pages_of(data),
-                self._store.load_page,
-                self._store.connect().config.max_state_bytes,
-                data.get("carried", 0),
-            )
+            history = self._history = self._store.history_of(data)
         for block in blocks[len(history.head.blocks) :]:
             history.head.take(block)
         self._stamp, self._stamp_version = stamp, self._agent.version
@@ -527,18 +535,67 @@ class StoredThread(GroupCommit[ThreadWrite]):
             self._forget()
             self._erase(self._agent_id)
 
-    def fence(self, host: Session) -> str:
-        """Refuse the writes of earlier hosted runs from now on; returns the new run's token."""
-        token = secrets.token_hex(8)
+    def copy_from(self, host: Session, mark: ThreadMark) -> None:
+        """Become a copy of another thread as it was at ``mark``, atomically. Checkpoints that a
+        program has put here stay instead.
+        """
+        hw, source = self._store.connect(), self._store.thread(mark.thread)
+        newest = source.read(lambda _: copy_value(source._agent._document))
 
-        def take(state: Any) -> None:
+        def copy(history: ThreadHistory) -> None:
+            if history.latest("") and WORK not in runtime_of(self._agent._document):
+                return
+            if (found := mark.find(hw, source._agent_id, newest)) is None:
+                raise mark.lost()
+            past = self._store.history_of(found["data"])
+            host.ensure_ownership()
+            if labels := found["data"].get("labels"):
+                hw.set_labels(self._agent_id, labels)
+            try:
+                unused = self._replace(history.emptied(), past.only({*past.newest_first()}))
+            except _PageMissing:
+                raise mark.lost() from None
+            self._erase_loose(unused)
+
+        self.read(copy)
+
+    def fence(self, host: Session, mark: ThreadMark | None = None) -> tuple[str, bool]:
+        """Refuse the writes of earlier hosted runs from now on, and return to ``mark`` if the
+        thread has passed it. Returns the new run's token, and whether its work began so.
+        """
+        token = secrets.token_hex(8)
+        mark = mark or ThreadMark(self.thread_id, token, token, None)
+
+        def take(past: Document | None, state: Any) -> None:
             # Between reading and compare-and-set, so that a former owner can neither undo its
             # successor's token nor create the thread after an erasure.
             host.ensure_ownership()
             state.data.update(host=host.agent_id, fence=token)
+            if past is not None:
+                self._rewind(state, past["data"] or _new_data(self.thread_id), mark)
+            if mark.work_in(state._recorder.document) != mark.work:
+                entry = {"life": mark.life, "work": mark.work, "after": self._agent.version}
+                set_runtime(state._recorder, WORK, entry | {"rewind": past is not None})
 
-        self.read(lambda _: self._change(take))
-        return token
+        def attempt(_: ThreadHistory) -> bool:
+            found = present = self._agent._document
+            if mark.thread == self.thread_id:
+                found = mark.find(self._store.connect(), self._agent_id, present)
+            self._change(partial(take, None if found is present else found))
+            return bool(runtime_of(self._agent._document)[WORK]["rewind"])
+
+        return token, self.read(attempt)
+
+    def _rewind(self, state: Any, past: Mapping[str, Any], mark: ThreadMark) -> None:
+        """Later pages stay attached, so that the restore can be undone."""
+        attached = attached_to(self._agent_id, state._recorder.document)
+        kept = attached.keys() - set(state.data["loose"])
+        if any(page.agent_id not in kept for page in _pages_of(past)):
+            raise mark.lost()
+        for page in _pages_of(state.data):
+            state.attach(page.agent_id)
+        state.data.update({name: past[name] for name in ("blocks", "pages", "carried")})
+        state.data["edition"], self._history = secrets.token_hex(8), None
 
 
 def _refusal_of(write: ThreadWrite, history: ThreadHistory) -> Exception | None:

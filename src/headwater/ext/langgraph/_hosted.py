@@ -42,6 +42,14 @@ from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
 from headwater.ext.langgraph._streaming import STREAM, begin_stream, invoke_streaming
+from headwater.ext.langgraph._travel import (
+    begin_work,
+    check_not_begun,
+    end_work,
+    has_work,
+    settle_fork,
+    take_thread,
+)
 from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
@@ -128,11 +136,15 @@ class HostedGraph(HostedAgent):
         ends_s = asyncio.get_running_loop().time() + self._turn_limit_s()
         is_repeated = agent.state.status == "running"
         thread = prefixed_id(THREAD_PREFIX, agent.agent_id)
-        if not is_repeated or agent.state.attached.get(thread) != self.keep_thread:
+        is_kept = agent.state.attached.get(thread)
+        if not (is_repeated and has_work(agent.state)) or is_kept != self.keep_thread:
             async with agent.change() as state:
+                settle_fork(state, agent.agent_id, is_attached=is_kept is not None)
+                is_repeated = state.status == "running"
                 state.attach(thread, keep=self.keep_thread)
-                has_work = is_repeated or self._take_work(state)
-            if not has_work:
+                if runs := is_repeated or self._take_work(state):
+                    begin_work(state, agent.agent_id)
+            if not runs:
                 return _wait(agent.state)
         if self.stream_tokens:
             await begin_stream(agent)
@@ -143,6 +155,7 @@ class HostedGraph(HostedAgent):
             async with agent.change() as state:
                 self._end_run(state, questions)
                 self._conclude(state, result)
+                end_work(state)
         except Exception as error:
             if not self._gives_up(agent, error):
                 raise
@@ -152,6 +165,7 @@ class HostedGraph(HostedAgent):
             async with agent.change() as state:
                 self._end_run(state, questions)
                 self._fail(state, error)
+                end_work(state)
         return None
 
     def _end_run(self, state: Any, questions: Questionnaire) -> None:
@@ -200,7 +214,7 @@ class HostedGraph(HostedAgent):
         calls = Calls(self.identify_call)
         saver = RunSaver.of(given._with_default(self.hw), agent.agent_id, questions, calls)
         graph, data = self.graph.copy({"checkpointer": saver}), plain(agent.state.data)
-        token = await saver._call(saver._store.thread(agent.agent_id).fence, current_agent())
+        token = await take_thread(agent, saver)
         thread, run = {"thread_id": agent.agent_id, FENCE: token}, {"run_id": data["run_id"]}
         config = merge_configs(self.config(agent), {"configurable": thread, "metadata": run})
 
@@ -228,6 +242,8 @@ class HostedGraph(HostedAgent):
                     raise _QuestionDropped(reason) if self.follow_up else CodeMismatch(reason)
                 return output
             began = is_repeated and [c async for c in saver.alist(config, filter=run, limit=1)]
+            if is_repeated and not began:
+                check_not_begun(agent)
             if not began and isinstance(graph, CompiledStateGraph):
                 if "failed_run" in data:
                     await close_turn(graph, saver, config, data["failed_run"])

@@ -263,7 +263,7 @@ class RunSaver(HeadwaterSaver):
         for task in {q.task for q in questions.questions if q.task and q.has_unused_answer}:
             # An attempt that has crashed may have used it.
             if saved := self.get_tuple(config_of(thread_id, task.ns, task.checkpoint)):
-                questions.answers_for(task, _stored_answers(saved, task.id))
+                questions.answers_for(task, stored_answers(saved, task.id))
         if interrupts and any(q.root != questions.root and not q.used for q in questions.questions):
             saved = self.get_tuple(config_of(thread_id, "", questions.root))
             while saved and saved.parent_config and saved.metadata.get("source") == "update":
@@ -299,13 +299,14 @@ def _asking_tasks(
     _, ns, id_ = place_of(saved.config)
     paths = {row[1]: row[0] for row in rows}
     return [
-        (AskingTask(ns, id_ or "", task, paths.get(task, "")), asked, _stored_answers(saved, task))
+        (AskingTask(ns, id_ or "", task, paths.get(task, "")), asked, stored_answers(saved, task))
         for task, name, value in saved.pending_writes or ()
         if name == INTERRUPT and (asked := value if isinstance(value, Sequence) else [value])
     ]
 
 
-def _stored_answers(saved: CheckpointTuple, task_id: str) -> list[Any]:
+def stored_answers(saved: CheckpointTuple, task_id: str) -> list[Any]:
+    """The answers that a task has taken."""
     for task, name, value in saved.pending_writes or ():
         if (task, name) == (task_id, RESUME):
             return value if isinstance(value, list) else [value]
