@@ -1,8 +1,8 @@
 """Expiry: erases hosted agents ``finished_keep`` after they have finished, and others ``idle_keep``
 after their last change.
 
-The cache only names candidates. Each is checked against its log, and erased at the version that was
-checked.
+The cache only names candidates. Each is checked against its log, and erased only if it and its
+inboxes are still as they were checked.
 """
 
 from __future__ import annotations
@@ -10,32 +10,31 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from functools import cached_property
 
-from headwater.agent.steps import is_asked_again
 from headwater.client import Client
 from headwater.client.hosting import lifecycle_of
 from headwater.config import Config
 from headwater.config.durations import format_duration
-from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, RetryableError, Unprovable
+from headwater.errors import (
+    AgentNotFound,
+    AgentOwned,
+    Conflict,
+    HeadwaterError,
+    RetryableError,
+    Unprovable,
+)
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component
+from headwater.life.expiring import FamilyMember, family_of
 from headwater.life.lifecycle import Lifecycle
-from headwater.log.inboxes import inbox_id
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.shared import VERSIONS
-from headwater.state.belongings import (
-    LAYOUT_KEY,
-    PAGE_PREFIX,
-    Relation,
-    attached_to,
-    belongings_of,
-)
-from headwater.state.life import outcome_of, parent_of, start_of
+from headwater.state.belongings import LAYOUT_KEY, attached_to
+from headwater.state.life import needs_redelivery, outcome_of, parent_of, start_of
 
 from .cache import RetentionCache
 from .inventory import has_finished
@@ -118,11 +117,13 @@ class _Expirer(ExitStack):
             root = self._look(agent_id)
             if not root.head.exists or (not is_hosted and _is_shared(root)):
                 again_at = None
-            elif self._has_expired(root, self._now_ms - keep_ms, is_hosted):
-                self._erase(root, keep)
+            elif family := self._expired_family(root, self._now_ms - keep_ms, is_hosted):
+                self._erase(family, keep)
                 again_at = None
         except AgentNotFound:
             again_at = None  # with its parent
+        except Conflict as error:
+            log.info("an expiry is called off: %s", error)
         except HeadwaterError as error:
             log.warning("agent %r has expired, and is not erased yet: %s", agent_id, error)
             is_in_use = isinstance(error, AgentOwned) and not is_hosted
@@ -130,15 +131,15 @@ class _Expirer(ExitStack):
                 return
         self._cache.postpone(agent_id, again_at)
 
-    def _erase(self, root: Recovered, keep: timedelta) -> None:
+    def _erase(self, family: list[FamilyMember], keep: timedelta) -> None:
+        root, unread = family[0].found, sum(each.unread for each in family)
         # The lease of a dead owner has to expire.
         lease = timedelta(milliseconds=root.head.lease_ms if root.head.owned else 0)
         timeout = max(_CLAIM_TIMEOUT, 2 * lease)
-        self._life.deleter.delete(root.agent_id, True, timeout, root.version)
-        actor, message = (
-            f"retention:{self._config.node_id}",
-            f"expired after {format_duration(keep)}",
-        )
+        self._life.deleter.expire(family, timeout)
+        actor = f"retention:{self._config.node_id}"
+        message = f"expired after {format_duration(keep)}"
+        message += f"; unread messages: {unread}" if unread else ""
         component = agent_component(root.agent_id)
         self._life.context.publisher.audit(
             audit_record(actor, "agent.erased", component, message=message)
@@ -147,48 +148,38 @@ class _Expirer(ExitStack):
         if (parent := parent_of(root.agent.document)) is not None:
             self._cache.make_due(parent.encode())  # it may have been postponed for this child
 
-    def _has_expired(self, root: Recovered, before_ms: int, is_hosted: bool) -> bool:
-        """Whether an agent has, with its descendants; outside of nodes, also with the agents that
-        it has attached.
-        """
-        family, seen = [(root, is_hosted)], {root.agent_id}
-        while family:
-            found, must_finish = family.pop()
-            if found.head.updated_at > before_ms:
-                return False
-            if not (self._is_finished(found) if must_finish else self._is_idle(found, before_ms)):
-                return False
-            for member, is_child in self._members(found, with_attached=not is_hosted):
-                if member.agent_id not in seen:
-                    seen.add(member.agent_id)
-                    family.append((member, is_child or bool(start_of(member.agent.document))))
-        return is_hosted or not self._has_host(root)
-
-    def _members(
-        self, owner: Recovered, *, with_attached: bool
-    ) -> Iterator[tuple[Recovered, bool]]:
-        """Belongings, each with whether it is a child. Pages are older than their thread's head."""
-        for each in belongings_of(owner.agent_id, owner.agent.document):
-            is_child = each.relation is Relation.CHILD
-            if is_child or (with_attached and not each.agent_id.startswith(PAGE_PREFIX)):
-                found = self._look(each.agent_id)
-                if found.head.exists and each.includes(found.agent.document):
-                    yield found, is_child
+    def _expired_family(
+        self, root: Recovered, before_ms: int, is_hosted: bool
+    ) -> list[FamilyMember]:
+        """An agent with what belongs to it; empty unless all of them have expired."""
+        family = []
+        for member in family_of(self._life.recovery, root):
+            found, document = member.found, member.found.agent.document
+            if needs_redelivery(document):  # earlier releases ended the alert with the outcome
+                self._life.lives.mark_set_aside(found.agent_id, document)
+            if member.has_pending_message or member.received_at > before_ms:
+                return []
+            family.append(member)
+            if is_hosted and member.is_attached:
+                continue
+            must_finish = is_hosted if found is root else start_of(document)
+            if found.head.updated_at > before_ms or not (
+                self._is_finished(found) if must_finish else self._is_idle(found, before_ms)
+            ):
+                return []
+        return family if is_hosted or not self._has_host(root) else []
 
     def _is_finished(self, found: Recovered) -> bool:
         life, document = noted_life(self._life.recovery, found.agent_id), found.agent.document
         # The status DONE outlives a restore of an unfinished version.
         is_current = life.epoch == found.head.epoch and not start_of(document)
-        if is_asked_again(self._life.context, found.agent_id, document, found.next_offset):
-            return False
         return bool(has_finished(life) and (outcome_of(document) or is_current))
 
     def _is_idle(self, found: Recovered, before_ms: int) -> bool:
         life = noted_life(self._life.recovery, found.agent_id)
         if has_finished(life) is not None or start_of(found.agent.document):
             return False
-        inbox = self._look(inbox_id(found.agent_id, self._life.recovery.partitions)).head
-        return max(life.labels_at, inbox.updated_at if inbox.exists else 0) <= before_ms
+        return life.labels_at <= before_ms
 
     def _has_host(self, thread: Recovered) -> bool:
         """A hosted graph of format 3 has not attached its thread."""

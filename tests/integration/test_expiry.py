@@ -75,10 +75,10 @@ def test_an_agent_that_is_owned_or_changes_at_that_moment_stays(hw, config, monk
     write(hw, "racing")
     erase = finished._Expirer._erase
 
-    def after_a_change(self, root, keep):
-        if root.agent_id == "racing":
+    def after_a_change(self, family, keep):
+        if family[0].found.agent_id == "racing":
             write(hw, "racing")
-        erase(self, root, keep)
+        erase(self, family, keep)
 
     monkeypatch.setattr(finished._Expirer, "_erase", after_a_change)
     monkeypatch.setattr(finished, "_CLAIM_TIMEOUT", timedelta(0))

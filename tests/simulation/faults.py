@@ -98,7 +98,7 @@ class Faults:
             self._doomed[proc] = 0
         if self.scenario.has("lives") and name.startswith(WITHIN_ACTS) and not self._stopped:
             self._interrupt_act(proc, name)
-        if name.startswith(("delivery.", "reopen.")) and not self._stopped:
+        if name.startswith(("delivery.", "reopen.", "expiry.")) and not self._stopped:
             self._interrupt_act(proc, name)
         if proc not in self._doomed:
             return

@@ -81,6 +81,7 @@ def prepare(mutation: Mutation | None = None) -> None:
 
 def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.cancelling import CancellingWorld
+    from tests.simulation.expiring import ExpiringWorld
     from tests.simulation.lives import LivesWorld
     from tests.simulation.reopening import ReopeningWorld
     from tests.simulation.sources import SourcesWorld
@@ -89,6 +90,8 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
 
     if scenario.has("steady"):
         return asdict(SteadyWorld(scenario).run())
+    if scenario.has("expiries"):
+        return asdict(ExpiringWorld(scenario).run())
     if scenario.has("reopening"):
         return asdict(ReopeningWorld(scenario).run())
     if scenario.has("cancellations"):

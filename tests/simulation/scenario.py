@@ -83,12 +83,15 @@ LIVES: Mapping[str, float] = {
     "routes": 0.25,  # a fault: this topic is deleted
     "sleep": 0.7,
     "reopening": 0.12,  # only sends with start, in place of the calls above
+    "expiries": 0.0,  # sends, redeliveries and expiries instead; drawn by `EXPIRIES_SHARE`
 }
 """The activities of a run of lives, which has no others."""
 LIVES_SHARE = 0.3
 """Of all seeds."""
 CANCELLATIONS_SHARE = 0.15
 """Of the runs of lives. These have the activity "cancellations" in place of the others."""
+EXPIRIES_SHARE = 0.1
+"""Of the runs of lives."""
 SOURCES: Mapping[str, float] = {"sources": 0.07}
 """A run of sources, and its share of the seeds that are no run of lives."""
 STEADY: Mapping[str, float] = {"steady": 0.03}
@@ -171,11 +174,13 @@ def draw(
     of_lives = random.Random(f"lives {seed}")
     if (of_lives.random() < LIVES_SHARE or lives) and "lives" not in without:
         drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"}
-        drawn |= {name for name, share in LIVES.items() if of_lives.random() < share}
+        drawn |= {name for name, share in LIVES.items() if share and of_lives.random() < share}
         if random.Random(f"cancellations {seed}").random() < CANCELLATIONS_SHARE:
             drawn = drawn - {"routes", "backup"} | {"cancellations"}
         if "reopening" in drawn:
             drawn -= {"routes", "backup", "cancellations"}
+        if random.Random(f"expiries {seed}").random() < EXPIRIES_SHARE:
+            drawn = drawn & (FAULTS.keys() - {"clocks"}) | {"lives", "expiries"}
     elif random.Random(f"sources {seed}").random() < SOURCES["sources"]:
         drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"} | {"sleep"}
         drawn.add("sources")

@@ -32,6 +32,26 @@ def test_all_promises_hold_whatever_fails() -> None:
     assert run.stderr.splitlines()[-1].startswith(f"{SEEDS} seeds")
 
 
+@pytest.mark.parametrize(
+    "cases",
+    [
+        pytest.param(
+            "redeliveries redelivery_of_an_old_plain_message_by_a_caller_that_dies "
+            "redelivery_that_takes_the_run_of_a_later_message alerts_that_a_person_ends "
+            "expiries unread_message_restarts_the_keep_time idle_agents",
+            id="each kind",
+        ),
+        pytest.param("expiries_at_every_point", marks=pytest.mark.long),
+        pytest.param("child_that_has_used_up_its_attempts", marks=pytest.mark.long),
+        pytest.param("agent_that_is_done_by_its_status_alone", marks=pytest.mark.long),
+    ],
+)
+def test_a_finished_agent_loses_no_message(cases: str) -> None:
+    command = [sys.executable, "-m", "tests.simulation.finished_cases", *cases.split()]
+    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
 @pytest.mark.long
 def test_a_seed_always_gives_the_same_execution() -> None:
     def executions(*arguments: str) -> list[str]:

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
-from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain
+from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain, repeat
+from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentNotFound,
@@ -35,7 +37,10 @@ from headwater.log.inboxes import (
     may_be_successors,
     messages_of,
     predates,
+    seal_of,
 )
+from headwater.log.lives import ExpirySeal, LifeNote
+from headwater.recovery.bulk import noted_agent
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.patch import encode_patch
@@ -76,6 +81,25 @@ def _fitting(parcels: Sequence[Sequence[Letter]]) -> int:
         if count and (messages > MAX_BATCH or size_bytes > _BATCH_BYTES):
             return count
     return len(parcels)
+
+
+class AgentExpiring(AgentNotFound):
+    """The agent has expired, and its id is not free yet."""
+
+
+def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
+    """Whether an expiry erases nothing from now on. Does not wait for its process."""
+
+    def attempt() -> bool:
+        root = noted_agent(context.recovery, seal.root)
+        if not seal.is_decided(*root):
+            context.directory.write(seal.root, {}, LifeNote(at=wall_ms(), spared_epoch=seal.epoch))
+            root = noted_agent(context.recovery, seal.root)
+        if not seal.is_decided(*root):  # an isolated broker has an older log
+            raise TryAgain(Unavailable(f"agent {seal.root!r} may be expiring; try again"))
+        return not seal.is_final(*root)
+
+    return repeat(attempt, context.config.send_timeout.total_seconds())
 
 
 class InboxWriter(GroupCommit[_Parcel]):
@@ -170,12 +194,35 @@ class InboxWriter(GroupCommit[_Parcel]):
                 return {}
             change, outcomes, _ = self._plan(batch)
         if ops := change.ops(agent_version):
+            if not self._may_unseal():
+                return {}
             self._outcomes = outcomes
             self._append("CHANGE", encode_patch(ops))
             return {}
         self._sync()  # no record proves that these outcomes are from the newest inbox
         change, outcomes, _ = self._plan(batch)
         return {} if change.ops() else outcomes
+
+    def _may_unseal(self) -> bool:
+        """Call off the expiry that has sealed the inbox, if any. Raises :class:`AgentNotFound` if
+        it is too late for that; False if the inbox has changed meanwhile.
+        """
+        if (seal := seal_of(self._inbox.agent.document)) is None:
+            return True
+        head, is_over = self._inbox.head, call_off_expiry(self._context, seal)
+        self._sync()
+        if self._inbox.head != head:
+            return False
+        last = self._context.recovery.deletions.last(self._agent_id)
+        if last is not None and predates(self._inbox.agent, last.version):
+            self._context.inboxes.delete(self._agent_id, last.version, erase=last.erases)
+            return False
+        with suppress(Unprovable):  # `last` may be from an isolated broker
+            found = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset)
+            is_over = is_over and found.head.exists
+        if not is_over:
+            raise AgentExpiring(f"agent {self._agent_id!r} has expired, and is being erased")
+        return True
 
     def _plan(self, batch: Sequence[_Outgoing]) -> tuple[InboxChange, _Outcomes, bool]:
         """The change, its outcomes, and whether taken messages should be removed first."""

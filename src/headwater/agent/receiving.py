@@ -79,7 +79,9 @@ class InboxStore(Protocol):
     def deliver(
         self, agent_id: str, letters: Sequence[Letter], limits: InboxLimits, life: int | None
     ) -> InboxReceipt:
-        """Store messages that ask for a run, in one record; ``life`` is as in :meth:`send`."""
+        """Store messages that ask for a run, or redeliveries of one message each, in one record.
+        ``life`` is as in :meth:`send`.
+        """
 
     def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
         """The messages that :meth:`deliver` has stored, at least those below the offset ``until``.

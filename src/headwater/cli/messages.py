@@ -20,7 +20,7 @@ from headwater.cli.output import (
     say,
 )
 from headwater.cli.values import parse_task, parse_value, read_input, tagged_option
-from headwater.errors import AgentNotFound
+from headwater.errors import AgentCancelled, AgentNotFound, TerminalError
 
 if TYPE_CHECKING:
     from headwater.state.inbox import Message
@@ -102,7 +102,8 @@ def redeliver(
 ) -> None:
     """Deliver messages again that were set aside.
 
-    Each gets one more attempt, and ends a wait for its topic. Running this twice does no harm.
+    Each gets one more attempt, ends a wait for its topic, and reopens an agent that has finished.
+    Running this twice does no harm.
     """
     if bool(agent_ids) == of_all:
         raise click.UsageError("pass either ids or --all")
@@ -110,6 +111,7 @@ def redeliver(
         raise click.UsageError("--message needs exactly one agent")
     delivered: dict[str, list[int]] = {}
     missing: AgentNotFound | None = None
+    cancelled: list[str] = []
     with connected() as client:
         names = client._directory.set_aside() if of_all else list(dict.fromkeys(agent_ids))
         what = f"redeliver what is set aside for {counted(len(names), 'agent')}"
@@ -122,18 +124,30 @@ def redeliver(
                 delivered[name] = client.redeliver(name, *message_ids)
             except AgentNotFound as error:
                 missing = None if of_all else error
+            except AgentCancelled:
+                cancelled.append(name)
             if delivered.get(name):
                 audit_request(client, "redelivery", name, options["reason"])
+    _print_redelivered(delivered, options["as_json"])
+    if not (options["as_json"] or any(delivered.values()) or missing or cancelled):
+        say(f"no {'such ' * bool(message_ids)}message is set aside")
+    if cancelled:
+        listed = ", ".join(map(repr, cancelled))
+        raise TerminalError(
+            f"not redelivered, since a cancelled agent never runs again: {listed}. "
+            "To end its alert, read `headwater inbox ID`, and then run `headwater delete ID`"
+        )
+    if missing is not None:
+        raise missing
+
+
+def _print_redelivered(delivered: dict[str, list[int]], as_json: bool) -> None:
     rows = [(name, each) for name, ids in delivered.items() for each in ids]
-    if options["as_json"]:
+    if as_json:
         emit_json([{"agent_id": name, "id": each} for name, each in rows])
     else:
         for name, each in rows:
             say(f"{name}: message {each} is delivered again")
-        if not (rows or missing):
-            say(f"no {'such ' * bool(message_ids)}message is set aside")
-    if missing is not None:
-        raise missing
 
 
 def _to_json(message: Message) -> dict[str, Any]:

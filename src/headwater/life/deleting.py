@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -26,19 +26,21 @@ from headwater.agent.steps import DeletedBySession
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
+from headwater.fleet.records import RouteStatus
 from headwater.life.arguments import CLAIM_TIMEOUT
+from headwater.life.expiring import FamilyMember, decide_expiry, family_of, is_covered
 from headwater.life.lives import AgentLives
 from headwater.life.repair import Repairer
 from headwater.life.restoring import restore_owned
 from headwater.life.selecting import AgentFinder
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
-from headwater.log.lives import DeletionNote, Duty, LifeEntry, LifeNote, UndoNote
+from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote, UndoNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.travel import last_state
 from headwater.state.belongings import PAGE_PREFIX, Belonging, Relation, belongings_of
-from headwater.state.life import SPAWNED, AgentOutcome, StartRecord, parent_of
+from headwater.state.life import SPAWNED, AgentOutcome, StartRecord, outcome_of, parent_of
 from headwater.state.model import Document, new_document
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import spawns_of
@@ -70,10 +72,30 @@ class AgentDeleter:
     def delete(
         self, agent_id: str, erase: bool, timeout: timedelta, version: int | None = None
     ) -> None:
-        """See ``Client.delete``. With ``version``, raises :class:`Conflict` at any other."""
-        how = Duty.DELETE if not erase else Duty.ERASE if version is None else Duty.EXPIRE
-        with _FamilyDeletion(self._lives, how, timeout) as deletion:
-            deletion.finish(deletion.stop(agent_id, version=version))
+        """See ``Client.delete``. With ``version``, it is :meth:`expire` at that version."""
+        if version is not None:
+            recovery = self._context().recovery
+            _check_version(root := recovery.recover(agent_id), version)
+            self.expire(list(family_of(recovery, root)), timeout)
+            return
+        with _FamilyDeletion(
+            self._lives, Duty.ERASE if erase else Duty.DELETE, timeout
+        ) as deletion:
+            deletion.finish(deletion.stop(agent_id))
+
+    def expire(self, family: Sequence[FamilyMember], timeout: timedelta) -> None:
+        """Erase what `family_of` has found. Raises :class:`Conflict`, and erases nothing, if the
+        root has changed since, or if a member has a new or a pending message.
+        """
+        root = family[0].found
+        if any(each.has_pending_message for each in family):
+            raise _spared(root.agent_id)
+        life = noted_life(self._context().recovery, root.agent_id)
+        if life.deletion is None:
+            with _FamilyDeletion(self._lives, Duty.EXPIRE, timeout) as deletion:
+                deletion.finish(deletion.seal(family))
+        elif not self.complete(root, life.deletion, life):
+            raise _spared(root.agent_id)
 
     def delete_owned(self, session: Session, erase: bool) -> None:
         """See ``Session.delete``; the caller has the session's turn."""
@@ -85,19 +107,20 @@ class AgentDeleter:
         session._block(DeletedBySession(session.agent_id))
 
     def complete(self, found: Recovered, how: Duty, life: LifeEntry) -> bool:
-        """Continue the deletion that a life owes. False if it is void, since the id has a new life.
+        """Continue the deletion that a life owes. False if it is void, as for a new life.
         Raises :class:`AgentOwned` while the process that began it is still at work.
         """
         head = found.head
         is_past = not life.has_epoch(life.deletion_epoch)
-        if is_past != head.deleted:
+        seal = life.seal if how == Duty.EXPIRE else None
+        if is_past != head.deleted or (seal is not None and not seal.allows(head.version)):
             return False
         timeout = _COMPLETION_TIMEOUT + 2 * timedelta(milliseconds=head.lease_ms)
         with (
             _FamilyDeletion(self._lives, how, timeout) as deletion,
             suppress(AgentNotFound),
         ):
-            deletion.finish(deletion.resume(found, stops=head.epoch != life.deletion_epoch))
+            deletion.finish(deletion.resume(found, seal, stops=head.epoch != life.deletion_epoch))
         return not is_past
 
     def restore_owned(self, session: Session, target: Recovered, reason: str) -> Restored:
@@ -129,6 +152,7 @@ class _FamilyDeletion(ExitStack):
         self._erase = how != Duty.DELETE
         self._timeout = timeout
         self._noted = ""
+        self._seal: ExpirySeal | None = None
         if self._erase:  # an older compactor would take it for a plain deletion
             context.recovery.formats.require()
 
@@ -199,9 +223,26 @@ class _FamilyDeletion(ExitStack):
             noted, self._noted = deletion, session.agent_id
             stopped.check()
 
-    def stop(
-        self, agent_id: str, belonging: Belonging | None = None, version: int | None = None
-    ) -> _Stopped:
+    def seal(self, family: Sequence[FamilyMember]) -> _Stopped:
+        """:meth:`stop` for the root of an expiry, which stops nothing before it is final."""
+        context, root = self._context, family[0].found
+        _check_version(context.recovery.recover(root.agent_id), root.version)
+        crash_point("expiry.before_claim")
+        session = self._own(root)
+        _check_version(session.recovered, root.version)
+        if outcome_of(session._document) is None:
+            life = noted_life(context.recovery, root.agent_id)
+            if life.is_finished:  # by its status alone, which holds for one epoch
+                done = life.kind, RouteStatus.DONE, session.epoch, life.reason
+                context.directory.set_status(root.agent_id, *done)
+        self._seal = decide_expiry(context, family, session.epoch)
+        if self._seal is None:
+            raise _spared(root.agent_id)
+        self._noted = root.agent_id
+        session.ensure_ownership()
+        return self.owned(session, None)
+
+    def stop(self, agent_id: str, belonging: Belonging | None = None) -> _Stopped:
         """Own an agent. Raises :class:`AgentNotFound` if there is none to delete."""
         try:
             found = self._context.recovery.look(agent_id)
@@ -218,16 +259,22 @@ class _FamilyDeletion(ExitStack):
             _check_owner(
                 self._last_state(found) if is_returning else found.agent.document, belonging
             )
-            _check_version(found, version)
+            if not self._covers(found):
+                raise AgentNotFound(f"agent {agent_id!r} was created after its owner had expired")
             try:
                 session = self._own(found, stops=self._erase or belonging is not None)
             except AgentNotFound:  # another deletion came first, which may not have erased it
-                return self.stop(agent_id, belonging, version)
-        _check_version(session.recovered, version)
+                return self.stop(agent_id, belonging)
         stopped = self.owned(session, belonging)
         if belonging is None:
             self.note(session, stopped)
         return stopped
+
+    def _covers(self, found: Recovered) -> bool:
+        recovery, seal = self._context.recovery, self._seal
+        if seal is None or is_covered(recovery, found, seal):
+            return True
+        return is_covered(recovery, self._confirmed(found), seal)
 
     def _confirmed(self, absent: Recovered) -> Recovered:
         """The agent after a barrier: an isolated broker may not know that it exists."""
@@ -236,11 +283,14 @@ class _FamilyDeletion(ExitStack):
         barrier = Barriers(context).append(absent.partition, deadline_s)
         return context.recovery.look(absent.agent_id, until=barrier.offset + 1)
 
-    def resume(self, found: Recovered, *, stops: bool) -> _Stopped:
+    def resume(self, found: Recovered, seal: ExpirySeal | None, *, stops: bool) -> _Stopped:
         """:meth:`stop` for a deletion that was noted, and never for a successor."""
         if not found.head.exists:
             return self._deleted_before(found, None)
-        return self.owned(self._own(found, stops=stops), None)
+        self._seal, version = seal, None if seal is None else seal.version
+        session = self._own(found, stops=stops and version is None)
+        _check_version(session.recovered, version)
+        return self.owned(session, None)
 
     def delete_returned(self, present: Recovered, version: int) -> None:
         """Delete what was deleted with an agent at ``version``, and has returned without it. What
@@ -266,7 +316,11 @@ class _FamilyDeletion(ExitStack):
                 return
             life = noted_life(recovery, agent_id)
             if Duty.UNDO in life.owed and life.undo is not None:
-                self.delete_returned(recovery.look(agent_id), life.undo.version)
+                seal, self._seal = self._seal, None  # these were deleted, and do not expire
+                try:
+                    self.delete_returned(recovery.look(agent_id), life.undo.version)
+                finally:
+                    self._seal = seal
 
     def _delete_again(self, belonging: Belonging, owner_version: int) -> Recovered | None:
         """Returns its last state, if it belonged to the life that had ``owner_version``."""
@@ -392,6 +446,10 @@ class _FamilyDeletion(ExitStack):
 def _check_owner(document: Document, belonging: Belonging | None) -> None:
     if belonging is not None and not belonging.includes(document):
         raise AgentNotFound(f"agent {belonging.agent_id!r} does not belong to {belonging.owner!r}")
+
+
+def _spared(agent_id: str) -> Conflict:
+    return Conflict(f"agent {agent_id!r} or its family has a message or a change, and stays")
 
 
 def _check_version(found: Recovered, expected: int | None) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from headwater.agent.claim import same_session
 from headwater.agent.context import Context
 from headwater.agent.group_commit import TryAgain, repeat
-from headwater.agent.inbox_writer import portions
+from headwater.agent.inbox_writer import AgentExpiring, portions
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import own, releasing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
@@ -28,16 +28,19 @@ from headwater.errors import (
     AgentOwned,
     ConfigError,
     HeadwaterError,
+    Unavailable,
     describe,
 )
 from headwater.fleet.records import RouteStatus
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lives import AgentLives, patience_s
 from headwater.log.inboxes import InboxReceipt, InboxRequest, Letter, SourcePosition
+from headwater.log.lives import with_runtime
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered, Recovery
+from headwater.recovery.bulk import noted_life
 from headwater.recovery.followed import FollowedAgent
-from headwater.state.inbox import Message, StoredMessage
+from headwater.state.inbox import InboxCursor, Message, StoredMessage
 from headwater.state.life import (
     CANCELLED,
     KindLike,
@@ -78,7 +81,7 @@ def first_start(kind: KindLike | None, task: Any, labels: LabelsLike | None) -> 
 
 
 class Deliveries:
-    """Sends with start for one client. Thread-safe."""
+    """Sends with start, and redeliveries, for one client. Thread-safe."""
 
     def __init__(self, context: Callable[[], Context], lives: AgentLives) -> None:
         self._context = context
@@ -112,7 +115,7 @@ class Deliveries:
         many of the first are stored now or were before: all, unless the inbox is full.
 
         After an error some of the first may be stored, and the same call can be made again. If one
-        is too large, none is.
+        is too large, none is. It does not wait for an expiry, but raises :class:`Unavailable`.
         """
         count = 0
         for message, _ in letters:
@@ -132,14 +135,38 @@ class Deliveries:
         for each in message_ids:
             if type(each) is not int:
                 raise ConfigError(f"the id of a message is a whole number, not {describe(each)}")
-        attempts = {
-            each.id: each.attempts
-            for each in unread
-            if each.set_aside and (not message_ids or each.id in message_ids)
-        }
-        if attempts:
-            self._context().inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
+        failed = [m for m in unread if m.attempts and (not message_ids or m.id in message_ids)]
+        if not failed:
+            return []
+        context = self._context()
+        found = context.recovery.look(agent_id)
+        if not (attempts := self._redeliverable(found, failed)):
+            return []
+        if kind := self._kind_of(found):
+            letters = [(InboxRequest.to_redeliver({k: n}), None) for k, n in attempts.items()]
+            receipts = [self._store(agent_id, each, found.version) for each in portions(letters)]
+            self._reopen_after(agent_id, kind, receipts[-1])
+        else:  # no node runs it
+            context.inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
         return list(attempts)
+
+    def _kind_of(self, found: Recovered) -> str:
+        life = noted_life(self._context().recovery, found.agent_id)
+        return with_runtime(life, runtime_of(found.agent.document)).kind
+
+    def _redeliverable(self, found: Recovered, failed: Iterable[Message]) -> dict[int, int]:
+        """By id, the attempts of the messages that are set aside, and of those that were
+        redelivered if the agent has finished without taking them.
+        """
+        agent_id, document = found.agent_id, found.agent.document
+        has_ended = outcome_of(document) is not None and not is_asked_again(
+            self._context(), agent_id, document, found.next_offset
+        )
+        aside = InboxCursor.of(runtime := runtime_of(document)).aside
+        chosen = {m.id: m.attempts for m in failed if m.id in aside and (m.set_aside or has_ended)}
+        if chosen and has_ended and CANCELLED in runtime:
+            raise AgentCancelled(agent_id, runtime[CANCELLED])
+        return chosen
 
     def _deliver(self, agent_id: str, first: FirstStart, letters: Sequence[Letter]) -> InboxReceipt:
         recovery, kind = self._context().recovery, kind_name(first.kind)
@@ -158,12 +185,15 @@ class Deliveries:
                 if not watch.was_deleted:
                     return receipt
         receipt = self._start_and_store(agent_id, first, letters)
+        self._reopen_after(agent_id, kind, receipt)
+        return receipt
+
+    def _reopen_after(self, agent_id: str, kind: str, receipt: InboxReceipt) -> None:
         with (
             _leaving_to_compactor(agent_id),
             closing(self._watch(agent_id, receipt.until)) as watch,
         ):
             self._reopen(watch, kind)
-        return receipt
 
     def _start_and_store(
         self, agent_id: str, first: FirstStart, letters: Sequence[Letter]
@@ -181,6 +211,10 @@ class Deliveries:
         def attempt() -> InboxReceipt:
             try:
                 self._lives.start(agent_id, start, first.task, version, former, send=store)
+            except AgentExpiring as error:
+                busy = Unavailable(f"{error}; nothing was stored: try again")
+                is_of_source = letters[0][1] is not None  # which serves other agents meanwhile
+                raise (busy if is_of_source else TryAgain(busy)) from None
             except AgentNotFound as error:  # it was deleted just now
                 raise TryAgain(error) from None
             except HeadwaterError as error:

@@ -18,7 +18,6 @@ from headwater.life.restoring import complete_undo
 from headwater.log.deletions import Deletion
 from headwater.log.fold import Head
 from headwater.log.lives import (
-    DELETIONS,
     Duty,
     LifeEntry,
     after_missed_deletion,
@@ -68,8 +67,7 @@ def settle_life(
         complete_undo(lifecycle.context, found, life.undo)
         if recovery.look(agent_id).version != found.version:
             return
-    how = next((each for each in reversed(DELETIONS) if each in life.owed), None)
-    if how is not None and lifecycle.deleter.complete(found, how, life):
+    if life.deletion is not None and lifecycle.deleter.complete(found, life.deletion, life):
         return
     if not _write_routes(lifecycle, life, head, recorded):
         return

@@ -7,9 +7,10 @@
 ``data``     by the digest of a key, the id and time of the message that was sent with it
 ``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``;
              ``reused``: True if the id had an inbox, or another life, before;
-             ``runs``: the ids of the messages that ask for a run; `RUN_REQUEST`: the agent's
-             id and the newest of those; ``sources``: the highest offset of each stream;
-             ``traces``: by id, a message's ``trace``
+             ``runs``: by the id of a message that asks for a run, True or its ``rerun_id``;
+             `RUN_REQUEST`: the agent's id and the newest of those ids; ``sources``: the
+             highest offset of each stream; ``traces``: by id, a message's ``trace``;
+             ``seal``: an `ExpirySeal`, which a sender has to call off before it writes
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -23,9 +24,12 @@ from hashlib import sha256
 from itertools import count, groupby, starmap
 from typing import Any, NamedTuple
 
+import msgspec
+
 from headwater.errors import InboxFull
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent
+from headwater.log.lives import ExpirySeal
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
@@ -44,7 +48,7 @@ _STORED_FIELDS = 6
 """Of a `StoredMessage`; older releases refuse more. The others are in ``metadata``."""
 _KEY_PREFIX = INBOX_PREFIX.encode()
 _WAKE, _REDELIVER, _REUSED = "wake", "redeliver", "reused"
-_RUNS, _SOURCES, _TRACES = "runs", "sources", "traces"
+_RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
 RUN_MARK = RUN_REQUEST[1].encode()
@@ -120,9 +124,19 @@ def wake_of(inbox: Document) -> WakeRequest:
 
 
 def run_requests(inbox: Document) -> list[StoredMessage]:
-    """The messages that were sent with a start. Some may have been taken."""
+    """The messages that were sent with a start, or redelivered. Some may have been taken."""
     runs = inbox["metadata"].get(_RUNS)
-    return [each for each in messages_of(inbox) if str(each.id) in runs] if runs else []
+    return [
+        each if run is True else each._replace(rerun_id=run)
+        for each in (messages_of(inbox) if runs else ())
+        if (run := runs.get(str(each.id)))
+    ]
+
+
+def seal_of(inbox: Document) -> ExpirySeal | None:
+    """The expiry that has sealed an inbox. It may have been called off since."""
+    seal = inbox["metadata"].get(_SEAL)
+    return None if seal is None else msgspec.convert(seal, ExpirySeal)
 
 
 def run_request_in(ops: Iterable[Op]) -> tuple[str, int] | None:
@@ -183,7 +197,8 @@ class InboxChange:
         self._unread_ids = [each.id for each in unread]
         self._added: list[StoredMessage] = []
         self._requests: dict[str, Any] = {}
-        self._runs: list[int] = []
+        self._runs: dict[str, int] = {}
+        self._used_ids = self._newest_run = 0
         self._positions: dict[str, int] = {}
         self.count = len(unread)
         self.size_bytes = sum(len(each.payload) for each in unread)
@@ -202,12 +217,16 @@ class InboxChange:
                 f"{limits.messages} and max_inbox_bytes={limits.size_bytes}. Nothing was sent: "
                 "try again once it has taken some"
             )
-        assert len(self._added) < MAX_BATCH
-        message_id = (self._inbox.head.version + 1) * MAX_BATCH + len(self._added)
+        message_id = self._next_id()
         self._added.append(message._replace(id=message_id))
         self._keys[message.key] = message_id
         self.count, self.size_bytes = self.count + 1, size_bytes
         return message_id
+
+    def _next_id(self) -> int:
+        assert self._used_ids < MAX_BATCH
+        self._used_ids += 1
+        return (self._inbox.head.version + 1) * MAX_BATCH + self._used_ids - 1
 
     def add_all(
         self, letters: Iterable[Letter], limits: InboxLimits | None, *, asks_run: bool
@@ -223,7 +242,10 @@ class InboxChange:
                 return InboxReceipt(ids, message_id)
             ids.append(message_id)
             if asks_run and len(self._added) > count:
-                self._runs.append(message_id)
+                self._runs[str(message_id)], self._newest_run = True, message_id
+            elif asks_run and isinstance(message, InboxRequest):
+                (redelivered,) = unpack(message.payload)
+                self._runs[redelivered] = self._newest_run = self._next_id()
             if position is not None:
                 self._positions[position.stream] = position.offset
         return InboxReceipt(ids, None)
@@ -249,14 +271,18 @@ class InboxChange:
         known = self._inbox.document["data"].get(_digest(message.key))
         return known[0] if known else self._keys.get(message.key)
 
-    def ops(self, agent_version: int = 0) -> list[Op]:
-        """The patch; empty if nothing was added."""
-        if not (self._added or self._requests or self._positions):
+    def ops(self, agent_version: int = 0, seal: ExpirySeal | None = None) -> list[Op]:
+        """The patch; empty if nothing was added. It replaces or removes an earlier seal."""
+        if not (self._added or self._requests or self._positions or seal):
             return []
         ops = self._without_taken() + (self._without_old_keys(self._added) if self._added else [])
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
         ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
         ops += self._by_id(_TRACES, {str(m.id): m.trace for m in self._added if m.trace})
+        if seal is not None:
+            ops.append((SET, ("metadata", _SEAL), msgspec.to_builtins(seal)))
+        elif _SEAL in self._inbox.document["metadata"]:
+            ops.append((REMOVE, ("metadata", _SEAL)))
         if not self._inbox.document["session_id"]:
             fields = {"session_id": "inbox", "status": "inbox", "task": self._agent_id}
             ops += [(SET, (name,), value) for name, value in fields.items()]
@@ -281,9 +307,9 @@ class InboxChange:
         return ops + self._entries_set(name, added)
 
     def _run_ops(self) -> list[Op]:
-        ops = self._by_id(_RUNS, dict.fromkeys(map(str, self._runs), True))
+        ops = self._by_id(_RUNS, self._runs)
         if self._runs:
-            ops.append((SET, tuple(RUN_REQUEST), [self._agent_id, self._runs[-1]]))
+            ops.append((SET, tuple(RUN_REQUEST), [self._agent_id, self._newest_run]))
         return ops
 
     def _without_taken(self) -> list[Op]:

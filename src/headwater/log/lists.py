@@ -110,7 +110,8 @@ def rows_of(key: bytes, facts: AgentFacts, life: LifeEntry) -> set[bytes]:
         prefixes += [UNMARKED] * facts.is_unmarked
     if life.sleep is not None and life.sleep.due_at is not None:
         prefixes.append(due_prefix(life.sleep.due_at))
-    prefixes += [OWING] * bool(life.owed or (life.has_set_aside and not life.outcome))
+    is_marked = life.lists_set_aside or (life.has_set_aside and not life.outcome)
+    prefixes += [OWING] * bool(life.owed or is_marked)
     prefixes += [WITH_POLICY] * facts.has_policy
     return {prefix + key for prefix in prefixes}
 

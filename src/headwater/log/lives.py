@@ -81,14 +81,39 @@ class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     by_owner: bool = False
 
 
-class DeletionNote(msgspec.Struct, frozen=True, kw_only=True):
+class ExpirySeal(msgspec.Struct, frozen=True, kw_only=True):
+    """Names the expiry that has claimed the agent ``root`` in ``epoch``. An agent without
+    belongings loses nothing before its DELETE, and so expires only at ``version``.
+    """
+
+    root: str
+    epoch: int
+    version: int | None = None
+
+    def allows(self, version: int) -> bool:
+        """Whether the root may be erased at this version."""
+        return self.version in (None, version)
+
+    def is_final(self, head: Head, life: LifeEntry) -> bool:
+        """Given the root: whether no message can call the expiry off any more."""
+        is_noted = Duty.EXPIRE in life.owed and life.deletion_epoch == self.epoch
+        return is_noted and self.allows(head.version)
+
+    def is_decided(self, head: Head, life: LifeEntry) -> bool:
+        """Given the root: whether a note of this expiry would change nothing."""
+        ended_epoch = max(head.epoch - 1, life.born_epoch, life.spared_epoch)
+        return ended_epoch >= self.epoch or self.is_final(head, life)
+
+
+class DeletionNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Deletes an agent with its relatives, if it is still at this version and epoch. ``how`` is of
-    `DELETIONS`.
+    `DELETIONS`. With a ``seal``, it deletes only the relatives whose inboxes have that.
     """
 
     version: int
     epoch: int
     how: str
+    seal: ExpirySeal | None = None
 
 
 class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,7 +155,8 @@ class SleepNote(msgspec.Struct, frozen=True, kw_only=True):
 class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An act outside of the chain. ``at`` is in ms since 1970. A note that ``is_imported`` from
     ``routes`` yields to those with a later time. Beside ``sleep``, ``status`` counts only if the
-    entry has none: the route that is removed may have been its only record.
+    entry has none: the route that is removed may have been its only record. ``spared_epoch`` makes
+    later notes of expiries void, up to this epoch.
     """
 
     at: int
@@ -141,19 +167,23 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sleep: SleepNote | None = None
     cancel: CancelNote | None = None
     is_imported: bool = False
+    spared_epoch: int = 0
 
 
 class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The present life of an id. It began after the deletion at ``born_version`` and
     ``born_epoch``. ``kind`` is empty unless nodes run it; ``status``, ``reason`` and ``epoch`` are
     those of the last note. ``outcome`` is `DONE`, `FAILED` or empty. ``owed`` has values of `Duty`;
-    a deletion among them was noted in ``deletion_epoch``.
+    a deletion among them was noted in ``deletion_epoch``, with ``seal``.
 
     ``status_at`` and ``labels_at`` are the latest times of such notes, counted or not. ``revision``
     rises with each duty, so that two entries are equal only if none was added in between.
 
     ``asked`` is the id of the newest message that asks for a run, until the agent has taken all up
     to it. ``reopened`` and ``retry`` are the runtime entries.
+
+    ``lists_set_aside`` repeats ``has_set_aside``, except in entries of releases that gave a
+    finished agent no row for it: the rows of a stored entry must never change.
     """
 
     born_version: int = 0
@@ -180,6 +210,9 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     asked: int = 0
     reopened: int = 0
     retry: int = 0
+    seal: ExpirySeal | None = None
+    spared_epoch: int = 0
+    lists_set_aside: bool = False
 
     @property
     def is_finished(self) -> bool:
@@ -195,7 +228,12 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     @property
     def needs_redelivery(self) -> bool:
         """Whether ``routes`` has to mark it for a message that is set aside."""
-        return self.has_set_aside and not self.outcome
+        return self.has_set_aside
+
+    @property
+    def deletion(self) -> Duty | None:
+        """The most thorough of the deletions that it owes."""
+        return next((each for each in reversed(DELETIONS) if each in self.owed), None)
 
     def awake(self) -> LifeEntry:
         """Without its sleep."""
@@ -262,11 +300,17 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         life = life if life.outcome else replace(life, sleep=note.sleep)
     if note.cancel is not None and head.exists:
         life = _with_cancel(life, note.cancel)
-    deletion = note.deletion
-    if deletion is not None and (deletion.version, deletion.epoch) == (head.version, head.epoch):
-        is_valid = head.exists and deletion.how in DELETIONS
-        life = replace(life.owing(deletion.how), deletion_epoch=head.epoch) if is_valid else life
-    return life
+    if note.spared_epoch > life.spared_epoch:
+        life = replace(life, spared_epoch=note.spared_epoch)
+    return life if note.deletion is None else _with_deletion(life, note.deletion, head)
+
+
+def _with_deletion(life: LifeEntry, note: DeletionNote, head: Head) -> LifeEntry:
+    is_current = head.exists and (note.version, note.epoch) == (head.version, head.epoch)
+    is_spared = note.seal is not None and note.epoch <= life.spared_epoch
+    if is_spared or not is_current or note.how not in DELETIONS:
+        return life
+    return replace(life.owing(note.how), deletion_epoch=head.epoch, seal=note.seal)
 
 
 def _with_cancel(life: LifeEntry, note: CancelNote) -> LifeEntry:
@@ -374,7 +418,8 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
         elif name == CANCELLED and value is not None:
             life = replace(life, is_cancelled=True)
         elif name == CURSOR:
-            life = replace(life, has_set_aside=bool(value and value[3]))
+            is_aside = bool(value and value[3])
+            life = replace(life, has_set_aside=is_aside, lists_set_aside=is_aside)
             if value and 0 < life.asked <= value[0]:
                 life = replace(life.without(Duty.REOPEN), asked=0)
         elif name in (REOPENED, RETRY) and value and value > getattr(life, name):

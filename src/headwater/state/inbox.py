@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from headwater.errors import ChangeRejected, ConfigError, describe
 from headwater.state.model import Document
 from headwater.state.reports import note_reports
-from headwater.state.runtime import RUNTIME, RuntimeDraft, runtime_of, set_runtime
+from headwater.state.runtime import NEXT, RUNTIME, RuntimeDraft, runtime_of, set_runtime
 from headwater.state.types import Types
 from headwater.state.values import unpack
 
@@ -25,7 +25,8 @@ CURSOR = "inbox"
 class StoredMessage(NamedTuple):
     """A message as an inbox holds it: ``payload`` is packed, ``sent_at`` in ms since 1970.
     ``redelivered_at`` is the number of its failed attempts at its last redelivery. ``trace`` is the
-    sender's W3C ``traceparent``.
+    sender's W3C ``traceparent``. ``rerun_id`` is the id under which its last redelivery asks for a
+    run: one that a new message would have got.
     """
 
     id: int
@@ -36,6 +37,7 @@ class StoredMessage(NamedTuple):
     sent_at: int
     redelivered_at: int = 0
     trace: str = ""
+    rerun_id: int = 0
 
 
 class WakeRequest(NamedTuple):
@@ -173,6 +175,8 @@ class Inbox:
         if draft.refusal is not None:
             raise ChangeRejected(draft.refusal)
         stored, cursor = self._source.messages(), self._cursor()
+        if set_aside and _has_finished(draft.document):  # no step would take the redelivered ones
+            stored = [each._replace(redelivered_at=0) for each in stored]
         found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
         if not set_aside:
             found = self._isolated(found, cursor)
@@ -212,6 +216,11 @@ class Inbox:
             return []
         sound = list(takewhile(lambda each: cursor.attempts.get(each.id, 0) < suspect, found))
         return sound if sound or before else found[:1]
+
+
+def _has_finished(document: Document) -> bool:
+    entry = runtime_of(document).get(NEXT, ())
+    return "at" in entry and "topics" not in entry
 
 
 def has_taken(document: Document) -> bool:

@@ -11,7 +11,7 @@ reported   True once the parent has the outcome
 fresh      the version of the start, if that left the state version to the node
 strict     True once a kind with upgrades has had it: no kind ignores its state version
 blocks     how many steps in a row have cost a node its event loop
-reopened   the id of the last message for which its outcome was removed
+reopened   the id of the last message or redelivery for which its outcome was removed
 cancelled  the reason of its cancellation; until it has an outcome, it cleans up
 cleans     True once a node has had it whose class has ``on_cancel``
 ========== ===========================================================================
@@ -19,7 +19,7 @@ cleans     True once a node has had it whose class has ``on_cancel``
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -191,8 +191,8 @@ def is_woken(document: Document, wake: WakeRequest) -> bool:
 
 
 def needs_redelivery(document: Document) -> bool:
-    """Whether an agent that has not finished has a message that is set aside."""
-    return has_set_aside(document) and outcome_of(document) is None
+    """Whether an agent, finished or not, has a message that is set aside."""
+    return has_set_aside(document)
 
 
 def outcome_of(document: Document) -> AgentOutcome | None:
@@ -203,13 +203,19 @@ def outcome_of(document: Document) -> AgentOutcome | None:
     return AgentOutcome(entry.get("value"), entry.get("error"), entry.get("at", 0))
 
 
-def reopening_message(document: Document, requests: Iterable[StoredMessage]) -> int:
-    """Of the messages that ask for a run, the id of the oldest unread one for which the agent was
-    not reopened yet; 0 if there is none.
+def reopening_message(document: Document, requests: Sequence[StoredMessage]) -> int:
+    """Of the unread messages that ask for a run, the lowest id or ``rerun_id`` for which the agent
+    was not reopened yet; 0 if there is none, or if it was cancelled.
     """
     runtime = runtime_of(document)
-    unread = InboxCursor.of(runtime).select(requests, ())
-    return next((each.id for each in unread if each.id > runtime.get(REOPENED, 0)), 0)
+    unread, last = list(InboxCursor.of(runtime).select(requests, ())), runtime.get(REOPENED, 0)
+    if CANCELLED in runtime or not unread:
+        return 0
+    own = [asked for each in unread if (asked := each.rerun_id or each.id) > last]
+    # A redelivered message is taken first and alone, perhaps in the run of a later message. That
+    # one then gets the run of the redelivery.
+    spare = (each.rerun_id for each in requests if each.rerun_id > last and each.id < unread[-1].id)
+    return min(own or spare, default=0)
 
 
 def reopen(draft: RuntimeDraft, message_id: int) -> None:

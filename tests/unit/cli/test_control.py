@@ -8,7 +8,7 @@ from types import SimpleNamespace as Fake
 import pytest
 from click.testing import CliRunner
 
-from headwater import AgentNotFound
+from headwater import AgentCancelled, AgentNotFound
 from headwater.cli import control, messages
 from headwater.cli.control import print_results
 from headwater.cli.errors import Exit
@@ -98,6 +98,19 @@ def test_waking_a_kind_without_agents_or_nodes_is_an_error(monkeypatch, kind, kn
     )
     error = CliRunner().invoke(control.wake, ["--kind", kind, "--yes"]).exception
     assert error is None if known else isinstance(error, AgentNotFound)
+
+
+def test_a_cancelled_agent_fails_a_redelivery_after_the_others_were_served(monkeypatch):
+    def redeliver(name):
+        if name == "a":
+            raise AgentCancelled(name, "")
+        return [7]
+
+    monkeypatch.setattr(messages, "connected", lambda: nullcontext(Fake(redeliver=redeliver)))
+    monkeypatch.setattr(messages, "audit_request", lambda *_: None)
+    run = CliRunner().invoke(messages.redeliver, ["a", "b", "--yes"])
+    assert "b: message 7 is delivered again" in run.output
+    assert "never runs again: 'a'" in str(run.exception)
 
 
 @pytest.mark.parametrize("message", ["1", "99"])

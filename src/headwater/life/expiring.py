@@ -1,0 +1,111 @@
+"""Decides between the expiry of a family and the messages to its members.
+
+Retention seals each inbox at the head that it has checked, and then notes the expiry in the root's
+partition. A sender that meets a seal notes there that the family is spared. The first note counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import NamedTuple
+
+from headwater.agent.append import Appender
+from headwater.agent.claim import Claimant
+from headwater.agent.context import Context
+from headwater.agent.inbox_writer import call_off_expiry
+from headwater.clock import wall_ms
+from headwater.crash import crash_point
+from headwater.log.inboxes import InboxChange, inbox_id, messages_of, run_requests, seal_of
+from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeNote
+from headwater.recovery import Recovered, Recovery
+from headwater.recovery.bulk import noted_agent
+from headwater.state.belongings import PAGE_PREFIX, Relation, belongings_of
+from headwater.state.inbox import InboxCursor, has_set_aside
+from headwater.state.life import reopening_message
+from headwater.state.patch import encode_patch
+from headwater.state.runtime import runtime_of
+
+
+class FamilyMember(NamedTuple):
+    """An agent and its inbox as they were checked. ``is_attached``: it is neither the root nor a
+    descendant of it.
+    """
+
+    found: Recovered
+    inbox: Recovered
+    is_attached: bool
+
+    @property
+    def has_pending_message(self) -> bool:
+        """Whether a message is set aside or has yet to get its run, and so must not expire."""
+        document, requests = self.found.agent.document, run_requests(self.inbox.agent.document)
+        return has_set_aside(document) or bool(reopening_message(document, requests))
+
+    @property
+    def received_at(self) -> int:
+        """The time of its last message, in ms since 1970. A seal is none."""
+        inbox = self.inbox.agent
+        if inbox.head.exists and seal_of(inbox.document) is None:
+            return inbox.head.updated_at
+        return max((each.sent_at for each in messages_of(inbox.document)), default=0)
+
+    @property
+    def unread(self) -> int:
+        """The number of messages that it has not taken."""
+        cursor = InboxCursor.of(runtime_of(self.found.agent.document))
+        return sum(cursor.is_unread(each.id) for each in messages_of(self.inbox.agent.document))
+
+
+def family_of(recovery: Recovery, root: Recovered) -> Iterator[FamilyMember]:
+    """An agent, and then all that would expire with it, except for the pages of threads."""
+    left, seen = [(root, False)], {root.agent_id}
+    while left:
+        owner, is_attached = left.pop()
+        yield FamilyMember(owner, _inbox_of(recovery, owner), is_attached)
+        for each in belongings_of(owner.agent_id, owner.agent.document):
+            if each.agent_id not in seen and not each.agent_id.startswith(PAGE_PREFIX):
+                found = recovery.look(each.agent_id)
+                if found.head.exists and each.includes(found.agent.document):
+                    seen.add(each.agent_id)
+                    left.append((found, is_attached or each.relation is not Relation.CHILD))
+
+
+def decide_expiry(
+    context: Context, family: Sequence[FamilyMember], epoch: int
+) -> ExpirySeal | None:
+    """With the root's claim of ``epoch``: the seal if the family expires, None if it is spared."""
+    root = family[0].found
+    is_alone = not any(belongings_of(root.agent_id, root.agent.document))
+    seal = ExpirySeal(root=root.agent_id, epoch=epoch, version=root.version if is_alone else None)
+    if not all(_seal_inbox(context, member, seal) for member in family):
+        return None
+    crash_point("expiry.before_note")
+    note = DeletionNote(version=root.version, epoch=epoch, how=Duty.EXPIRE, seal=seal)
+    context.directory.write(root.agent_id, {}, LifeNote(at=wall_ms(), deletion=note))
+    return seal if seal.is_final(*noted_agent(context.recovery, root.agent_id)) else None
+
+
+def is_covered(recovery: Recovery, found: Recovered, seal: ExpirySeal) -> bool:
+    """Whether an expiry includes the agent that has this id now, which may be a successor."""
+    if found.agent_id.startswith(PAGE_PREFIX):
+        return True
+    return seal_of(_inbox_of(recovery, found).agent.document) == seal
+
+
+def _inbox_of(recovery: Recovery, found: Recovered) -> Recovered:
+    return recovery.look(inbox_id(found.agent_id, recovery.partitions), until=found.next_offset)
+
+
+def _seal_inbox(context: Context, member: FamilyMember, seal: ExpirySeal) -> bool:
+    """False if a message, or another expiry, has come first."""
+    found, inbox, _ = member
+    if (other := seal_of(inbox.agent.document)) and not call_off_expiry(context, other):
+        return False
+    crash_point("expiry.before_seal")
+    ops = InboxChange(found.agent_id, inbox.agent, InboxCursor.of(None)).ops(found.version, seal)
+    who = Claimant(agent_id=inbox.agent_id, session_id="inbox", request_id=None)
+    with closing(Appender(context, who, context.config.send_timeout.total_seconds())) as appender:
+        appender.adopt(inbox)
+        appender.append("CHANGE", encode_patch(ops))
+        return bool(appender.outcome())
