@@ -38,6 +38,7 @@ SCHEMAS = Path(__file__).resolve().parent.parent / "schemas"
 TABLE_HEAD = "| topic | key or header | encoding | schema | use | content |\n"
 
 TYPES: dict[str, Any] = {
+    "AddedFields": layouts.ADDED_FIELDS,
     "BackupPin": BackupPin,
     "CausalPast": about(
         dict[int, int],

@@ -3,13 +3,16 @@
 `tests/simulation/test_published_records.py` compares them with what Headwater writes.
 """
 
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict, get_args, get_origin
 
-from msgspec import Meta
+from msgspec import Meta, structs
 
+from headwater.fleet.records import FleetRecord
 from headwater.life.schedules import SchedulePlan
 from headwater.log.limits import QueueEntry
 from headwater.state.inbox import WakeRequest
+from headwater.wire import codec
+from headwater.wire.added import _shape
 
 
 def about(type_: Any, description: str) -> Any:
@@ -21,6 +24,25 @@ def optional_fields(name: str, fields: dict[str, Any]) -> Any:
     """The type of a map in which each of these keys may be missing."""
     return TypedDict(name, fields, total=False)
 
+
+def _added_to(cls: Any, shape: Any) -> Any:
+    """The fields of a struct and its parts that the Avro schema lacks; None if there are none."""
+    fields = {}
+    for field in structs.fields(cls):
+        if field.name not in shape.names:
+            fields[field.name] = field.type
+        elif field.name in shape.parts:
+            part, *_ = get_args(field.type) or [field.type]
+            if added := _added_to(part, shape.parts[field.name]):
+                fields[field.name] = dict[int, added] if get_origin(field.type) is list else added
+    return optional_fields(f"{cls.__name__}Fields", fields) if fields else None
+
+
+ADDED_FIELDS = tuple(
+    added
+    for cls in FleetRecord.__subclasses__()
+    if (added := _added_to(cls, _shape(codec(cls.__name__).schema)))
+)
 
 Time = about(int, "Milliseconds since 1970.")
 Path = about(list[str | int], "Map keys and list indexes. The first is a field of the state.")

@@ -19,8 +19,8 @@ from headwater.kafka.reader import Topic
 from headwater.log.chain import NO_RECORD, partition_of
 from headwater.log.checkpoints import decode_checkpoint, is_state_key
 from headwater.log.deletions import Deletion, is_deletion_key
-from headwater.log.life_table import life_in
 from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
+from headwater.log.life_table import life_in
 from headwater.log.lives import LIFE_KEY, after_missed_deletion, encode_life
 from headwater.log.records import SKIPPED, StateChange, parse
 from headwater.log.snapshots import (

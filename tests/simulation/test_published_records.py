@@ -80,6 +80,7 @@ def test_an_outside_reader_decodes_a_run_with_every_feature(tmp_path, is_encrypt
     for index in (reader.newest["index"], restored.newest["index"]):
         assert (index["!life/order"]["labels"], index["!life/order"]["outcome"]) == (labels, "done")
         assert index["!life/stopped"]["reason"] == "by a person"
+        assert index["!life/stopped"]["cause"] == {"name": "person"}
         for agent_id, chain in reader.chains.items():
             assert (index.get(f"!life/{agent_id}") or {}).get("labels", {}) == chain.labels
 
