@@ -28,16 +28,13 @@ from headwater.errors import (
 )
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component
-from headwater.life.expiring import FamilyMember, family_of
+from headwater.life.expiring import FamilyMember, expired_family, is_shared
 from headwater.life.lifecycle import Lifecycle
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
-from headwater.shared import VERSIONS
-from headwater.state.belongings import LAYOUT_KEY, attached_to
-from headwater.state.life import needs_redelivery, outcome_of, parent_of, start_of
+from headwater.state.belongings import attached_to
+from headwater.state.life import parent_of
 
 from .cache import RetentionCache
-from .inventory import has_finished
 
 log = logging.getLogger("headwater.retention")
 
@@ -112,12 +109,16 @@ class _Expirer(ExitStack):
     def expire(self, agent_id: str, keep: timedelta, *, is_hosted: bool) -> None:
         """Erase an agent if it has expired, or else postpone its next check."""
         keep_ms = keep // _MS
+
+        def is_recent(_: str, at_ms: int) -> bool:
+            return at_ms > self._now_ms - keep_ms
+
         again_at: int | None = self._now_ms + max(keep_ms // _CHECKS, 1)
         try:
             root = self._look(agent_id)
-            if not root.head.exists or (not is_hosted and _is_shared(root)):
+            if not root.head.exists or (not is_hosted and is_shared(root)):
                 again_at = None
-            elif family := self._expired_family(root, self._now_ms - keep_ms, is_hosted):
+            elif family := expired_family(self._life.context, root, is_recent, is_hosted=is_hosted):
                 self._erase(family, keep)
                 again_at = None
         except AgentNotFound:
@@ -147,47 +148,3 @@ class _Expirer(ExitStack):
         self.expired += 1
         if (parent := parent_of(root.agent.document)) is not None:
             self._cache.make_due(parent.encode())  # it may have been postponed for this child
-
-    def _expired_family(
-        self, root: Recovered, before_ms: int, is_hosted: bool
-    ) -> list[FamilyMember]:
-        """An agent with what belongs to it; empty unless all of them have expired."""
-        family = []
-        for member in family_of(self._life.recovery, root):
-            found, document = member.found, member.found.agent.document
-            if needs_redelivery(document):  # earlier releases ended the alert with the outcome
-                self._life.lives.mark_set_aside(found.agent_id, document)
-            if member.has_pending_message or member.received_at > before_ms:
-                return []
-            family.append(member)
-            if is_hosted and member.is_attached:
-                continue
-            must_finish = is_hosted if found is root else start_of(document)
-            if found.head.updated_at > before_ms or not (
-                self._is_finished(found) if must_finish else self._is_idle(found, before_ms)
-            ):
-                return []
-        return family if is_hosted or not self._has_host(root) else []
-
-    def _is_finished(self, found: Recovered) -> bool:
-        life, document = noted_life(self._life.recovery, found.agent_id), found.agent.document
-        # The status DONE outlives a restore of an unfinished version.
-        is_current = life.epoch == found.head.epoch and not start_of(document)
-        return bool(has_finished(life) and (outcome_of(document) or is_current))
-
-    def _is_idle(self, found: Recovered, before_ms: int) -> bool:
-        life = noted_life(self._life.recovery, found.agent_id)
-        if has_finished(life) is not None or start_of(found.agent.document):
-            return False
-        return life.labels_at <= before_ms
-
-    def _has_host(self, thread: Recovered) -> bool:
-        """A hosted graph of format 3 has not attached its thread."""
-        data = thread.agent.document["data"]
-        host = data.get("host") if LAYOUT_KEY in data else None
-        return isinstance(host, str) and self._look(host).head.exists
-
-
-def _is_shared(found: Recovered) -> bool:
-    """Shared states may be read for years without a write, and reads leave no record."""
-    return VERSIONS in found.agent.document["metadata"]

@@ -1,14 +1,17 @@
 """Scripts that run on a Harness and on simulated nodes alike, and the Harness's side of them."""
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
 from headwater.agent.tickets import Ticket
 from headwater.client.hosting import lifecycle_of
-from headwater.errors import AgentNotFound, HeadwaterError
+from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError
 from headwater.fleet.records import RouteStatus
+from headwater.life.expiring import expired_family
 from headwater.log.limits import Allowance, kind_address
+from headwater.recovery.bulk import noted_life
 from headwater.testing import Harness
 
 SETTINGS = {"max_inbox_messages": 20}
@@ -57,8 +60,13 @@ class Stage:
         )
 
     def expire(self, name):
-        """What retention does with an agent, a day later."""
-        timedelta()
+        """What retention does with an agent after its keep time."""
+        life = self.life
+        root, is_hosted = life.recovery.look(name), bool(noted_life(life.recovery, name).kind)
+        family = expired_family(life.context, root, lambda *_: False, is_hosted=is_hosted)
+        with suppress(AgentOwned):
+            if root.head.exists and family:
+                life.deleter.expire(family, timedelta(seconds=6))
 
 
 class HarnessStage(Stage):

@@ -190,6 +190,19 @@ def test_the_services_complete_what_a_crash_interrupts():
     assert crash_at_every_point(scenario, Manager, Chat) > 10
 
 
+def test_agents_expire_by_the_clock_and_a_message_restarts_their_time():
+    with Harness(Chat, finished_keep="1d", idle_keep="2d") as harness:
+        harness.start("waiting", kind=Chat)
+        harness.send("done", "bye", start=Chat)
+        harness.hw.fork("done", 1, "idle")
+        harness.hw.shared("board").write(a=1)
+        harness.advance("12h")
+        harness.send("done", "late")
+        for passing, left in (("23h", ["done", "idle"]), ("1h", ["idle"]), ("12h", [])):
+            harness.advance(passing)
+            assert harness.agents() == ["waiting", *left, "board"]
+
+
 def test_shared_states_and_tokens(harness):
     harness.hw.shared("board").write(a=1)
     assert harness.hw.get("board", after=harness.hw.token).state.data == {"a": 1}

@@ -31,9 +31,9 @@ from headwater.log.notes import Note
 from headwater.log.steps import StepMarks
 from headwater.recovery import Recovered
 from headwater.state.draft import Recorder, StateView
-from headwater.state.inbox import has_taken
+from headwater.state.inbox import has_set_aside, has_taken
 from headwater.state.ledger import LEDGER, LedgerEntries
-from headwater.state.life import OUTBOX, StepOrigin, needs_redelivery, seal_next
+from headwater.state.life import OUTBOX, StepOrigin, seal_next
 from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
 from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime
 from headwater.state.types import Stored
@@ -133,7 +133,7 @@ class SessionBase(FormerSession):
         """The path of a field's entry that no later attempt begins from; see `is_programs`."""
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
-        self._is_marked = needs_redelivery(recovered.agent.document)
+        self._is_marked = has_set_aside(recovered.agent.document)
         """Whether the directory lists the agent for a message that is set aside."""
         self._code_version = context.state_version
         self._state_version: int | None = None
@@ -411,7 +411,7 @@ class SessionBase(FormerSession):
         return patch
 
     def _seal_life(self, runtime: dict[str, Any]) -> None:
-        unmarks = self._is_marked and not needs_redelivery(self._document)
+        unmarks = self._is_marked and not has_set_aside(self._document)
         self._has_follow_up = unmarks or bool(runtime.get(OUTBOX))
         if is_tracing():
             seal_traces(self._recorder)

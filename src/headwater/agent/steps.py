@@ -19,10 +19,10 @@ from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed
 from headwater.log.lives import SleepNote
+from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.state.inbox import WakeRequest, as_topics
 from headwater.state.life import (
     BLOCKS,
-    CANCELLED,
     CLEANS,
     OUTBOX,
     REPORTED,
@@ -351,7 +351,7 @@ def is_asked_again(context: Context, agent_id: str, document: Document, until: i
     """The id of the message for which a finished agent is to be reopened; 0 if there is none below
     the offset ``until``.
     """
-    if outcome_of(document) is None or CANCELLED in runtime_of(document):
+    if RULES[situation_in(document), LifeEvent.RECORD] is not Reaction.REOPEN:
         return 0
     return reopening_message(document, context.inboxes.run_requests(agent_id, until))
 

@@ -31,9 +31,8 @@ from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
-from headwater.state.inbox import WakeRequest, as_topics, note_failure
+from headwater.state.inbox import WakeRequest, as_topics, has_set_aside, note_failure
 from headwater.state.ledger import replace_ledger
-from headwater.state.life import needs_redelivery
 from headwater.state.model import AgentState, Document, document_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import keep_runtime
@@ -243,7 +242,7 @@ class WritingSession(SessionBase, ABC):
 
     def _update_mark(self) -> None:
         """With the turn: have the directory say whether a message is set aside."""
-        self._is_marked = needs_redelivery(self._document)
+        self._is_marked = has_set_aside(self._document)
         try:
             self._context.lives.mark_set_aside(self.agent_id, self._document)
         except HeadwaterError as error:

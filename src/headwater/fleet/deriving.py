@@ -86,7 +86,7 @@ def derived_routes(agent_id: str, life: LifeEntry, epoch: int) -> dict[str, Rout
     route = None
     if life.kind and life.sleep is None:
         route = route_without_node(agent_id, life.kind, _status(life), epoch, *_why(life))
-    mark = set_aside_record(agent_id, life.kind) if life.needs_redelivery else None
+    mark = set_aside_record(agent_id, life.kind) if life.has_set_aside else None
     labels = labels_record(agent_id, life.labels)
     return {agent_id: route, LABELS + agent_id: labels, SET_ASIDE + agent_id: mark}
 
@@ -198,7 +198,7 @@ class RecordedRoutes:
         agreeing = {
             agent_id: _agrees(get(agent_id), life) and agent_id not in self._shadowed,
             labels: labels not in self._current or labels_in(get(labels)) == life.labels,
-            mark: (mark in self._current) == life.needs_redelivery,
+            mark: (mark in self._current) == life.has_set_aside,
         }
         return [key for key, agrees in agreeing.items() if not agrees]
 

@@ -37,6 +37,7 @@ from headwater.life.lives import AgentLives, patience_s
 from headwater.log.inboxes import InboxReceipt, InboxRequest, Letter, SourcePosition
 from headwater.log.lives import with_runtime
 from headwater.log.records import StateChange
+from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.followed import FollowedAgent
@@ -164,7 +165,7 @@ class Deliveries:
         )
         aside = InboxCursor.of(runtime := runtime_of(document)).aside
         chosen = {m.id: m.attempts for m in failed if m.id in aside and (m.set_aside or has_ended)}
-        if chosen and has_ended and CANCELLED in runtime:
+        if chosen and RULES[situation_in(document), LifeEvent.REDELIVERY] is Reaction.REFUSE:
             raise AgentCancelled(agent_id, runtime[CANCELLED])
         return chosen
 
@@ -204,7 +205,7 @@ class Deliveries:
         receipts: list[InboxReceipt] = []
 
         def store(document: Document) -> None:
-            if CANCELLED in runtime_of(document):
+            if RULES[situation_in(document), LifeEvent.RECORD] is Reaction.REFUSE:
                 raise AgentCancelled(agent_id, runtime_of(document)[CANCELLED])
             receipts.append(self._store(agent_id, letters, None))
 

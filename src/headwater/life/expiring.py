@@ -1,4 +1,4 @@
-"""Decides between the expiry of a family and the messages to its members.
+"""Decides whether a family has expired, and between its expiry and messages to its members.
 
 Retention seals each inbox at the head that it has checked, and then notes the expiry in the root's
 partition. A sender that meets a seal notes there that the family is spared. The first note counts.
@@ -6,7 +6,7 @@ partition. A sender that meets a seal notes there that the family is spared. The
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import NamedTuple
 
@@ -16,13 +16,16 @@ from headwater.agent.context import Context
 from headwater.agent.inbox_writer import call_off_expiry
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
+from headwater.fleet.records import RouteStatus
 from headwater.log.inboxes import InboxChange, inbox_id, messages_of, run_requests, seal_of
-from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeNote
+from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote
+from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_agent
-from headwater.state.belongings import PAGE_PREFIX, Relation, belongings_of
+from headwater.recovery.bulk import noted_agent, noted_life
+from headwater.shared import VERSIONS
+from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, Relation, belongings_of
 from headwater.state.inbox import InboxCursor, has_set_aside
-from headwater.state.life import reopening_message
+from headwater.state.life import reopening_message, start_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
 
@@ -69,6 +72,60 @@ def family_of(recovery: Recovery, root: Recovered) -> Iterator[FamilyMember]:
                 if found.head.exists and each.includes(found.agent.document):
                     seen.add(each.agent_id)
                     left.append((found, is_attached or each.relation is not Relation.CHILD))
+
+
+def expired_family(
+    context: Context, root: Recovered, is_recent: Callable[[str, int], bool], *, is_hosted: bool
+) -> list[FamilyMember]:
+    """An agent with what belongs to it; empty unless all of them have expired. ``is_recent`` gets
+    an id and the time of one of its records, and says whether that is within the keep time.
+    """
+    family = []
+    for member in family_of(context.recovery, root):
+        found, name, document = member.found, member.found.agent_id, member.found.agent.document
+        if has_set_aside(document):  # earlier releases ended the alert with the outcome
+            context.lives.mark_set_aside(name, document)
+        if member.has_pending_message or is_recent(member.inbox.agent_id, member.received_at):
+            return []
+        family.append(member)
+        if is_hosted and member.is_attached:
+            continue
+        if is_recent(name, found.head.updated_at):
+            return []
+        life = noted_life(context.recovery, name)
+        situation = _situation(found, life)
+        is_idle = not (is_hosted if found is root else start_of(document))
+        if is_idle != (situation is Situation.IDLE) or (
+            is_idle and is_recent(name, life.labels_at)
+        ):
+            return []
+        if RULES[situation, LifeEvent.EXPIRY] is not Reaction.DELETE:
+            return []
+    return family if is_hosted or not _has_host(context.recovery, root) else []
+
+
+def _situation(found: Recovered, life: LifeEntry) -> Situation:
+    """As far as the log tells. The expiry's claim finds out whether an owner is live."""
+    document = found.agent.document
+    if not (life.kind or life.has_start or start_of(document)):
+        return Situation.IDLE
+    if not (life.kind and (life.outcome or life.status == RouteStatus.DONE)):
+        return Situation.RUNNING
+    # The status DONE outlives a restore of an unfinished version.
+    is_current = life.epoch == found.head.epoch and not start_of(document)
+    return situation_in(document, Situation.DONE if is_current else Situation.STOPPED)
+
+
+def _has_host(recovery: Recovery, thread: Recovered) -> bool:
+    """A hosted graph of format 3 has not attached its thread."""
+    data = thread.agent.document["data"]
+    host = data.get("host") if LAYOUT_KEY in data else None
+    return isinstance(host, str) and recovery.look(host).head.exists
+
+
+def is_shared(found: Recovered) -> bool:
+    """Shared states may be read for years without a write, and reads leave no record."""
+    return VERSIONS in found.agent.document["metadata"]
 
 
 def decide_expiry(

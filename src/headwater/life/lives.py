@@ -50,6 +50,7 @@ from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
+from headwater.state.inbox import has_set_aside
 from headwater.state.life import (
     FRESH,
     NODES_VERSION,
@@ -57,7 +58,6 @@ from headwater.state.life import (
     START,
     STRICT,
     StartRecord,
-    needs_redelivery,
     outcome_of,
     parent_of,
     run_again,
@@ -323,7 +323,7 @@ class AgentLives:
     def mark_set_aside(self, agent_id: str, document: Document) -> None:
         """See :class:`Lives`."""
         directory = self._context().directory
-        if needs_redelivery(document):
+        if has_set_aside(document):
             start = start_of(document)
             directory.mark_set_aside(agent_id, "" if start is None else start.kind)
         else:

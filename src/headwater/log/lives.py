@@ -226,11 +226,6 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         return bool(self.kind) and not self.is_finished and self.sleep is None
 
     @property
-    def needs_redelivery(self) -> bool:
-        """Whether ``routes`` has to mark it for a message that is set aside."""
-        return self.has_set_aside
-
-    @property
     def deletion(self) -> Duty | None:
         """The most thorough of the deletions that it owes."""
         return next((each for each in reversed(DELETIONS) if each in self.owed), None)

@@ -32,7 +32,7 @@ from headwater.errors import (
     describe,
 )
 from headwater.state.ids import IdLike, as_id, check_agent_id
-from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest, has_set_aside
+from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
 from headwater.state.reports import FORMER, RETRY, await_report, may_retry, put_entry
@@ -188,11 +188,6 @@ def is_woken(document: Document, wake: WakeRequest) -> bool:
     """Whether a wake came too late for the step that stored the agent's wait."""
     entry = runtime_of(document).get(NEXT, {})
     return bool(wake.id > entry.get("woken", 0) and wake.version >= entry.get("since", 0))
-
-
-def needs_redelivery(document: Document) -> bool:
-    """Whether an agent, finished or not, has a message that is set aside."""
-    return has_set_aside(document)
 
 
 def outcome_of(document: Document) -> AgentOutcome | None:

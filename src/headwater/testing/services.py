@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import cached_property, partial
 from itertools import filterfalse
 
 from headwater.client.hosting import lifecycle_of
-from headwater.errors import AgentOwned
+from headwater.errors import AgentOwned, Conflict
+from headwater.life.expiring import expired_family, is_shared
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.settling import settle_life
+from headwater.log.inboxes import is_inbox
+from headwater.state.belongings import attached_to
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, Surroundings
 
 
 class MemoryServices:
-    """Completes the acts that a crash has interrupted, and wakes sleeping agents."""
+    """Completes the acts that a crash has interrupted, wakes sleepers, and lets agents expire."""
 
     def __init__(self, fleet: Surroundings) -> None:
         self._fleet, self._cluster = fleet, fleet.cluster
@@ -25,6 +30,12 @@ class MemoryServices:
         self._blocked: dict[str, None] = {}
         """The agents whose duties wait for an owner."""
         self._wakes_ms: dict[str, int] = {}
+        keeps = {True: fleet.cluster.config.finished_keep, False: fleet.cluster.config.idle_keep}
+        self._keeps_ms = {
+            key: keep // timedelta(milliseconds=1) for key, keep in keeps.items() if keep
+        }
+        """By whether an agent is hosted."""
+        self._expired_ms = fleet.cluster.now_ms
 
     @cached_property
     def _life(self) -> Lifecycle:
@@ -35,7 +46,15 @@ class MemoryServices:
     @property
     def due_ms(self) -> float:
         """When there is work next, unless an agent changes."""
-        return min(self._wakes_ms.values(), default=math.inf)
+        return min([self._expiry_ms(), *self._wakes_ms.values()])
+
+    def _expiry_ms(self) -> float:
+        """When the next record becomes as old as a keep time."""
+        times, next_ms = self._cluster.times, math.inf
+        for keep_ms in self._keeps_ms.values():
+            if (at := bisect_right(times, self._expired_ms - keep_ms)) < len(times):
+                next_ms = min(next_ms, times[at] + keep_ms)
+        return next_ms
 
     def notice(self, agent_id: str) -> None:
         """An agent's life or route has changed."""
@@ -55,6 +74,31 @@ class MemoryServices:
             with suppress(AgentOwned):
                 self._reconcile(name)
                 del self._blocked[name]
+        if self._expiry_ms() <= self._cluster.now_ms:
+            self._expired_ms = self._cluster.now_ms
+            self._expire()
+
+    def _expire(self) -> None:
+        cluster, life = self._cluster, self._life
+        agents = {name: each for name, each in dict(cluster.agents).items() if each.head.exists}
+        attached = {
+            kept for name, each in agents.items() for kept in attached_to(name, each.document)
+        }
+        for name in filterfalse(is_inbox, agents):
+            is_hosted = bool(cluster.lives.get(name.encode()).kind)
+            is_recent = partial(self._is_recent, self._keeps_ms.get(is_hosted, math.inf))
+            if is_recent(name, 0) or not (root := life.recovery.look(name)).head.exists:
+                continue
+            if is_hosted or not (name in attached or is_shared(root)):
+                with suppress(AgentOwned, Conflict):
+                    if family := expired_family(life.context, root, is_recent, is_hosted=is_hosted):
+                        life.deleter.expire(family, timedelta(0))
+
+    def _is_recent(self, keep_ms: float, agent_id: str, real_ms: int) -> bool:
+        """By the Harness's clock, since records have the times of the real one."""
+        cluster = self._cluster
+        own = cluster.by_key.get(agent_id.encode())
+        return bool(own and cluster.times[own[-1].at] > cluster.now_ms - keep_ms)
 
     def _reconcile(self, agent_id: str) -> None:
         cluster, key = self._cluster, agent_id.encode()
