@@ -52,7 +52,7 @@ INTERNAL = {
     "Migrations": "apply needed upgraded upgraded_or_failed",
     "RecordedEffect": "entry of",
     "Recovered": "agent head types",
-    "Route": "decode encode from_record to_record",
+    "Route": "decode encode from_record to_message to_record",
     "Settled": "of",
 }
 """Members and keywords that only Headwater uses, beside what a class's async twin lacks."""

@@ -44,7 +44,7 @@ def test_the_manual_has_the_table():
         first, *others = (each.strip(" `").replace(" ", "_") for each in line.strip("|").split("|"))
         if first == "situation":
             events = others
-        elif first in set(Situation):
+        elif others and first in set(Situation):
             found |= {(first, event): each for event, each in zip(events, others, strict=True)}
     assert {cell: found.get(cell) for cell in RULES} == RULES
     assert {each: found[each, "status"].replace("_", " ") for each in STATUSES} == STATUSES

@@ -233,7 +233,7 @@ class _FamilyDeletion(ExitStack):
         if outcome_of(session._document) is None:
             life = noted_life(context.recovery, root.agent_id)
             if life.is_finished:  # by its status alone, which holds for one epoch
-                done = life.kind, RouteStatus.DONE, session.epoch, life.reason
+                done = life.kind, RouteStatus.DONE, session.epoch, life.reason, life.cause
                 context.directory.set_status(root.agent_id, *done)
         self._seal = decide_expiry(context, family, session.epoch)
         if self._seal is None:
