@@ -528,6 +528,13 @@ _OF_LIVES = (
         only=("lives", "restores", "deletions", "attachments", "crashes"),
     ),
     Mutation(
+        name="seal-ignored",
+        module="headwater.agent.inbox_writer",
+        replace={"if not self._may_unseal():": "if False:"},
+        seeds=30,
+        only=("lives", "expiries", "pauses"),
+    ),
+    Mutation(
         name="cancellation-left-to-caller",
         module="headwater.life.settling",
         replace={"if life.cancel is not None:": "if False:"},

@@ -393,7 +393,8 @@ class Client:
 
     def redeliver(self, agent_id: IdLike, *message_ids: int) -> list[int]:
         """Give an agent's messages that are set aside, or those with these ids, one more attempt.
-        Returns their ids; a repeated call finds none. Raises :class:`AgentNotFound`.
+        Returns their ids; a repeated call finds none. An agent that has finished is reopened.
+        Raises :class:`AgentNotFound`, and :class:`AgentCancelled` if it never runs again.
         """
         return self._life.deliveries.redeliver(
             check_agent_id(agent_id), self.inbox(agent_id), message_ids

@@ -26,6 +26,7 @@ from headwater.agent.steps import DeletedBySession
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
+from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.life.expiring import FamilyMember, decide_expiry, family_of, is_covered
@@ -234,7 +235,7 @@ class _FamilyDeletion(ExitStack):
             life = noted_life(context.recovery, root.agent_id)
             if life.is_finished:  # by its status alone, which holds for one epoch
                 done = life.kind, RouteStatus.DONE, session.epoch, life.reason, life.cause
-                context.directory.set_status(root.agent_id, *done)
+                context.directory.set_route(route_without_node(root.agent_id, *done))
         self._seal = decide_expiry(context, family, session.epoch)
         if self._seal is None:
             raise _spared(root.agent_id)
