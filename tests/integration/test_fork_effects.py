@@ -2,7 +2,7 @@
 
 import asyncio
 import secrets
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -84,7 +84,7 @@ def test_a_fork_continues_the_step_that_was_cancelled(hw, is_older, clean_up):
         assert order.calls == ["ship"]
     order.calls.clear()
     is_in_doubt = "mail" in clean_up or (is_older and bool(clean_up))
-    with pytest.raises(EffectUnknown) if is_in_doubt else suppress():
+    with pytest.raises(EffectUnknown) if is_in_doubt else nullcontext():
         order.imported().attempt("pay", "keyed", "mail", "ship")
     assert order.calls == ([] if is_in_doubt else ["ship"])
 

@@ -294,8 +294,9 @@ class _LedgerCall:
     def _dump(self, first_write: int) -> Any:
         output = self.task.output
         recorded = {_SERIALIZED: self.task.saver.serde.dumps_typed(self.returned)}
-        more = {_OUTPUT: output.since(first_write), _PLACE: not self.idempotent and output.place}
-        more[_CALL] = not self.idempotent and self._digest()
+        more: dict[str, Any] = {_OUTPUT: output.since(first_write)}
+        if not self.idempotent:
+            more |= {_PLACE: output.place, _CALL: self._digest()}
         return recorded | {name: value for name, value in more.items() if value}
 
     def _load(self, recorded: Any) -> Any:

@@ -347,8 +347,8 @@ class LedgerEntries:
     def cancel(self, step: int, *, cleans_up: bool) -> None:
         """Note the interrupted step, and begin the round of the clean-up."""
         if cleans_up or self._entries:
-            self._set_cancelled(self._as_cancelled(step))
-            self.enter_round(self.rounds.current + 1)
+            self._set_cancelled(note := self._as_cancelled(step))
+            self.enter_round(note.position[0] + 1)
 
     def is_kept_for_forks(self, effect: RecordedEffect) -> bool:
         """Whether an effect outlasts its step, because its agent is cancelled."""

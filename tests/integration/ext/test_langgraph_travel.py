@@ -119,7 +119,7 @@ def test_a_chat_follows_a_restore_and_its_undoing(hw, channel, size, monkeypatch
     assert said(graph, on(run.id))[::2] == ["hi", *words, "last"]
     assert attached_to(run.thread, hw.recover(run.thread).agent.document) or size == 2
     if size > 2:
-        graph.checkpointer.prune([run.id])
+        graph.checkpointer.delete_for_runs([hw.recover(run.id).state.data["run_id"]])
         run.restore(turns[-1])
         with pytest.raises(CodeMismatch, match="pruned"):
             run.say("late")

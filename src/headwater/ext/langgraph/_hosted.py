@@ -44,8 +44,8 @@ from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
 from headwater.ext.langgraph._streaming import STREAM, begin_stream, invoke_streaming
 from headwater.ext.langgraph._travel import (
     begin_work,
-    check_not_begun,
     end_work,
+    has_begun,
     has_work,
     settle_fork,
     take_thread,
@@ -241,9 +241,7 @@ class HostedGraph(HostedAgent):
                 if not questions.shown and (reason := await _dropped(graph, saver, config)):
                     raise _QuestionDropped(reason) if self.follow_up else CodeMismatch(reason)
                 return output
-            began = is_repeated and [c async for c in saver.alist(config, filter=run, limit=1)]
-            if is_repeated and not began:
-                check_not_begun(agent)
+            began = is_repeated and await has_begun(agent, saver, config)
             if not began and isinstance(graph, CompiledStateGraph):
                 if "failed_run" in data:
                     await close_turn(graph, saver, config, data["failed_run"])

@@ -122,11 +122,15 @@ def _is_ahead(saver: RunSaver, run_id: str) -> bool:
     return own is not None and own.checkpoint["id"] < last.checkpoint["id"]
 
 
-def check_not_begun(agent: AsyncSession) -> None:
-    """Before a run starts from its input: the ledger must have no tool calls of it."""
+async def has_begun(agent: AsyncSession, saver: RunSaver, config: RunnableConfig) -> bool:
+    """Whether the thread has the agent's run. Raises if only the ledger has."""
+    run = {"run_id": agent.state.data["run_id"]}
+    if [each async for each in saver.alist(config, filter=run, limit=1)]:
+        return True
     if any(each.step is None for each in agent.effect.unused()):
         raise CodeMismatch(
             f"thread {agent.agent_id!r} lacks a run that has called tools, and would call them "
             "again; restore the thread, or give a fork its origin's with copy_thread, and resume "
             "the agent"
         )
+    return False
