@@ -215,7 +215,7 @@ class EveryFeature(World):
         events.delete_before(next(r.offset for r in events.records if r.key == b"later"))
         hw.repair("repaired")
         self._produce(hw, self.topic("events"), b"foreign", b"\xc3\x01of a later release")
-        found = list(unreadable_records(hw.config, 0, 0))
+        found = list(unreadable_records(hw.config, 0, events.start))
         skip_records(hw.config, 0, found, reason="a test", decided_by="user")
 
     def _failure(self, hw):

@@ -186,6 +186,7 @@ def _preview(client: Client, agent_id: str, moment: Any) -> tuple[int, Differenc
     "--at", "moment", type=MOMENT, metavar="MOMENT", help="Copy this moment's state. Default: now."
 )
 @click.option("--session", metavar="NAME", help="Session id of the new agent's first change.")
+@click.option("--later-effects", is_flag=True, help="Do not repeat effects made since the moment.")
 @dry_run_option
 @yes_option
 @json_option
@@ -194,6 +195,7 @@ def fork(
     new_id: str,
     moment: Any,
     session: str | None,
+    later_effects: bool,
     dry_run: bool,
     yes: bool,
     as_json: bool,
@@ -209,7 +211,13 @@ def fork(
         what = f"create agent {new_id!r} with the state of {agent_id!r} at version {version}"
         made = None
         if confirm(what, yes=yes, dry_run=dry_run):
-            made = client.fork(agent_id, version if now else moment, new_id, session=session)
+            made = client.fork(
+                agent_id,
+                version if now else moment,
+                new_id,
+                session=session,
+                later_effects=later_effects,
+            )
     if as_json:
         emit_json(
             {

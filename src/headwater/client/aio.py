@@ -390,10 +390,18 @@ class AsyncClient:
         return await in_thread(self._client.diff, agent_id, a, b)
 
     async def fork(
-        self, agent_id: IdLike, at: Moment, new_id: IdLike, *, session: IdLike | None = None
+        self,
+        agent_id: IdLike,
+        at: Moment,
+        new_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        later_effects: bool = False,
     ) -> Recovered:
         """Begin ``new_id`` with the state of ``agent_id`` at a moment; see :meth:`Client.fork`."""
-        return await in_thread(self._client.fork, agent_id, at, new_id, session=session)
+        return await in_thread(
+            self._client.fork, agent_id, at, new_id, session=session, later_effects=later_effects
+        )
 
     async def restore(
         self,

@@ -764,16 +764,29 @@ class Client:
         return compare(*documents, before=before.version, after=after.version, types=types)
 
     def fork(
-        self, agent_id: IdLike, at: Moment, new_id: IdLike, *, session: IdLike | None = None
+        self,
+        agent_id: IdLike,
+        at: Moment,
+        new_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        later_effects: bool = False,
     ) -> Recovered:
         """Begin the agent ``new_id`` with the state that ``agent_id`` has or had at a moment.
 
         The state is copied, by one event: the two agents do not depend on each other. Raises
         :class:`AgentExists` where there is a ``new_id`` already, :class:`InvalidState` for a moment
-        without a state, and errors as :meth:`at`.
+        without a state, and errors as :meth:`at`. With ``later_effects``, the fork also does not
+        repeat the effects that its origin has made since that moment.
         """
         self._check()
-        return self._history.fork(check_agent_id(agent_id), at, check_agent_id(new_id), session)
+        return self._history.fork(
+            check_agent_id(agent_id),
+            at,
+            check_agent_id(new_id),
+            session,
+            later_effects=later_effects,
+        )
 
     def restore(
         self,

@@ -413,6 +413,9 @@ def _is_resumable(route: Route, start: StartRecord | None, head: Head) -> bool:
     """
     if route.needs_node and not route.node_id and start is not None and head.epoch > start.epoch:
         return True
-    is_restored = route.status is RouteStatus.DONE and start is not None
+    # A node writes DONE after its release, so a restore by another process can come between.
+    has_left = not head.owned and head.epoch > route.epoch and head.node_id != route.node_id
+    is_late = route.status is RouteStatus.RUNNING and bool(route.node_id) and has_left
+    is_restored = (route.status is RouteStatus.DONE or is_late) and start is not None
     situation = Situation.STOPPED if is_restored else route.situation
     return RULES[situation, LifeEvent.START] is Reaction.RESUME or bool(route.needed_version)

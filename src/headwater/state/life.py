@@ -250,7 +250,8 @@ def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
         set_runtime(draft, CANCELLED, reason)
         set_runtime(draft, NEXT, None)
         # The clean-up does not repeat the interrupted step, and owes it no effects.
-        LedgerEntries(draft.view.tool_contexts).begin_round()
+        ledger = LedgerEntries(draft.view.tool_contexts)
+        ledger.cancel(draft.document["step"], cleans_up=CLEANS in runtime_of(draft.document))
     if not (cleans_up and CLEANS in runtime_of(draft.document)):
         set_next(draft, Done())
 
