@@ -1,6 +1,7 @@
 """The manual's cases that are no cells of the table: steps, children, cancellation, messages."""
 
 from datetime import timedelta
+from unittest.mock import patch
 
 from headwater import DONE, Done, Failed, HostedAgent, Wait, errors
 from tests.rules.stages import Script, attempt
@@ -230,3 +231,27 @@ def a_pause_outlasts_a_program_and_a_resume_renews_the_attempts(stage):
     equal(hw.status("a"), "paused")
     stage.resume("a")
     equal(hw.result("a", timeout=5), 3)
+
+
+@case
+def a_start_after_a_restore_overtakes_the_finished_route(stage):
+    hw = started(stage, Worker, a=None)
+    version = hw.get("a").version
+    with patch("headwater.node.outbox.Outbox.ending", return_value=None):
+        hw.send("a", "done", topic="do")
+        stage.advance(3)
+    equal((hw.result("a"), hw.locate("a").status), (2, "RUNNING"))
+    hw.restore("a", version)
+    hw.start("a", kind=Worker)
+    hw.send("a", "done", topic="do")
+    equal(hw.result("a", timeout=3), 2)
+
+
+@case
+def a_wait_for_a_result_names_the_error_of_a_step(stage):
+    with patch.object(Worker, "max_attempts", 100), patch("headwater.life.results.log") as log:
+        hw = started(stage, Worker, a="price")
+        assert "KeyError: 'price'" in str(raises(errors.ResultTimeout, hw.result, "a", timeout=20))
+    if stage.has_nodes:
+        (warning,) = log.warning.call_args_list
+        assert "KeyError: 'price'" in str(warning.args[-1])
