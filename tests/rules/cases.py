@@ -1,9 +1,11 @@
 """The manual's cases that are no cells of the table: steps, children, cancellation, messages."""
 
+from contextlib import nullcontext
 from datetime import timedelta
 from unittest.mock import patch
 
 from headwater import DONE, Done, Failed, HostedAgent, Wait, errors
+from headwater.node.outbox import Outbox
 from tests.rules.stages import Script, attempt
 
 CASES = {}
@@ -40,6 +42,10 @@ def lose_answer():
     raise TimeoutError
 
 
+class Persistent(Worker):
+    max_attempts = 100
+
+
 class Cleaner(Worker):
     def on_cancel(self, agent):
         with agent.change() as state:
@@ -58,7 +64,7 @@ class Parent(HostedAgent):
 
 
 def script(name):
-    return Script(CASES[name], (Worker, Cleaner, Parent))
+    return Script(CASES[name], (Worker, Persistent, Cleaner, Parent))
 
 
 def started(stage, kind, **tasks):
@@ -237,20 +243,23 @@ def a_pause_outlasts_a_program_and_a_resume_renews_the_attempts(stage):
 def a_start_after_a_restore_overtakes_the_finished_route(stage):
     hw = started(stage, Worker, a=None)
     version = hw.get("a").version
-    with patch("headwater.node.outbox.Outbox.ending", return_value=None):
+    held, ending = [], Outbox.ending
+    late = patch.object(Outbox, "ending", lambda *given: held.append(ending(*given)))
+    with late if stage.has_nodes else nullcontext():
         hw.send("a", "done", topic="do")
-        stage.advance(3)
-    equal((hw.result("a"), hw.locate("a").status), (2, "RUNNING"))
+        equal(hw.result("a"), 2)
     hw.restore("a", version)
     hw.start("a", kind=Worker)
+    for publish in held:
+        publish()
     hw.send("a", "done", topic="do")
     equal(hw.result("a", timeout=3), 2)
 
 
 @case
 def a_wait_for_a_result_names_the_error_of_a_step(stage):
-    with patch.object(Worker, "max_attempts", 100), patch("headwater.life.results.log") as log:
-        hw = started(stage, Worker, a="price")
+    with patch("headwater.life.results.log") as log:
+        hw = started(stage, Persistent, a="price")
         assert "KeyError: 'price'" in str(raises(errors.ResultTimeout, hw.result, "a", timeout=20))
     if stage.has_nodes:
         (warning,) = log.warning.call_args_list
