@@ -42,9 +42,9 @@ def test_the_manual_has_the_table():
     found, events = {}, []
     for line in (ROOT / "docs/life-rules.md").read_text().splitlines():
         first, *others = (each.strip(" `").replace(" ", "_") for each in line.strip("|").split("|"))
-        if first == "situation":
+        if first == "situation" or not others:
             events = others
-        elif others and first in set(Situation):
+        elif events and first in set(Situation):
             found |= {(first, event): each for event, each in zip(events, others, strict=True)}
     assert {cell: found.get(cell) for cell in RULES} == RULES
     assert {each: found[each, "status"].replace("_", " ") for each in STATUSES} == STATUSES
