@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from datetime import timedelta
+from itertools import count
 from unittest.mock import patch
 
 from headwater import DONE, Done, Failed, HostedAgent, Wait, errors
@@ -9,6 +10,7 @@ from headwater.node.outbox import Outbox
 from tests.rules.stages import Script, attempt
 
 CASES = {}
+RECEIPTS = count()
 
 
 def case(run):
@@ -46,6 +48,12 @@ class Persistent(Worker):
     max_attempts = 100
 
 
+class Payer(HostedAgent):
+    def step(self, agent):
+        with agent.effect("pay") as effect:
+            return Done(effect.run(next, RECEIPTS))
+
+
 class Cleaner(Worker):
     def on_cancel(self, agent):
         with agent.change() as state:
@@ -64,7 +72,7 @@ class Parent(HostedAgent):
 
 
 def script(name):
-    return Script(CASES[name], (Worker, Persistent, Cleaner, Parent))
+    return Script(CASES[name], (Worker, Persistent, Payer, Cleaner, Parent))
 
 
 def started(stage, kind, **tasks):
@@ -264,3 +272,12 @@ def a_wait_for_a_result_names_the_error_of_a_step(stage):
     if stage.has_nodes:
         (warning,) = log.warning.call_args_list
         assert "KeyError: 'price'" in str(warning.args[-1])
+
+
+@case
+def a_restored_step_gets_its_recorded_result(stage):
+    hw = started(stage, Payer, a=None)
+    receipt = hw.result("a")
+    hw.restore("a", 1)
+    hw.start("a", kind=Payer)
+    equal(hw.result("a", timeout=5), receipt)

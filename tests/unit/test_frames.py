@@ -28,5 +28,5 @@ def test_the_collector_is_off_only_during_the_call(
 
 @pytest.mark.parametrize("code", ["sys._current_frames()", "from sys import _current_exceptions"])
 def test_no_other_module_may_read_them(code: str) -> None:
-    (found,) = problems("consumers/any.py", code)
+    (found,) = problems("src/headwater/any.py", code)
     assert "use newest_frame" in found

@@ -165,6 +165,7 @@ def _session(code_version: int | None, **fields: Any) -> SessionBase:
         config=Config(bootstrap_servers="none:1"),
         state_version=code_version,
         causality=Causality(),
+        now_ms=lambda: 0,
         inboxes=SimpleNamespace(open=lambda *_: None),
         recovery=SimpleNamespace(types=NO_TYPES),
     )

@@ -102,7 +102,8 @@ def test_a_mark_is_repeated_until_a_record_outside_of_a_transaction_has_it():
     assert marks.headers() == [] and decode_mark(b"rubbish") is None
 
 
-def test_tracebacks_are_bounded_have_no_locals_and_end_with_an_erasure():
+def test_tracebacks_are_bounded_have_no_locals_and_end_with_an_erasure(caplog):
+    caplog.set_level("CRITICAL", "headwater")  # pytest-xdist cannot report a lone surrogate
     with Harness(Raising, retry=True) as harness:
         harness.start("r", kind=Raising, task="\ud83d" + "x" * 100_000)
         harness.advance("10m")

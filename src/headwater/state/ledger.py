@@ -362,7 +362,11 @@ class LedgerEntries:
 
     def repeat_step(self, step: int) -> None:
         """Let a step that has returned get its recorded results again."""
-        for effect in self._at((self.rounds.current, step)):
+        self.offer_again(self._at((self.rounds.current, step)))
+
+    def offer_again(self, effects: Iterable[RecordedEffect]) -> None:
+        """Forget that the steps which made these effects have returned."""
+        for effect in effects:
             if (call := self.call_of(effect)).spent:
                 self.note(effect, call._replace(spent=False))
 
@@ -467,7 +471,9 @@ def restore_ledger(document: Document, current: Document) -> None:
     """
     entries = LedgerEntries(document[_FIELD])
     number, past = entries.rounds.current, entries.effects()
+    spent = {each.token for each in entries.keyless() if entries.call_of(each).spent}
     keep_ledger(document, current)
+    entries.offer_again([each for each in entries.keyless() if each.token not in spent])
     for effect in past:
         if not effect.decidable and entries.get(effect.key) is None:
             entries.put(effect)
