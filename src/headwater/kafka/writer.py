@@ -41,6 +41,8 @@ Headers = Sequence[tuple[str, bytes]] | None
 class Writer:
     """The records of one producer. Not for use by two threads."""
 
+    _can_be_fenced = False
+
     def __init__(self, producer: Producer, timeout_s: float, doing: str = "writing") -> None:
         self.producer = producer
         self._timeout_s = timeout_s
@@ -124,12 +126,14 @@ class Writer:
             if isinstance(error, KafkaError):
                 raise to_headwater(error, self._doing) from error
             if isinstance(error, SystemError):
-                raise self._fenced_in_callback(error) from error
+                raise self._failed_in_callback(error) from error
             raise
 
-    def _fenced_in_callback(self, error: SystemError) -> Fenced:
+    def _failed_in_callback(self, error: SystemError) -> HeadwaterError:
         error.__traceback__ = None  # see _clean_up()
-        return Fenced(f"{self._doing}: another process has taken over")
+        if self._can_be_fenced:
+            return Fenced(f"{self._doing}: another process has taken over")
+        return Unavailable(f"{self._doing}: the producer has failed; try again")
 
     def _clean_up(self, call: Callable[[], object], what: str) -> bool:
         """Abort or close, and return whether it succeeded. Both can fail on a fenced producer.
@@ -211,6 +215,8 @@ class TransactionalWriter(Writer):
     No more wait to be sent than one request takes. librdkafka has one request at a time on its way
     to a partition, and while others wait for that, its thread polls without a pause.
     """
+
+    _can_be_fenced = True
 
     def __init__(
         self, make: Callable[[], Producer], timeout_s: float, doing: str = "writing"
@@ -368,7 +374,7 @@ class TransactionalWriter(Writer):
                 if self.waiting is not None:
                     self.waiting()
             except SystemError as error:  # as in _flush()
-                raise self._fenced_in_callback(error) from error
+                raise self._failed_in_callback(error) from error
             else:
                 return
 

@@ -100,6 +100,14 @@ def test_closing_does_not_hide_a_signal():
         Writer(SimpleNamespace(purge=lambda: None, close=close), 1.0).close()
 
 
+def test_a_failed_producer_without_transactions_is_not_fenced():
+    def flush(timeout):
+        raise SystemError("returned a result with an exception set")
+
+    with pytest.raises(Unavailable, match="try again"):
+        Writer(SimpleNamespace(flush=flush), 1.0).settle()
+
+
 class _Starting:
     """A client that is initialised at once if it is ``ready``, else asks until it is closed."""
 
