@@ -8,14 +8,25 @@ import os
 import random
 import sys
 from collections.abc import Iterable
+from functools import partial
 
 from tests.simulation import runner
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.runner import Finished
-from tests.simulation.scenario import ACTIVITIES, FAULTS, LIVES, SOURCES, STEADY, Scenario, draw
+from tests.simulation.scenario import (
+    ACTIVITIES,
+    BACKLOG,
+    FAULTS,
+    LIVES,
+    SOURCES,
+    STEADY,
+    Scenario,
+    draw,
+    draw_backlog,
+)
 
 STORY_LINES = 60
-NAMES = (*{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY}, "cancellations")
+NAMES = (*{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG}, "cancellations")
 
 
 def arguments() -> argparse.Namespace:
@@ -32,7 +43,9 @@ def arguments() -> argparse.Namespace:
         "--only", metavar="FAULTS", help=f"with commas, of: {', '.join(NAMES)}; '' for none"
     )
     parser.add_argument("--without", metavar="FAULTS", help="leave these out of the random choice")
-    parser.add_argument("--lives", action="store_true", help="only short runs of agents' lives")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--lives", action="store_true", help="only short runs of agents' lives")
+    mode.add_argument("--backlog", action="store_true", help="only runs with a backlog")
     parser.add_argument(
         "--focus",
         metavar="TOPIC",
@@ -75,7 +88,7 @@ def tell(finished: Finished, given: argparse.Namespace) -> None:
 
 def replay(seed: int, given: argparse.Namespace) -> str:
     """The command that runs a seed again."""
-    options = " --lives" * given.lives
+    options = " --lives" * given.lives + " --backlog" * given.backlog
     for name in ("only", "without"):
         if (names := getattr(given, name)) is not None:
             options += f" --{name} '{','.join(names)}'"
@@ -146,8 +159,9 @@ def main() -> int:
     count = 1 if given.count is None and single else given.count
     seeds = itertools.count(first) if count is None else range(first, first + count)
     without = given.without or ()
-    draws = (draw(seed, given.only, without, given.focus, lives=given.lives) for seed in seeds)
-    return search(draws, given)
+    has_backlog = given.backlog or "backlog" in (given.only or ())
+    scenario_of = draw_backlog if has_backlog else partial(draw, lives=given.lives)
+    return search((scenario_of(seed, given.only, without, given.focus) for seed in seeds), given)
 
 
 if __name__ == "__main__":

@@ -111,6 +111,7 @@ class Biographies:
         self._deletions: dict[str, list[tuple[int, bool]]] = defaultdict(list)
         """The offset of each DELETE, and whether it erases."""
         self._agents = {}
+        self._topic = EVENTS
         self._positions = [0] * partitions
         self._ticks = count()
 
@@ -129,13 +130,20 @@ class Biographies:
         call.last_tick, call.ended = next(self._ticks), self._log_of(call.agent_id).end
         call.is_done, call.is_refused = is_done, is_refused
 
-    def read(self):
-        for number, log in enumerate(brokers.cluster.topics[EVENTS]):
+    def continue_in(self, topic, cuts):
+        """Read up to a backup's moment, and from then on the cluster that was restored from it."""
+        self.read(cuts)
+        self._topic, self._positions = topic, [0] * self._partitions
+
+    def read(self, cuts=None):
+        for number, log in enumerate(brokers.cluster.topics.get(self._topic, ())):
+            end = cuts[number].end if cuts else log.last_stable_offset
             messages, self._positions[number] = log.read(
-                self._positions[number], log.last_stable_offset, committed=True, max_bytes=1 << 40
+                self._positions[number], end, committed=True, max_bytes=1 << 40
             )
             for message in decrypted(messages):
-                self._take(message.offset(), parse(message.key(), message.value()))
+                if not (cuts and message.offset() in cuts[number].dropped):
+                    self._take(message.offset(), parse(message.key(), message.value()))
 
     def _take(self, offset, change):
         name = change.agent_id

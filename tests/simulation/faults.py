@@ -23,6 +23,7 @@ WITHIN_ACTS = (
     "session.before_claim", "session.after_claim", "session.before_inbox_deleted",
 )  # fmt: skip
 """How the crash points begin at which a run of lives has most of its faults."""
+WITHIN_BACKLOG = (*WITHIN_ACTS, "delivery.", "reopen.", "expiry.", "cancel.", "source.")
 
 
 class Faults:
@@ -92,6 +93,22 @@ class Faults:
         if split and proc.name.startswith("node-") and "claim" in name and self.sim.rnd() < 0.2:
             self.world.say("network", f"its split ends while {proc.name} claims agents")
             self.sim.split_until = 0.0
+        if self.scenario.has("backlog"):
+            # A backlog passes most points many times, and the run has to get beyond them.
+            share = 1 if "cancel" in name else 0.1
+            if name.startswith(WITHIN_BACKLOG) and not self._stopped and self.sim.rnd() < share:
+                self._interrupt_act(proc, name)
+        else:
+            self._strike_at(proc, name)
+        if proc not in self._doomed:
+            return
+        self._doomed[proc] -= 1
+        if self._doomed[proc] < 0:
+            self.world.say(proc.name, f"FAULT: dies at the crash point {name}")
+            self._replace(proc)
+            self.sim.die()
+
+    def _strike_at(self, proc: kernel.Process, name: str) -> None:
         # A node passes these only a few times in a run.
         rare = proc.name.startswith("node-") and name.startswith(("spawn.", "start.", "inbox."))
         if rare and self.scenario.has("crashes") and not self._stopped and self.sim.rnd() < 0.15:
@@ -100,13 +117,6 @@ class Faults:
             self._interrupt_act(proc, name)
         if name.startswith(("delivery.", "reopen.", "expiry.")) and not self._stopped:
             self._interrupt_act(proc, name)
-        if proc not in self._doomed:
-            return
-        self._doomed[proc] -= 1
-        if self._doomed[proc] < 0:
-            self.world.say(proc.name, f"FAULT: dies at the crash point {name}")
-            self._replace(proc)
-            self.sim.die()
 
     def _interrupt_act(self, proc: kernel.Process, name: str) -> None:
         """Between two writes of one act: die, or be suspended until the id has another life."""
@@ -172,7 +182,7 @@ class Faults:
 
     def _jump(self, proc: kernel.Process) -> None:
         """Its wall clock is set, by milliseconds or by hours. Retention goes by wall clocks."""
-        most = 2 if self.scenario.has("retention") else 6
+        most = 2 if self.scenario.has("retention") or self.scenario.has("backlog") else 6
         proc.wall_error_s = self.sim.rng.choice([-1, 1]) * 10 ** (self.sim.rnd() * most - 2)
         self.world.say(proc.name, f"FAULT: its wall clock is {proc.wall_error_s:+.3f} s off")
 
@@ -180,6 +190,11 @@ class Faults:
         self.world.say(proc.name, "FAULT: killed")
         self._replace(proc)
         self.sim.kill(proc)
+
+    def kill_after(self, proc: kernel.Process, seconds: float) -> None:
+        """Unless another fault kills it first."""
+        self.count += 1
+        self.sim.after(seconds, lambda: proc.alive and self._kill(proc))
 
     def _crash(self, proc: kernel.Process) -> None:
         """It dies at one of the next crash points or statements."""

@@ -33,6 +33,11 @@ class LimitedCall:
     paused_s: float = 0.0
 
 
+def most_at_once(calls):
+    edges = sorted(edge for c in calls for edge in ((c.began_s, 1), (c.ended_s, -1)))
+    return max(accumulate(change for _, change in edges), default=0)
+
+
 class LimitedAgent(headwater.HostedAgent):
     kind = "limited"
     max_running = RUNNING
@@ -150,8 +155,7 @@ class LimitedCalls:
         except TimeoutError:
             raise BrokenPromise("a permit has not returned") from None
         for what, calls, most in (("calls", self._calls, PERMITS), ("steps", self.steps, RUNNING)):
-            edges = sorted(edge for c in calls for edge in ((c.began_s, 1), (c.ended_s, -1)))
-            if (found := max(accumulate(change for _, change in edges), default=0)) > most:
+            if (found := most_at_once(calls)) > most:
                 raise BrokenPromise(f"{found} {what} at once, not {most}")
         starts = sorted(each.started_at for each in self._calls)
         for early, late in zip(starts, starts[STARTS:], strict=False):

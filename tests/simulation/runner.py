@@ -80,6 +80,7 @@ def prepare(mutation: Mutation | None = None) -> None:
 
 
 def _simulate(scenario: Scenario) -> dict[str, Any]:
+    from tests.simulation.backlog import BacklogWorld
     from tests.simulation.cancelling import CancellingWorld
     from tests.simulation.expiring import ExpiringWorld
     from tests.simulation.lives import LivesWorld
@@ -88,6 +89,8 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.steady import SteadyWorld
     from tests.simulation.world import World
 
+    if scenario.has("backlog"):
+        return asdict(BacklogWorld(scenario).run())
     if scenario.has("steady"):
         return asdict(SteadyWorld(scenario).run())
     if scenario.has("expiries"):

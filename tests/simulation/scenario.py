@@ -96,6 +96,17 @@ SOURCES: Mapping[str, float] = {"sources": 0.07}
 """A run of sources, and its share of the seeds that are no run of lives."""
 STEADY: Mapping[str, float] = {"steady": 0.03}
 """A run of steady work whose only fault is one slow phase, and its share of the remaining seeds."""
+BACKLOG: Mapping[str, float] = {
+    "backlog": 1.0,  # sources, limits, children, a schedule, expiry and cancellation together
+    "erasures": 0.5,
+    "backup": 0.35,  # the installation is lost with its backlog, and restored
+    "sleep": 0.5,
+    "deploys": 0.5,  # a fault, as are the next: nodes drain, and start again
+    "groups": 0.3,  # Kafka forgets the offsets of the source's group
+    "tails": 0.3,  # the source's topic loses its tail, and uses the offsets again
+    "callers": 0.4,  # a caller is killed within its cancellation
+}
+"""What a run with a backlog has besides the usual faults. No seed is one unless it is asked for."""
 
 _LATER = (
     "splits",
@@ -149,6 +160,23 @@ class Scenario:
     def delays(self) -> bool:
         """Whether threads or requests take so long that a healthy process can lose its lease."""
         return not self.active.isdisjoint({"stalls", "slow", "lost"})
+
+
+def draw_backlog(
+    seed: int,
+    only: Collection[str] | None = None,
+    without: Collection[str] = (),
+    focus: str | None = None,
+) -> Scenario:
+    """The run with a backlog of a seed."""
+    rng = random.Random(f"backlog {seed}")
+    drawn = {name for name, share in {**FAULTS, **BACKLOG}.items() if rng.random() < share}
+    drawn -= {"splits", "tiers", "rules", "signals", "cancels", "archives"}
+    return replace(
+        draw(seed, drawn if only is None else {*only, "backlog"}, without, focus),
+        length_s=rng.choice([5.0, 7.0, 10.0]),
+        fault_gap_s=rng.choice([0.7, 1.5, 4.0]),
+    )
 
 
 def draw(

@@ -75,7 +75,8 @@ COMPACTED = ("snapshots", "index", "checkpoints")
 
 def beating(world: World, name: str, role: ProcessRole) -> AbstractContextManager[object]:
     """The heartbeats of a service, which only detectors need, and nodes whose agents sleep."""
-    is_waker = role is ProcessRole.COMPACTOR and world.scenario.has("sleep")
+    has_sleepers = world.scenario.has("sleep") or world.scenario.has("backlog")
+    is_waker = role is ProcessRole.COMPACTOR and has_sleepers
     is_needed = is_waker or world.scenario.has("nodes")
     return heartbeats_of(world.config(name), role) if is_needed else nullcontext()
 

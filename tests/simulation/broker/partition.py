@@ -225,6 +225,13 @@ class Partition(Log):
         self._refuse_waiting()
         self.answer_fetches()
 
+    def lose_tail(self, end: int) -> None:
+        """All replicas lose acknowledged records, as when disks are restored from an image."""
+        self.truncate(end)
+        self.high = self._offered = self.end
+        self._deposed.clear()
+        self.answer_fetches()
+
     def delete(self) -> None:
         """Its topic is deleted: no broker leads it any more."""
         self._deposed.clear()
