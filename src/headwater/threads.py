@@ -143,7 +143,7 @@ class CallThreads:
         self.clients = ElasticThreads(_THREADS, "headwater-call")
         self.sessions = ElasticThreads(_THREADS, "headwater-session")
         self.watches = ElasticThreads(_WATCH_THREADS, "headwater-watch")
-        self.new_work = asyncio.Semaphore(_THREADS)
+        self.places: dict[str, asyncio.Semaphore] = {}
 
 
 _cancelled: ContextVar[threading.Event | None] = ContextVar("headwater_cancelled", default=None)
@@ -158,6 +158,11 @@ def current_caller() -> Caller:
     loop = asyncio._get_running_loop()
     task = _acting_for.get() if loop is None else asyncio.current_task(loop)
     return task or threading.current_thread()
+
+
+def keep_caller() -> None:
+    """Let this context keep its caller when it continues on another thread."""
+    _acting_for.set(current_caller())
 
 
 class CallCancelled(BaseException):
@@ -201,12 +206,21 @@ async def in_thread(
     return await _run(_of_loop(CallThreads).clients, call, args, options, undo)
 
 
-async def in_thread_last(call: Callable[..., T], *args: Any, **options: Any) -> T:
-    """Like :func:`in_thread`, for calls that add work. However many of them wait, other calls get a
-    thread first.
-    """
-    async with _of_loop(CallThreads).new_work:
-        return await in_thread(call, *args, **options)
+def places_of_loop(kind: str, count: int) -> asyncio.Semaphore:
+    """What lets only ``count`` of the running loop's tasks make calls of a kind."""
+    return _of_loop(CallThreads).places.setdefault(kind, asyncio.Semaphore(count))
+
+
+async def as_task_call(submit: Callable[[], Future[T]]) -> T:
+    """Like :func:`in_thread`, for a call that ``submit`` hands to a thread with its context."""
+    cancelled, context = threading.Event(), copy_context()
+    context.run(_cancelled.set, cancelled)
+    ended = asyncio.wrap_future(future := context.run(submit))
+    if (stopped := await _finished(ended, cancelled, future.cancel)) is None:
+        return ended.result()
+    if not ended.cancelled():
+        ended.exception()  # or asyncio would log it
+    raise stopped
 
 
 async def in_session_thread(
@@ -256,7 +270,7 @@ async def _run(
 ) -> T:
     loop = asyncio.get_running_loop()
     cancelled, caller = threading.Event(), current_caller()
-    starts = [None]  # taken by the thread, or by a cancellation that comes before it
+    starts = [True]  # taken by the thread, or by a cancellation that comes before it
 
     def run() -> T:
         starts.pop()
@@ -264,18 +278,25 @@ async def _run(
         _acting_for.set(caller)
         return call(*args, **options)
 
+    def withdraw() -> bool:
+        with contextlib.suppress(IndexError):
+            return starts.pop()
+        return False
+
     ended = loop.run_in_executor(threads, copy_context().run, run)
-    stopped = await _finished(ended, cancelled, starts)
+    stopped = await _finished(ended, cancelled, withdraw)
     if stopped is None:
         return ended.result()
     succeeded = not ended.cancelled() and ended.exception() is None
     if succeeded and undo is not None:
-        await _finished(loop.run_in_executor(threads, undo, ended.result()), threading.Event(), [])
+        await _finished(loop.run_in_executor(threads, undo, ended.result()), threading.Event())
     raise stopped
 
 
 async def _finished(
-    call: asyncio.Future[Any], cancelled: threading.Event, starts: list[None]
+    call: asyncio.Future[Any],
+    cancelled: threading.Event,
+    withdraw: Callable[[], bool] = lambda: False,
 ) -> asyncio.CancelledError | None:
     """Wait until a call has ended; the cancellation that came meanwhile."""
     stopped = None
@@ -285,8 +306,7 @@ async def _finished(
         except asyncio.CancelledError as error:
             stopped = error
             cancelled.set()
-            with contextlib.suppress(IndexError):
-                starts.pop()
+            if withdraw():
                 call.cancel()  # no thread was free for it yet
                 return stopped
     return stopped

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -24,10 +25,14 @@ from headwater.recovery import Recovered, Recovery
 from headwater.recovery.follower import Replica
 from headwater.state.model import Document
 from headwater.state.spawns import Spawn
+from headwater.waves import Waves
 
 
 class Lives(Protocol):
     """What a session does to other agents."""
+
+    while_spawning: Callable[[Any], AbstractContextManager[object]]
+    """Surrounds the time in which a session starts children. A node stops its step's deadline."""
 
     def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
         """Start the children that a parent's outbox had at ``version``, unless that was done."""
@@ -72,3 +77,4 @@ class Context:
     monotonic: Callable[[], float] = field(default_factory=lambda: time.monotonic)
     outcomes: LocalOutcomes = field(default_factory=LocalOutcomes)
     causality: Causality = field(default_factory=Causality)
+    waves: Waves = field(default_factory=Waves)

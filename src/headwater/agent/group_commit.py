@@ -10,16 +10,20 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from headwater.clock import back_off
 from headwater.errors import HeadwaterError
 from headwater.threads import check_cancelled
+from headwater.waves import Staged, apart, in_wave
 
 T = TypeVar("T")
 W = TypeVar("W")
 Start = Callable[[Callable[[], None]], object]
 """Calls a function on another thread."""
+Lead = Callable[[Callable[[], None]], None]
+"""Calls a function as the leader, unless there is one, or rivals write."""
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
 _STEP_S = 0.05
@@ -142,6 +146,35 @@ class GroupCommit(ABC, Generic[W]):
             if each.error is not None:
                 raise each.error
         return [each.result for each in own]
+
+    def _writing(self, write: W, ahead: Callable[[Lead], Staged[None]]) -> Staged[Any]:
+        """:meth:`_write_all` for a call of a wave. ``ahead`` does what needs no wait of its own."""
+        own = [queued := QueuedWrite(write, time.monotonic() + self._timeout_s)]
+        try:
+            self._enqueue(own, None)
+            yield from in_wave()
+            yield from ahead(partial(self._lead_if_free, own))
+            if not queued.done:
+                yield from apart()
+            while self._await_turn(own, may_lead=True):
+                self._lead_once()
+        finally:
+            self._withdraw(own)
+        if queued.error is not None:
+            raise queued.error
+        return queued.result
+
+    def _lead_if_free(self, own: list[QueuedWrite[W]], work: Callable[[], None]) -> None:
+        """No call leads between two rounds, or another one of its wave would wait for ever."""
+        with self._changed:
+            if self._leader is not None or self._losses or own[0].done:
+                return
+            self._leader = own
+        if not self._contention_s():
+            work()
+        with self._changed:
+            self._leader = None
+            self._changed.notify_all()
 
     def _write_soon(self, write: W, start: Start) -> Future[Any]:
         """Leave a write to the worker. It cannot be cancelled."""

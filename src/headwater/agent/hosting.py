@@ -19,6 +19,7 @@ from headwater.state.life import BLOCKS, STRICT
 from headwater.state.model import Document, state_hash
 from headwater.state.runtime import set_runtime
 from headwater.state.values import copy_value
+from headwater.waves import Staged
 
 
 class SessionControl:
@@ -42,6 +43,10 @@ class SessionControl:
     def invalidate(self, error: HeadwaterError) -> None:
         """Refuse all further changes with this error. The process keeps the claim."""
         self._session._invalidate(error)
+
+    def releasing(self) -> Staged[None]:
+        """Release the agent, as a call of a wave."""
+        return self._session._releasing()
 
     def release_unread(self) -> None:
         """Release an agent whose state cannot be read."""

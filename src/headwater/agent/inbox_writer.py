@@ -8,13 +8,15 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
-from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain, repeat
+from headwater.agent.group_commit import GroupCommit, Lead, QueuedWrite, TryAgain, repeat
+from headwater.agent.staging import awaiting_report, glancing, reading_version
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import (
@@ -40,11 +42,13 @@ from headwater.log.inboxes import (
     seal_of,
 )
 from headwater.log.lives import ExpirySeal, LifeNote
+from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
+from headwater.waves import Staged, in_wave
 
 _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
 """Each time an inbox has grown by so much, its sender reads which messages were taken."""
@@ -131,21 +135,66 @@ class InboxWriter(GroupCommit[_Parcel]):
         """The size of the payloads that it keeps in memory."""
         return sum(len(each.payload) for each in self.messages)
 
-    def send(
+    def sending(
         self, message: StoredMessage, limits: InboxLimits | None, life: int | None = None
-    ) -> int:
+    ) -> Staged[int]:
         """Store a message, and return its id; see ``InboxStore.send``."""
-        receipt: InboxReceipt = self._write_all([_Parcel([(message, None)], limits, life)])[0]
+        receipt = yield from self._storing(_Parcel([(message, None)], limits, life))
         if receipt.full is not None:
             raise receipt.full
         return receipt.ids[0]
 
-    def deliver(
-        self, letters: Sequence[Letter], limits: InboxLimits, life: int | None
-    ) -> InboxReceipt:
-        """See ``InboxStore.deliver``."""
-        receipt: InboxReceipt = self._write_all([_Parcel(letters, limits, life, asks_run=True)])[0]
+    def delivering(
+        self, letters: Sequence[Letter], limits: InboxLimits, life: int | None, *, is_new: bool
+    ) -> Staged[InboxReceipt]:
+        """See ``InboxStore.delivering``."""
+        return self._storing(_Parcel(letters, limits, life, asks_run=True), int(is_new))
+
+    def _storing(self, parcel: _Parcel, agent_version: int = 0) -> Staged[InboxReceipt]:
+        recovery, inbox = self._context.recovery, self._inbox
+        found = None
+        if (yield from in_wave()) and not inbox.is_loaded:
+            found = yield from glancing(recovery, inbox.head.agent_id, inbox.next_offset)
+        if not (yield from in_wave()):
+            receipt: InboxReceipt = self._write_all([parcel])[0]
+            return receipt
+        if not (agent_version or (found or inbox).head.sequence):
+            agent_version = yield from reading_version(recovery, self._agent_id)
+
+        def ahead(lead: Lead) -> Staged[None]:
+            lead(partial(self._send_ahead, found, agent_version))
+            if (sent := inbox.sent) is not None:
+                yield from awaiting_report(self._context, sent)
+                lead(lambda: self._lead_once() if inbox.sent is sent else None)
+
+        receipt = yield from self._writing(parcel, ahead)
         return receipt
+
+    def _send_ahead(self, found: Recovered | None, agent_version: int) -> None:
+        """:meth:`_propose`, if that needs no request. The next leader reads the record back."""
+        inbox = self._inbox
+        if inbox.sent is not None:
+            return
+        if found is not None and not inbox.is_loaded and found.next_offset >= inbox.next_offset:
+            inbox.adopt(found)
+        if (
+            not inbox.read_arrived()
+            or seal_of(inbox.agent.document)
+            or may_be_successors(inbox.agent)
+        ):
+            return
+        if not inbox.head.exists:
+            if not agent_version:
+                return
+            self._context.recovery.formats.require()
+        with self._changed:
+            self._batch = self._choose([each for each in self._waiting if not each.done])
+        change, outcomes, has_grown = self._plan(self._batch)
+        if (ops := change.ops(agent_version)) and not (has_grown and inbox.head.exists):
+            self._outcomes = outcomes
+            self._append("CHANGE", encode_patch(ops))
+        else:
+            self._batch = ()
 
     def _choose(self, waiting: list[_Outgoing]) -> Sequence[_Outgoing]:
         if self._inbox.sent is not None:

@@ -38,6 +38,7 @@ from headwater.recovery.inboxes import InboxCopy
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.state.types import Types
 from headwater.tracing import current_traceparent
+from headwater.waves import Staged, alone
 
 log = logging.getLogger("headwater.inbox")
 
@@ -133,7 +134,11 @@ class Inboxes:
                 self._start()
         return inboxes
 
-    def send(
+    def send(self, agent_id: str, payload: Any, **options: Any) -> int:
+        """:meth:`sending` by itself."""
+        return alone(self.sending(agent_id, payload, **options))
+
+    def sending(
         self,
         agent_id: str,
         payload: Any,
@@ -143,18 +148,24 @@ class Inboxes:
         sender: IdLike = "",
         unlimited: bool = False,
         life: int | None = None,
-    ) -> int:
+    ) -> Staged[int]:
         """See :class:`InboxStore`."""
         types, now_ms = self.context.recovery.types, self.context.now_ms()
         message = new_message(types, payload, topic, key, sender, now_ms)
         limits = None if unlimited else limits_for(self.context.config, agent_id, message)
-        return self._writer(agent_id).send(message, limits, life)
+        return self._writer(agent_id).sending(message, limits, life)
 
-    def deliver(
-        self, agent_id: str, letters: Sequence[Letter], limits: InboxLimits, life: int | None
-    ) -> InboxReceipt:
+    def delivering(
+        self,
+        agent_id: str,
+        letters: Sequence[Letter],
+        limits: InboxLimits,
+        life: int | None,
+        *,
+        is_new: bool,
+    ) -> Staged[InboxReceipt]:
         """See :class:`InboxStore`."""
-        return self._writer(agent_id).deliver(letters, limits, life)
+        return self._writer(agent_id).delivering(letters, limits, life, is_new=is_new)
 
     def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
         """See :class:`InboxStore`."""
@@ -179,7 +190,7 @@ class Inboxes:
 
     def request(self, agent_id: str, request: StoredMessage) -> None:
         """See :class:`InboxStore`."""
-        self._writer(agent_id).send(request, None)
+        alone(self._writer(agent_id).sending(request, None))
 
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         """See :class:`InboxStore`."""

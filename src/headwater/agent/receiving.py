@@ -17,6 +17,7 @@ from headwater.log.fold import Head
 from headwater.log.inboxes import InboxLimits, InboxReceipt, Letter
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.threads import in_session_thread, waker
+from headwater.waves import Staged
 
 Notify = Callable[[], None]
 
@@ -76,16 +77,22 @@ class InboxStore(Protocol):
         `AgentNotFound` if the agent was deleted after its version ``life``.
         """
 
-    def deliver(
-        self, agent_id: str, letters: Sequence[Letter], limits: InboxLimits, life: int | None
-    ) -> InboxReceipt:
+    def delivering(
+        self,
+        agent_id: str,
+        letters: Sequence[Letter],
+        limits: InboxLimits,
+        life: int | None,
+        *,
+        is_new: bool,
+    ) -> Staged[InboxReceipt]:
         """Store messages that ask for a run, or redeliveries of one message each, in one record.
-        ``life`` is as in :meth:`send`.
+        ``life`` is as in :meth:`send`. ``is_new``: the caller has just written the first version.
         """
 
     def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
-        """The messages that :meth:`deliver` has stored, at least those below the offset ``until``.
-        Some may have been taken. Usually needs no request.
+        """The messages that :meth:`delivering` has stored, at least those below the offset
+        ``until``. Some may have been taken. Usually needs no request.
         """
 
     def has_key(self, agent_id: str, key: str) -> bool:

@@ -26,6 +26,7 @@ from headwater.agent.ownlog import HeadFollower
 from headwater.agent.pending import Flight, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.agent.restored import Restored as Restored
+from headwater.agent.staging import awaiting_report
 from headwater.agent.unreported import OutcomeReport
 from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
@@ -58,6 +59,7 @@ from headwater.state.model import AgentState, Document, state_hash
 from headwater.state.patch import whole_patch
 from headwater.state.runtime import restore_runtime
 from headwater.threads import Caller, current_caller, in_session_thread
+from headwater.waves import Staged, apart, in_wave
 
 log = logging.getLogger("headwater.session")
 
@@ -606,6 +608,38 @@ class Session(WritingSession):
             self._finish("RELEASE")
         self._deliver(report)
 
+    def _releasing(self) -> Staged[None]:
+        """:meth:`release` as a staged call."""
+        place = self._turn()
+        try:
+            if (
+                (yield from in_wave())
+                and self._turn.ask(place, current_caller())
+                and self._is_idle()
+            ):
+                report = self._flush(last=True)
+                try:
+                    sent = self._dispatch("RELEASE", b"", block=True)
+                    yield from awaiting_report(self._context, sent)
+                    if not sent.settled:
+                        yield from apart()
+                    self._finish("RELEASE", sent=sent)
+                finally:
+                    self.release_soon()
+                self._deliver(report)
+                return
+        finally:
+            self._turn.give_back(place)
+        yield from apart()
+        self.release()
+
+    def _is_idle(self) -> bool:
+        """Whether nothing has to be written, or waited for, before a release."""
+        if self._is_stopped() or self._has_follow_up or any(self._pauses_before_release()):
+            return False
+        has_outcomes = self._context.outcomes.of_agent(self.agent_id)
+        return self._flight.calm() and not (has_outcomes or self._ledger_writer().lacks_notes())
+
     def release_soon(self) -> None:
         """Release the agent in the background, if it is not released, without waiting."""
         if not self._ended:
@@ -639,13 +673,13 @@ class Session(WritingSession):
         else:
             self._check_blocked()
 
-    def _finish(self, kind: str, patch: bytes = b"") -> bool:
+    def _finish(self, kind: str, patch: bytes = b"", sent: Pending | None = None) -> bool:
         """Write the session's last record, again after a new claim; whether it was written."""
         try:
-            while not self._is_stopped():
-                claim = self._claim
+            while sent is not None or not self._is_stopped():
+                claim, pending, sent = self._claim, sent, None
                 with contextlib.suppress(ChangesDropped):  # the record itself
-                    self._settle(self._dispatch(kind, patch, block=True), EVENTUAL)
+                    self._settle(pending or self._dispatch(kind, patch, block=True), EVENTUAL)
                 if self._claim is claim:
                     self._context.claims.discard(claim.nonce)
                     return True

@@ -5,6 +5,7 @@ agent, and always checked against the log. For web workers and framework adapter
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import NoReturn
 from weakref import proxy
 
@@ -15,6 +16,7 @@ from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.notes import Metadata, new_note
 from headwater.agent.pending import Pending
+from headwater.agent.staging import awaiting_report
 from headwater.agent.unreported import OutcomeReport
 from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
@@ -41,6 +43,8 @@ from headwater.recovery.travel import Moment
 from headwater.state.draft import StateView
 from headwater.state.model import AgentState, state_hash
 from headwater.threads import Caller, current_caller
+from headwater.tracing import span
+from headwater.waves import Staged, in_wave
 
 
 class _SessionAppender(Appender):
@@ -144,6 +148,22 @@ class UnclaimedSession(WritingSession):
             self._validate()
         else:
             self._settle(self._appender.append("CHANGE", patch), level)
+
+    def _changing(self, draft: Callable[[StateView], None]) -> Staged[None]:
+        """:meth:`change` as a staged call, for a draft that is never empty."""
+        if not (yield from in_wave()):
+            with self.change() as state:
+                return draft(state)
+        level = self._level_of(None)
+        with span("change", agent_id=self.agent_id, level=level.name), self._turn():
+            draft(self._begin())
+            begun, pending = self._begin_operation(), self._publish(block=True)
+            assert pending is not None
+            yield from awaiting_report(self._context, pending)
+            self._settle(pending, level)
+        if begun is not None:
+            begun.changed(level, pending.version)
+        return None
 
     def _send_checkpoint(
         self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False

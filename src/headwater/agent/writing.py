@@ -11,8 +11,9 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from headwater.agent.base import SessionBase
@@ -40,6 +41,7 @@ from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
 from headwater.state.values import pack
 from headwater.threads import Caller, current_caller, in_session_thread
 from headwater.tracing import is_tracing, span
+from headwater.waves import WAVE_SIZE
 
 log = logging.getLogger("headwater.session")
 
@@ -250,15 +252,27 @@ class WritingSession(SessionBase, ABC):
             log.warning("agent %s: its alert MessageSetAside is outdated: %s", self.agent_id, error)
 
     def _start_children(self) -> None:
-        """Start the children of the changes that count, and then take them out of the outbox."""
-        version, spawns = self._in_turn(self._settled_outbox)
-        if not spawns:
-            return
-        crash_point("spawn.before_start")
-        self._context.lives.start_children(self.agent_id, version, spawns)
-        crash_point("spawn.after_start")
-        with self.change(level=EVENTUAL) as state:
-            cross_off(state._recorder, unchanged(self._document, spawns))
+        """Start the children of the changes that count. Each wave is then taken out of the outbox,
+        so that a successor continues after it.
+        """
+        version, outbox = self._in_turn(self._settled_outbox)
+        lives, left = self._context.lives, iter(outbox.items())
+        while spawns := dict(islice(left, WAVE_SIZE)):
+            with lives.while_spawning(self):
+                crash_point("spawn.before_start")
+                lives.start_children(self.agent_id, version, spawns)
+                crash_point("spawn.after_start")
+                self._in_turn(self._cross_off, spawns)
+
+    def _cross_off(self, spawns: Mapping[str, Spawn]) -> None:
+        """Not by :meth:`change`, whose end would start the other children."""
+        try:
+            cross_off(self._begin(None)._recorder, unchanged(self._document, spawns))
+            if (pending := self._publish(block=True)) is not None:
+                self._settle(pending, EVENTUAL)
+        finally:
+            if not self._draft_was_sent():
+                self._abandon()
 
     def _settled_outbox(self) -> tuple[int, dict[str, Spawn]]:
         self._settle_all()

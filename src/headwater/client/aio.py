@@ -29,6 +29,7 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.records import Route
 from headwater.fleet.status import LifeStatus, StatusLike
 from headwater.life.arguments import CLAIM_TIMEOUT, EMERGENCY_TIMEOUT
+from headwater.life.delivering import first_start
 from headwater.life.repair import Reconstructed, Repaired
 from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule
 from headwater.log.checkpoints import Checkpoint
@@ -44,7 +45,7 @@ from headwater.shared import LAST_WRITER_WINS, AsyncSharedState, Custom, Resolut
 from headwater.state.compare import Difference
 from headwater.state.inbox import Message
 from headwater.state.life import KindLike, LabelsLike
-from headwater.threads import in_session_thread, in_thread, in_thread_last, retire_threads, stepped
+from headwater.threads import in_session_thread, in_thread, retire_threads, stepped
 
 log = logging.getLogger("headwater.client")
 
@@ -228,9 +229,9 @@ class AsyncClient:
         labels: LabelsLike | None = None,
     ) -> bool:
         """Have a node run an agent; see :meth:`Client.start`."""
-        return await in_thread_last(
-            self._client.start, agent_id, kind=kind, task=task, labels=labels
-        )
+        if (waves := self._client._context.waves).has_threads:
+            return await waves.join(self._client._starting(agent_id, kind, task, labels), "start")
+        return await in_thread(self._client.start, agent_id, kind=kind, task=task, labels=labels)
 
     async def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
         """Have the step of waiting agents called; see :meth:`Client.wake`."""
@@ -330,8 +331,14 @@ class AsyncClient:
         labels: LabelsLike | None = None,
     ) -> int:
         """Send a message to an agent; see :meth:`Client.send`."""
+        options: dict[str, Any] = {"topic": topic, "key": key, "sender": sender}
+        if (waves := self._client._context.waves).has_threads:
+            first = first_start(start, task, labels)
+            return await waves.join(
+                self._client._sending(agent_id, first, payload, **options), "send"
+            )
         send = partial(self._client.send, start=start, task=task, labels=labels)
-        return await in_thread(send, agent_id, payload, topic=topic, key=key, sender=sender)
+        return await in_thread(send, agent_id, payload, **options)
 
     async def inbox(self, agent_id: IdLike) -> list[Message]:
         """The agent's unread messages, oldest first, with those that are set aside."""

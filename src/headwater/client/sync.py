@@ -72,7 +72,7 @@ from headwater.life.arguments import (
     wake_ids,
 )
 from headwater.life.cancelling import Cancellation, cancel_all
-from headwater.life.delivering import first_start
+from headwater.life.delivering import FirstStart, first_start
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.repair import Reconstructed, Repaired
 from headwater.life.results import ResultWatch
@@ -111,6 +111,7 @@ from headwater.state.life import (
     state_version_of,
 )
 from headwater.state.types import Types
+from headwater.waves import Staged, alone
 
 log = logging.getLogger("headwater.client")
 
@@ -377,11 +378,17 @@ class Client:
         Raises :class:`AgentNotFound`, :class:`InboxFull`, :class:`TooLarge` and
         :class:`Unavailable` if nothing was stored, and :class:`InDoubt` if that is not known.
         """
+        first = first_start(start, task, labels)
+        return alone(self._sending(agent_id, first, payload, topic=topic, key=key, sender=sender))
+
+    def _sending(
+        self, agent_id: IdLike, first: FirstStart | None, payload: Any, **options: Any
+    ) -> Staged[int]:
         self._check()
         agent_id = check_agent_id(agent_id)
-        if (first := first_start(start, task, labels)) is not None:
-            return self._life.deliveries.send(agent_id, first, payload, topic, key, sender)
-        return self._inboxes.send(agent_id, payload, topic=topic, key=key, sender=sender)
+        if first is not None:
+            return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
+        return (yield from self._inboxes.sending(agent_id, payload, **options))
 
     def inbox(self, agent_id: IdLike) -> list[Message]:
         """The agent's unread messages, oldest first, with those that are set aside. Takes none.
@@ -504,10 +511,15 @@ class Client:
         A repeated start keeps the first task and labels. It resumes a stopped agent, but never a
         finished one. Raises :class:`AgentExists` if the agent is of another kind.
         """
+        return alone(self._starting(agent_id, kind, task, labels))
+
+    def _starting(
+        self, agent_id: IdLike, kind: KindLike, task: Any, labels: LabelsLike | None
+    ) -> Staged[bool]:
         self._check()
         start = StartRecord(kind_name(kind), as_labels(labels))
         version, former = state_version_of(kind), former_names(kind)
-        return self._life.lives.start(check_agent_id(agent_id), start, task, version, former)
+        return self._life.lives.starting(check_agent_id(agent_id), start, task, version, former)
 
     def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
         """Have the step of waiting agents called, by id or all of a ``kind``. Returns the ids that
@@ -1048,6 +1060,7 @@ class Client:
             self._block(SessionClosed("this connection was closed"))
         with ExitStack() as rest:  # done even if a signal ends one of these waits
             rest.callback(flush_log)
+            rest.callback(self._context.waves.retire)
             for part in (self._recovery, self._reads, self._directory, self._writers):
                 rest.callback(part.close)
             rest.callback(self._inboxes.close)

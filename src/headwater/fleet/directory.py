@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 
 from confluent_kafka import Message
 
@@ -179,6 +179,14 @@ class AgentDirectory:
         copy = self._read(partition_for(_TOPIC, agent_id), max_age_s)
         with copy.lock:
             return copy.routes.get(agent_id)
+
+    def routes(self, agent_ids: Iterable[str]) -> list[Route | None]:
+        """:meth:`route` for several agents, with one read of each partition."""
+        read, found = cache(self._read), list[Route | None]()
+        for agent_id in agent_ids:
+            with (copy := read(partition_for(_TOPIC, agent_id))).lock:
+                found.append(copy.routes.get(agent_id))
+        return found
 
     def labels(self, agent_id: str, max_age_s: float = 0.0) -> dict[str, str]:
         """An agent's labels, if the topic still has them."""

@@ -11,10 +11,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
+from itertools import islice
 from typing import Protocol
 
 from headwater.agent.context import Context
+from headwater.agent.staging import glancing
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
 from headwater.life.reporting import Report, send_owed_reports
 from headwater.recovery import Recovered
@@ -34,6 +36,7 @@ from headwater.state.runtime import runtime_of
 from headwater.state.spawns import Spawn, report_key, spawns_of
 from headwater.state.types import Stored
 from headwater.tracing import continuing
+from headwater.waves import WAVE_SIZE, Staged, apart
 
 log = logging.getLogger("headwater.client")
 
@@ -48,7 +51,7 @@ RetryChild = Callable[[Recovered, Spawn], bool]
 
 
 class StartChild(Protocol):
-    """``AgentLives.start``."""
+    """``AgentLives.starting``."""
 
     def __call__(
         self,
@@ -58,7 +61,8 @@ class StartChild(Protocol):
         version: int | None,
         *,
         parent_version: ParentVersion,
-    ) -> bool:
+        found: Recovered,
+    ) -> Staged[bool]:
         """Start an agent."""
 
 
@@ -66,8 +70,13 @@ class Children:
     """Spawns and reports for one client. Thread-safe."""
 
     def __init__(
-        self, context: Callable[[], Context], start: StartChild, retry: RetryChild
+        self,
+        context: Callable[[], Context],
+        start: StartChild,
+        retry: RetryChild,
+        is_under_way: Callable[[Recovered], Staged[bool]],
     ) -> None:
+        self._is_under_way = is_under_way
         self._context = context
         self._start = start
         self._retry = retry
@@ -86,21 +95,45 @@ class Children:
         """Start the children that a parent's outbox had at ``version``. If one cannot exist, the
         parent gets that as its report.
         """
-        for agent_id, spawn in spawns.items():
-            if spawn.retry:
-                self._run_again(parent, version, agent_id, spawn)
-                continue
-            start = StartRecord(**spawn.start)._replace(parent=parent)
-            check = partial(self._parent_version, parent, version)
-            try:
-                with continuing(spawn.trace):
-                    self._start(
-                        agent_id, start, Stored(spawn.task), spawn.version, parent_version=check
-                    )
-            except AgentNotFound as error:
-                log.debug("agent %s is not started again: %s", agent_id, error)
-            except (AgentExists, TooLarge) as error:
-                self.send_report(agent_id, start, AgentOutcome(None, str(error)), version)
+        is_alive = cache(partial(self._context().lives.has_version, parent))
+        calls = (self._starting(parent, version, *each, is_alive) for each in spawns.items())
+        while wave := list(islice(calls, WAVE_SIZE)):
+            for outcome in self._context().waves.together(wave):
+                outcome.result()
+
+    def _starting(
+        self,
+        parent: str,
+        version: int,
+        agent_id: str,
+        spawn: Spawn,
+        is_alive: Callable[[int], bool],
+    ) -> Staged[None]:
+        if spawn.retry:
+            yield from apart()
+            self._run_again(parent, version, agent_id, spawn)
+            return
+        found = yield from glancing(self._context().recovery, agent_id)
+        spawned = runtime_of(found.agent.document).get(SPAWNED)
+        is_own = parent_of(found.agent.document) == parent and spawned and is_alive(spawned)
+        if is_own and (yield from self._is_under_way(found)):
+            return
+        start = StartRecord(**spawn.start)._replace(parent=parent)
+        check = partial(self._parent_version, parent, version)
+        try:
+            with continuing(spawn.trace):
+                yield from self._start(
+                    agent_id,
+                    start,
+                    Stored(spawn.task),
+                    spawn.version,
+                    parent_version=check,
+                    found=found,
+                )
+        except AgentNotFound as error:
+            log.debug("agent %s is not started again: %s", agent_id, error)
+        except (AgentExists, TooLarge) as error:
+            self.send_report(agent_id, start, AgentOutcome(None, str(error)), version)
 
     def is_child(self, document: Document, parent: str, version: int) -> bool:
         """Whether it is a child of the life that had ``version``, and not of a later one."""

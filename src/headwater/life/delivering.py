@@ -20,6 +20,7 @@ from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.inbox_writer import AgentExpiring, portions
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import own, releasing
+from headwater.agent.staging import glancing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.crash import crash_point
 from headwater.errors import (
@@ -58,6 +59,7 @@ from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.threads import check_cancelled
 from headwater.tracing import continuing
+from headwater.waves import Staged, alone, apart
 
 log = logging.getLogger("headwater.client")
 
@@ -88,7 +90,11 @@ class Deliveries:
         self._context = context
         self._lives = lives
 
-    def send(
+    def send(self, agent_id: str, first: FirstStart, *message: Any) -> int:
+        """:meth:`sending` by itself."""
+        return alone(self.sending(agent_id, first, *message))
+
+    def sending(
         self,
         agent_id: str,
         first: FirstStart,
@@ -96,22 +102,26 @@ class Deliveries:
         topic: str,
         key: object,
         sender: object,
-    ) -> int:
+    ) -> Staged[int]:
         """See ``Client.send``."""
         types = self._context().recovery.types
         message = new_message(types, payload, topic, key, sender, self._context().now_ms())
-        receipt = self._deliver(agent_id, first, [(message, None)])
+        receipt = yield from self._deliver(agent_id, first, [(message, None)])
         if receipt.full is not None:
             raise receipt.full
         return receipt.ids[0]
 
-    def deliver(
+    def deliver(self, agent_id: str, kind: KindLike, *args: Any) -> int:
+        """:meth:`delivering` by itself."""
+        return alone(self.delivering(agent_id, kind, *args))
+
+    def delivering(
         self,
         agent_id: str,
         kind: KindLike,
         letters: Sequence[tuple[StoredMessage, SourcePosition]],
         labels: Mapping[str, Any] | None = None,
-    ) -> int:
+    ) -> Staged[int]:
         """:meth:`send` for several messages in order, in as few records as possible. Returns how
         many of the first are stored now or were before: all, unless the inbox is full.
 
@@ -123,7 +133,9 @@ class Deliveries:
             limits_for(self._context().config, agent_id, message)
         for portion in portions(letters):
             with continuing(portion[0][0].trace):  # a start belongs to its first message
-                receipt = self._deliver(agent_id, FirstStart(kind, labels=labels), portion)
+                receipt = yield from self._deliver(
+                    agent_id, FirstStart(kind, labels=labels), portion
+                )
             count += len(receipt.ids)
             if receipt.full is not None:
                 break
@@ -145,8 +157,10 @@ class Deliveries:
             return []
         if kind := self._kind_of(found):
             letters = [(InboxRequest.to_redeliver({k: n}), None) for k, n in attempts.items()]
-            receipts = [self._store(agent_id, each, found.version) for each in portions(letters)]
-            self._reopen_after(agent_id, kind, receipts[-1])
+            receipts = [
+                alone(self._store(agent_id, each, found.version)) for each in portions(letters)
+            ]
+            alone(self._reopen_after(agent_id, kind, receipts[-1]))
         else:  # no node runs it
             context.inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
         return list(attempts)
@@ -169,49 +183,60 @@ class Deliveries:
             raise AgentCancelled(agent_id, runtime[CANCELLED])
         return chosen
 
-    def _deliver(self, agent_id: str, first: FirstStart, letters: Sequence[Letter]) -> InboxReceipt:
+    def _deliver(
+        self, agent_id: str, first: FirstStart, letters: Sequence[Letter]
+    ) -> Staged[InboxReceipt]:
         recovery, kind = self._context().recovery, kind_name(first.kind)
         as_labels(first.labels)
-        found = recovery.glance(agent_id) or recovery.look(agent_id)
-        if _has_run_as(found, (kind, *former_names(first.kind))):
+        found = yield from glancing(recovery, agent_id)
+        unused = None if found.head.sequence else found
+        if _is_of_kind(found, (kind, *former_names(first.kind))) and (
+            yield from self._lives.is_under_way(found)
+        ):
             # That life may have ended since, or expire now. Its inbox ends with it: send again.
             with suppress(AgentNotFound), closing(_AgentWatch(recovery, found)) as watch:
-                receipt = self._store(agent_id, letters, found.version)
+                receipt = yield from self._store(agent_id, letters, found.version)
                 with _leaving_to_compactor(agent_id):
                     watch.read_through(receipt.until - 1)
                     watch.has_messages = True
+                    if outcome_of(watch.agent.document):
+                        yield from apart()
                     if not self._reopen(watch, kind) and outcome_of(watch.agent.document):
                         # The request may be missing because the inbox was deleted.
                         watch.read_through(recovery.events_end(watch.partition) - 1)
                 if not watch.was_deleted:
                     return receipt
-        receipt = self._start_and_store(agent_id, first, letters)
-        self._reopen_after(agent_id, kind, receipt)
+        receipt = yield from self._start_and_store(agent_id, first, letters, unused)
+        yield from self._reopen_after(agent_id, kind, receipt)
         return receipt
 
-    def _reopen_after(self, agent_id: str, kind: str, receipt: InboxReceipt) -> None:
-        with (
-            _leaving_to_compactor(agent_id),
-            closing(self._watch(agent_id, receipt.until)) as watch,
-        ):
-            self._reopen(watch, kind)
+    def _reopen_after(self, agent_id: str, kind: str, receipt: InboxReceipt) -> Staged[None]:
+        recovery = self._context().recovery
+        with _leaving_to_compactor(agent_id):
+            found = yield from glancing(recovery, agent_id, receipt.until)
+            if outcome_of(found.agent.document):
+                yield from apart()
+                with closing(_AgentWatch(recovery, found)) as watch:
+                    self._reopen(watch, kind)
 
     def _start_and_store(
-        self, agent_id: str, first: FirstStart, letters: Sequence[Letter]
-    ) -> InboxReceipt:
+        self, agent_id: str, first: FirstStart, letters: Sequence[Letter], unused: Recovered | None
+    ) -> Staged[InboxReceipt]:
         start = StartRecord(kind_name(first.kind), as_labels(first.labels))
         version, former = state_version_of(first.kind), former_names(first.kind)
         limits_for(self._context().config, agent_id, letters[0][0])  # before anything is written
         receipts: list[InboxReceipt] = []
 
-        def store(document: Document) -> None:
+        def store(document: Document, is_new: bool) -> Staged[None]:
             if RULES[situation_in(document), LifeEvent.RECORD] is Reaction.REFUSE:
                 raise AgentCancelled(agent_id, runtime_of(document)[CANCELLED])
-            receipts.append(self._store(agent_id, letters, None))
+            receipts.append((yield from self._store(agent_id, letters, None, is_new=is_new)))
 
-        def attempt() -> InboxReceipt:
+        def attempt(found: Recovered | None) -> Staged[InboxReceipt]:
             try:
-                self._lives.start(agent_id, start, first.task, version, former, send=store)
+                yield from self._lives.starting(
+                    agent_id, start, first.task, version, former, send=store, found=found
+                )
             except AgentExpiring as error:
                 busy = Unavailable(f"{error}; nothing was stored: try again")
                 is_of_source = letters[0][1] is not None  # which serves other agents meanwhile
@@ -224,13 +249,21 @@ class Deliveries:
                 log.info("agent %s gets its route from the compactor: %s", agent_id, error)
             return receipts[0]
 
-        return repeat(attempt, self._context().config.send_timeout.total_seconds())
+        with suppress(TryAgain):
+            return (yield from attempt(unused))
+        yield from apart()
+        timeout_s = self._context().config.send_timeout.total_seconds()
+        return repeat(lambda: alone(attempt(None)), timeout_s)
 
-    def _store(self, agent_id: str, letters: Sequence[Letter], life: int | None) -> InboxReceipt:
+    def _store(
+        self, agent_id: str, letters: Sequence[Letter], life: int | None, *, is_new: bool = False
+    ) -> Staged[InboxReceipt]:
         context = self._context()
         limits = limits_for(context.config, agent_id, letters[0][0])
         crash_point("delivery.before_message")
-        receipt = context.inboxes.deliver(agent_id, letters, limits, life)
+        receipt = yield from context.inboxes.delivering(
+            agent_id, letters, limits, life, is_new=is_new
+        )
         crash_point("delivery.after_message")
         return receipt
 
@@ -238,12 +271,12 @@ class Deliveries:
         """Reopen an agent if it has finished, and a message asks for that. Waits for the lease of a
         dead owner, and raises :class:`AgentOwned` if a live one keeps the agent.
         """
-        with suppress(AgentNotFound), closing(self._watch(agent_id, None)) as watch:
+        with suppress(AgentNotFound), closing(self._watch(agent_id)) as watch:
             self._reopen(watch, kind, patience_s(self._context().config, watch.found))
 
-    def _watch(self, agent_id: str, until: int | None) -> _AgentWatch:
+    def _watch(self, agent_id: str) -> _AgentWatch:
         recovery = self._context().recovery
-        found = recovery.glance(agent_id, until) or recovery.look(agent_id)
+        found = recovery.glance(agent_id, None) or recovery.look(agent_id)
         return _AgentWatch(recovery, found)
 
     def _reopen(self, watch: _AgentWatch, kind: str, lease_s: float = 0) -> bool:
@@ -312,12 +345,12 @@ class _AgentWatch(FollowedAgent):
         super()._take(change, offset)
 
 
-def _has_run_as(found: Recovered, kinds: Sequence[str]) -> bool:
-    """Whether it was started as one of these kinds and claimed since, and may run again."""
+def _is_of_kind(found: Recovered, kinds: Sequence[str]) -> bool:
+    """Whether it was started as one of these kinds, and may run again."""
     document = found.agent.document
     if (start := start_of(document)) is None or CANCELLED in runtime_of(document):
         return False
-    return start.kind in kinds and found.head.epoch > start.epoch
+    return start.kind in kinds
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from headwater.agent.context import Context
 from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
+from headwater.agent.staging import glancing
 from headwater.agent.steps import complete_step
 from headwater.agent.traces import TRACE
 from headwater.agent.unclaimed import UnclaimedSession
@@ -37,6 +38,7 @@ from headwater.fleet.deriving import (
     labels_record,
     route_without_node,
 )
+from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka.round_trips import round_trips_of
@@ -50,6 +52,7 @@ from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
+from headwater.state.draft import StateView
 from headwater.state.inbox import has_set_aside
 from headwater.state.life import (
     FRESH,
@@ -69,6 +72,7 @@ from headwater.state.spawns import Spawn
 from headwater.state.types import Stored
 from headwater.threads import check_cancelled
 from headwater.tracing import current_traceparent
+from headwater.waves import Staged, alone, apart, shared
 
 _ASK_AGAIN_S = 2.0
 _WAKES_AT_ONCE = 16
@@ -81,9 +85,14 @@ class AgentLives:
         self._context = context
         self.state_versions: dict[str, int | None] = {}
         """Of the kinds that this process runs."""
-        self.children = Children(context, self.start, self.retry)
+        self.while_spawning: Callable[[Any], AbstractContextManager[object]] = nullcontext
+        self.children = Children(context, self.starting, self.retry, self.is_under_way)
 
-    def start(
+    def start(self, agent_id: str, start: StartRecord, *args: Any, **options: Any) -> bool:
+        """:meth:`starting` by itself."""
+        return alone(self.starting(agent_id, start, *args, **options))
+
+    def starting(
         self,
         agent_id: str,
         start: StartRecord,
@@ -92,21 +101,25 @@ class AgentLives:
         former: Collection[str] = (),
         *,
         parent_version: ParentVersion | None = None,
-        send: Callable[[Document], None] | None = None,
-    ) -> bool:
+        send: Callable[[Document, bool], Staged[None]] | None = None,
+        found: Recovered | None = None,
+    ) -> Staged[bool]:
         """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
-        names. ``send`` is called with the state before a new agent is routed, so that its first
-        step finds the messages; a stopped agent then stays stopped.
+        names. ``send`` gets the state, and whether it is new, before the agent is routed, so that
+        its first step finds the messages; a stopped agent then stays stopped. ``found`` is a glance
+        at the agent, which the caller no longer uses.
         """
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
         create = partial(self._create, start, task, version, parent_version)
-        found = context.recovery.glance(agent_id) or context.recovery.look(agent_id)
-        route, outcome = None, None if found.head.sequence else create(found, None)
+        found = found or (yield from glancing(context.recovery, agent_id))
+        route, outcome = None, None if found.head.sequence else (yield from create(found, None))
+        is_new = outcome is not None
         while outcome is None:
+            yield from apart()
             # Before the state, so that a route that says DONE is not newer than it.
             route, found = self._route(agent_id), context.recovery.look(agent_id)
-            outcome = create(found, route)
+            outcome = yield from create(found, route)
         (created, document), head = outcome, found.head
         crash_point("start.after_create")
         first = start_of(document)
@@ -123,12 +136,12 @@ class AgentLives:
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
             raise AgentExists(f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}")
         if send is not None:
-            send(document)
+            yield from send(document, is_new)
         if outcome_of(document) is not None:
             return False
         may_resume = start.parent is None and send is None
         if first is not None and present is None and (created or head.epoch <= first.epoch):
-            self._derive_start(agent_id, first, route)
+            yield from self._derive_start(agent_id, first, route)
         elif may_resume and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
@@ -142,7 +155,7 @@ class AgentLives:
         spawned = runtime_of(document).get(SPAWNED)
         return parent_of(document) == parent and (not spawned or self.has_version(parent, spawned))
 
-    def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> None:
+    def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> Staged[None]:
         directory, labels = self._context().directory, dict[str, Route | None]()
         if stale is not None:
             directory.derive_labels(agent_id, start.labels)
@@ -151,7 +164,7 @@ class AgentLives:
         crash_point("start.before_route")
         epoch = max(stale.epoch if stale else 0, start.epoch)
         route = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
-        directory.write(agent_id, {agent_id: route, **labels})
+        yield from shared(_derive_all, directory, item={agent_id: route, **labels})
 
     def _create(
         self,
@@ -161,7 +174,7 @@ class AgentLives:
         parent_version: ParentVersion | None,
         found: Recovered,
         route: Route | None,
-    ) -> tuple[bool, Document] | None:
+    ) -> Staged[tuple[bool, Document] | None]:
         """Write the start into a new agent, or into one that never ran on a node. Returns whether
         this call did, and the state; None if another record came first.
         """
@@ -179,34 +192,39 @@ class AgentLives:
                 return None
             with suppress(AgentOwned):
                 first = start._replace(epoch=max(head.epoch, session.epoch - 1))
-                self._write_start(session, first, task, version, spawned)
+                draft = partial(self._draft_start, session, first, task, version, spawned)
+                if isinstance(session, UnclaimedSession):
+                    yield from session._changing(draft)
+                else:
+                    with session.change() as state:
+                        draft(state)
                 return True, session._document
         return None
 
-    def _write_start(
+    def _draft_start(
         self,
         session: Session | UnclaimedSession,
         start: StartRecord,
         task: Any,
         version: int | None,
-        spawned: int | None = None,
+        spawned: int | None,
+        state: StateView,
     ) -> None:
         """A new state gets the kind's state version, or else the connection's."""
         if version == NODES_VERSION:
             version = self.state_versions.get(start.kind, version)
         is_new = not session._document["session_id"]
-        with session.change() as state:
-            if is_new and version:
-                session._expect_version(version)
-                set_runtime(state._recorder, STRICT, version > 1 or None)
-            elif is_new and version == NODES_VERSION and session._code_version is None:
-                set_runtime(state._recorder, FRESH, session.version + 1)
-            if task is not None:
-                state.task = task
-            set_runtime(state._recorder, START, start._asdict())
-            set_runtime(state._recorder, SPAWNED, spawned)
-            if trace := current_traceparent():
-                set_runtime(state._recorder, TRACE, trace)
+        if is_new and version:
+            session._expect_version(version)
+            set_runtime(state._recorder, STRICT, version > 1 or None)
+        elif is_new and version == NODES_VERSION and session._code_version is None:
+            set_runtime(state._recorder, FRESH, session.version + 1)
+        if task is not None:
+            state.task = task
+        set_runtime(state._recorder, START, start._asdict())
+        set_runtime(state._recorder, SPAWNED, spawned)
+        if trace := current_traceparent():
+            set_runtime(state._recorder, TRACE, trace)
 
     def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
         context, who = self._context(), same_session(found)
@@ -251,6 +269,13 @@ class AgentLives:
         last = self._context().recovery.deletions.last(found.agent_id)
         return last is None or epoch > last.epoch
 
+    def is_under_way(self, found: Recovered) -> Staged[bool]:
+        """Whether an agent's start is complete: it has a route, or was claimed since."""
+        if (start := start_of(found.agent.document)) is None or found.head.epoch > start.epoch:
+            return start is not None
+        route = yield from shared(self._context().directory.routes, item=found.agent_id)
+        return self.is_routed(found, route)
+
     def is_routed(self, found: Recovered, route: Route | None) -> bool:
         """Whether a route is that of the agent's present life."""
         if route is None or not found.head.exists:
@@ -279,7 +304,7 @@ class AgentLives:
             return
         head, life = noted_agent(context.recovery, agent_id)
         if life.status in ("", RouteStatus.RUNNING):
-            self._derive_start(agent_id, start, None)
+            alone(self._derive_start(agent_id, start, None))
         else:  # it was stopped since, or is the deleted agent, restored
             records = derived_routes(agent_id, life, head.epoch)
             directory.write(agent_id, {key: each for key, each in records.items() if each})
@@ -391,6 +416,13 @@ class AgentLives:
             except AgentOwned:
                 if context.monotonic() >= deadline_s:
                     raise
+
+
+def _derive_all(
+    directory: AgentDirectory, records: Sequence[Mapping[str, Route | None]]
+) -> Sequence[object]:
+    directory.derive({key: route for each in records for key, route in each.items()})
+    return records
 
 
 def why_done(document: Document, reason: str = "") -> tuple[str, Cause | None]:

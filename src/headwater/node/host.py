@@ -8,6 +8,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -50,6 +51,7 @@ from headwater.recovery.layers import SourceUnanswered
 from headwater.state.life import BLOCKS, outcome_of
 from headwater.state.runtime import runtime_of
 from headwater.text import Content
+from headwater.waves import Staged, alone, apart
 
 log = logging.getLogger("headwater.node")
 
@@ -424,6 +426,22 @@ class AgentHost:
         """Release an agent when its step has ended, or after ``grace_s``. Its route changes to
         ``status``, if given. Raises the error of a release that failed; the node then keeps it.
         """
+        alone(self.releasing(slot, grace_s, status, reason, cause))
+
+    def releasing(
+        self,
+        slot: AgentSlot,
+        grace_s: float,
+        status: RouteStatus | None,
+        reason: str,
+        cause: Cause | None = PERSON,
+    ) -> Staged[None]:
+        """:meth:`release` as a call of a wave."""
+        if (grace_s and (slot.stepping or slot.claiming or not slot.held)) or status not in (
+            None,
+            slot.noted,
+        ):
+            yield from apart()
         if slot.gone:
             return
         with self.hold(slot, grace_s) as ended:
@@ -435,14 +453,15 @@ class AgentHost:
                 self.remove(slot)  # if the claim succeeds, it is released at once
                 return
             publish = None if status is None else self.outbox.ending(slot, status, reason, cause)
-            self._release(slot)
+            yield from self._release(slot)
             if publish is not None:
                 publish()
             self.remove(slot)
 
-    def _release(self, slot: AgentSlot) -> None:
+    def _release(self, slot: AgentSlot) -> Staged[None]:
         run = slot.run
         if run is None or run.session.ended:
+            yield from apart()
             # An abandoned agent is still owned until the lease expires: claim it to release it.
             slot.abandon()
             left = slot.abandoned
@@ -456,7 +475,7 @@ class AgentHost:
         if run is None:
             raise Unavailable(f"agent {slot.agent_id!r} is being claimed; try again")
         try:
-            run.session.release()
+            yield from run.control.releasing()
         except Fenced:
             log.warning("agent %s was already owned by another process", slot.agent_id)
 
@@ -644,4 +663,17 @@ class AgentHost:
         document = None if session is None else SessionControl(session).document
         if status is RouteStatus.DONE and document is not None and outcome_of(document):
             slot.noted, (slot.end_reason, slot.end_cause) = status, why_done(document)
+        if status is slot.noted and (waves := self.life.context.waves).has_threads:
+            Context().run(waves.submit, self._ending(slot, status))  # not as the step's call
+        else:
+            self._release_by_task(slot, status)
+
+    def _ending(self, slot: AgentSlot, status: RouteStatus) -> Staged[None]:
+        try:
+            yield from self.releasing(slot, 0.0, status, slot.end_reason, slot.end_cause)
+        except Exception as error:  # noqa: BLE001 - the task reports it, if it comes again
+            log.info("agent %s is not released yet: %s", slot.agent_id, error)
+            self._release_by_task(slot, status)
+
+    def _release_by_task(self, slot: AgentSlot, status: RouteStatus) -> None:
         self._tasks.submit(lambda: self.release(slot, 0.0, status, slot.end_reason, slot.end_cause))

@@ -40,7 +40,7 @@ from headwater.node.sources import (
     since_ms,
 )
 from headwater.text import Content, error_text
-from headwater.threads import ElasticThreads
+from headwater.waves import WAVE_SIZE, Staged
 
 log = logging.getLogger("headwater.node")
 
@@ -52,7 +52,6 @@ BLOCKED_S = 60.0
 DEAD_LETTERS_S = 3600.0
 """For this long after a dead letter, its alert fires."""
 
-_AT_ONCE = 32
 _ROUND_S = 2.0
 """After so long a round begins no more work, so that the member polls and commits."""
 _FIRST_WAIT_S, _IDLE_S, _RETRY_S, _REJOIN_S = 0.02, 0.5, 2.0, 5.0
@@ -116,7 +115,6 @@ class SourceIntake:
         self._host, self._fleet, self._config = host, fleet, host.client.config
         self._names = (kind.name, *kind.former_names)
         self._about = f"source {source.topic} of kind {kind.name}"
-        self._threads = ElasticThreads(_AT_ONCE, "headwater-intake")
         self._unmapped: dict[SourcePartition, _UnmappedRecords] = {}
         self._by_agent: dict[str, _AgentLetters] = {}
         self._dead: list[DeadLetter] = []
@@ -236,23 +234,22 @@ class SourceIntake:
     # Delivering.
 
     def _deliver(self, until_s: float, stop: threading.Event) -> None:
-        def attempt(agent_id: str) -> int | Exception | None:
-            if suspended_clock() >= until_s or not self._is_running(stop):
-                return None
-            letters = self._by_agent[agent_id].letters
-            placed = [(e.message, SourcePosition(p.stream, e.record.offset)) for p, e in letters]
-            deliver = self._host.life.deliveries.deliver
-            try:
-                return deliver(agent_id, self.kind.cls, placed, letters[0][1].labels)
-            except Exception as error:  # noqa: BLE001 - it holds up only this agent's records
-                return error
-
-        due = list(self._due_agents())
+        due, waves = list(self._due_agents()), self._host.life.context.waves
         del due[self._admit(len(due)) :]
-        outcomes = list((self._threads.map if len(due) > 1 else map)(attempt, due))
-        for agent_id, outcome in zip(due, outcomes, strict=True):
-            if outcome is not None:
-                self._settle(agent_id, outcome)
+        while due and suspended_clock() < until_s and self._is_running(stop):
+            wave, due = due[:WAVE_SIZE], due[WAVE_SIZE:]
+            for agent_id, outcome in zip(
+                wave, waves.together(map(self._delivering, wave)), strict=True
+            ):
+                self._settle(agent_id, outcome.result())
+
+    def _delivering(self, agent_id: str) -> Staged[int | Exception]:
+        letters, deliver = self._by_agent[agent_id].letters, self._host.life.deliveries.delivering
+        placed = [(e.message, SourcePosition(p.stream, e.record.offset)) for p, e in letters]
+        try:
+            return (yield from deliver(agent_id, self.kind.cls, placed, letters[0][1].labels))
+        except Exception as error:  # noqa: BLE001 - it holds up only this agent's records
+            return error
 
     def _due_agents(self) -> Iterator[str]:
         """An agent with a route needs no place on a node. It is served even while others wait,

@@ -287,7 +287,9 @@ class Recovery(LogReader):
         with span("recovery", agent_id=agent_id):
             return self.from_index(agent_id, read)
 
-    def glance(self, agent_id: str, until: int | None = 0) -> Recovered | None:
+    def glance(
+        self, agent_id: str, until: int | None = 0, *, reads_snapshots: bool = True
+    ) -> Recovered | None:
         """:meth:`look` by :meth:`recent_events`, usually without a request. It may lack the newest
         records, so it is for callers that follow the agent from there, or write by compare-and-set.
         """
@@ -296,6 +298,8 @@ class Recovery(LogReader):
             with suppress(TerminalError, *PROOF_ERRORS):  # the entry may be outdated
                 self.fold_tail(agent := new_agent(agent_id), recent.earlier)
                 if recent.entry is not None and agent.head != recent.entry.head:
+                    if recent.entry.snapshots and not reads_snapshots:
+                        return None
                     agent = self._from_snapshots(reads, partition, agent_id, recent.entry)
                 return self._with_tail(reads, agent, partition, recent.events, recent.end)
         return None

@@ -38,6 +38,7 @@ from headwater.testing.memory import (
 )
 from headwater.testing.transactions import MemoryTransaction
 from headwater.threads import stepped
+from headwater.waves import Waves
 
 
 def _taking_steps(call: Callable[..., Any]) -> Any:
@@ -93,6 +94,7 @@ class MemoryClient(Client):
             replica=Replica(fleet.recovery, limit_bytes=0),
             now_ms=lambda: cluster.now_ms,
             monotonic=process.now_s,
+            waves=Waves(has_threads=False),
         )
         publisher: Any = _ReportingPublisher(process)
         self._unclaimed = replace(self._context, publisher=publisher)

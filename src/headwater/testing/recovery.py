@@ -59,7 +59,7 @@ class MemoryRecovery(Recovery):
                 snapshots=0, tail_records=0, seconds=0.0,
             )  # fmt: skip
 
-    def glance(self, agent_id: str, until: int | None = 0) -> Recovered:
+    def glance(self, agent_id: str, until: int | None = 0, **_: object) -> Recovered:
         """The same as :meth:`look`."""
         return self.look(agent_id)
 
