@@ -31,6 +31,7 @@ from headwater.errors import (
 from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.inboxes import (
     MAX_BATCH,
+    AgentNeeds,
     InboxChange,
     InboxLimits,
     InboxReceipt,
@@ -46,6 +47,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
 from headwater.recovery.checkpoints import head_of
 from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.state.model import Document
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
 from headwater.waves import Staged, in_wave
@@ -237,11 +239,12 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._context.recovery.formats.require()  # an older release would restore the cursor
         change, outcomes, has_grown = self._plan(batch)
         if has_grown and head.exists:
-            self._read_cursor()
+            agent = self._read_agent()
             self._inbox.read_arrived(block=True)
             if not self._inbox.head.exists:
                 return {}
-            change, outcomes, _ = self._plan(batch)
+            needs = None if agent is None else AgentNeeds.of(agent, self._inbox.agent.document)
+            change, outcomes, _ = self._plan(batch, needs)
         if ops := change.ops(agent_version):
             if not self._may_unseal():
                 return {}
@@ -273,9 +276,11 @@ class InboxWriter(GroupCommit[_Parcel]):
             raise AgentExpiring(f"agent {self._agent_id!r} has expired, and is being erased")
         return True
 
-    def _plan(self, batch: Sequence[_Outgoing]) -> tuple[InboxChange, _Outcomes, bool]:
+    def _plan(
+        self, batch: Sequence[_Outgoing], needs: AgentNeeds | None = None
+    ) -> tuple[InboxChange, _Outcomes, bool]:
         """The change, its outcomes, and whether taken messages should be removed first."""
-        change = InboxChange(self._agent_id, self._inbox.agent, self._cursor)
+        change = InboxChange(self._agent_id, self._inbox.agent, self._cursor, needs)
         before = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
         outcomes: _Outcomes = {each: self._add(change, each.write) for each in batch}
         after = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
@@ -298,12 +303,14 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._born = step, 0 if last is None else last.version
         return self._born[1]
 
-    def _read_cursor(self) -> None:
+    def _read_agent(self) -> Document | None:
+        """The agent's state, whose cursor is used from now on."""
         try:
             found = self._context.recovery.recover(self._agent_id)
         except Unprovable:  # the agent gets its messages after its repair
-            return
+            return None
         self._cursor = InboxCursor.of(runtime_of(found.agent.document))
+        return found.agent.document
 
     def _append(self, kind: str, patch: bytes) -> None:
         if (head := self._inbox.head).owned:

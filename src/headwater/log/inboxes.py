@@ -10,7 +10,8 @@
              ``runs``: by the id of a message that asks for a run, True or its ``rerun_id``;
              `RUN_REQUEST`: the agent's id and the newest of those ids; ``sources``: the
              highest offset of each stream; ``traces``: by id, a message's ``trace``;
-             ``seal``: an `ExpirySeal`, which a sender has to call off before it writes
+             ``seal``: an `ExpirySeal`, which a sender has to call off before it writes;
+             ``full``: its unread messages when a waiting record last asked for a run
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -18,6 +19,7 @@ Requests are not among the messages, where older releases would hand them to the
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
@@ -31,8 +33,10 @@ from headwater.log.chain import partition_of
 from headwater.log.fold import Agent
 from headwater.log.lives import ExpirySeal
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
+from headwater.state.life import outcome_of, reopening_message
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
+from headwater.state.runtime import CANCELLED, NEXT, runtime_of
 from headwater.state.values import pack, unpack
 
 INBOX_PREFIX = "headwater.inbox:"
@@ -44,10 +48,13 @@ Versions never decrease, so no id is used again after a deletion or a repair.
 KEYS_KEEP_MS = 24 * 3_600_000
 MAX_KEYS = 10_000
 
+_RESERVE = 0.25
+"""The share of the limits that each group of senders may use, whatever the others have stored."""
+_REPORT_KEY = re.compile(r"child:[0-9a-f]{32}")
 _STORED_FIELDS = 6
 """Of a `StoredMessage`; older releases refuse more. The others are in ``metadata``."""
 _KEY_PREFIX = INBOX_PREFIX.encode()
-_WAKE, _REDELIVER, _REUSED = "wake", "redeliver", "reused"
+_WAKE, _REDELIVER, _REUSED, _FULL = "wake", "redeliver", "reused", "full"
 _RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
@@ -183,18 +190,38 @@ class InboxLimits(NamedTuple):
     size_bytes: int
 
 
+class AgentNeeds(NamedTuple):
+    """What would let an agent run: a message of one of ``topics``, or a request for a run."""
+
+    topics: Sequence[str] = ()
+    run: bool = False
+
+    @classmethod
+    def of(cls, agent: Document, inbox: Document) -> AgentNeeds:
+        """Those of an agent with this state and inbox."""
+        runtime = runtime_of(agent)
+        if outcome_of(agent) is None or CANCELLED in runtime:
+            return cls(runtime.get(NEXT, {}).get("topics") or ())
+        return cls(run=not reopening_message(agent, run_requests(inbox)))
+
+
 class InboxChange:
     """The operations that add messages to an inbox, which itself is not changed. They also remove
     old keys, and the messages that ``cursor`` has taken; an old cursor only removes fewer.
+    ``needs`` matter only to a full inbox.
     """
 
-    def __init__(self, agent_id: str, inbox: Agent, cursor: InboxCursor) -> None:
+    def __init__(
+        self, agent_id: str, inbox: Agent, cursor: InboxCursor, needs: AgentNeeds | None = None
+    ) -> None:
+        self._needs = needs or AgentNeeds()
         self._agent_id = agent_id
         self._inbox = inbox
         self._cursor = cursor
         unread = [each for each in messages_of(inbox.document) if cursor.is_unread(each.id)]
         self._keys = {each.key: each.id for each in unread}
-        self._unread_ids = [each.id for each in unread]
+        self._unread = unread
+        self._topics = {_topic_in(each) for each in inbox.document["metadata"].get(_SOURCES, ())}
         self._added: list[StoredMessage] = []
         self._requests: dict[str, Any] = {}
         self._runs: dict[str, int] = {}
@@ -210,7 +237,7 @@ class InboxChange:
         if (known := self._sent_before(message)) is not None:
             return known
         size_bytes = self.size_bytes + len(message.payload)
-        if limits and (self.count >= limits.messages or size_bytes > limits.size_bytes):
+        if limits and not self._has_room(message, limits):
             return InboxFull(
                 f"agent {self._agent_id!r} has {self.count:,} unread messages with "
                 f"{self.size_bytes:,} bytes; the limits are max_inbox_messages="
@@ -222,6 +249,39 @@ class InboxChange:
         self._keys[message.key] = message_id
         self.count, self.size_bytes = self.count + 1, size_bytes
         return message_id
+
+    def _has_room(self, message: StoredMessage, limits: InboxLimits) -> bool:
+        size_bytes = len(message.payload)
+        if self.count < limits.messages and self.size_bytes + size_bytes <= limits.size_bytes:
+            return True
+        held, group = self._unread + self._added, self._group_of(message)
+        if message.topic in self._needs.topics and all(m.topic != message.topic for m in held):
+            return True
+        own = [len(each.payload) for each in held if self._group_of(each) == group]
+        return not own or (
+            len(own) < limits.messages * _RESERVE
+            and sum(own) + size_bytes <= limits.size_bytes * _RESERVE
+        )
+
+    def _group_of(self, message: StoredMessage) -> str:
+        """Each source is a group of senders, the children are one, and all others are one."""
+        if "]@" in message.sender and (topic := _topic_in(message.sender)) in self._topics:
+            return topic
+        return "!children" if _REPORT_KEY.match(message.key or "") else ""
+
+    def _ask_without_message(self, *, is_of_source: bool) -> None:
+        """Reopen a finished agent, so that it makes room. A source tries again without end, and so
+        asks again only when the unread messages have changed.
+        """
+        oldest = next(self._cursor.select(self._unread, ()), None)
+        if oldest is None or self._runs or not self._needs.run:
+            return
+        if is_of_source:
+            unread = [len(self._unread), self._unread[-1].id]
+            if unread == self._inbox.document["metadata"].get(_FULL):
+                return
+            self._requests[_FULL] = unread
+        self._runs[str(oldest.id)] = self._newest_run = self._next_id()
 
     def _next_id(self) -> int:
         assert self._used_ids < MAX_BATCH
@@ -237,8 +297,12 @@ class InboxChange:
             if position is not None and position.offset <= self._highest_offset(position.stream):
                 ids.append(0)
                 continue
+            if position is not None:
+                self._topics.add(_topic_in(position.stream))
             count = len(self._added)
             if isinstance(message_id := self.add(message, limits), InboxFull):
+                if asks_run:
+                    self._ask_without_message(is_of_source=position is not None)
                 return InboxReceipt(ids, message_id)
             ids.append(message_id)
             if asks_run and len(self._added) > count:
@@ -273,7 +337,7 @@ class InboxChange:
 
     def ops(self, agent_version: int = 0, seal: ExpirySeal | None = None) -> list[Op]:
         """The patch; empty if nothing was added. It replaces or removes an earlier seal."""
-        if not (self._added or self._requests or self._positions or seal):
+        if not (self._added or self._requests or self._positions or self._runs or seal):
             return []
         ops = self._without_taken() + (self._without_old_keys(self._added) if self._added else [])
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
@@ -302,7 +366,7 @@ class InboxChange:
     def _by_id(self, name: str, added: Mapping[str, Any]) -> list[Op]:
         """Add entries about messages, and remove those about taken ones."""
         known = self._inbox.document["metadata"].get(name, ())
-        kept = {str(each) for each in self._unread_ids} if known else set()
+        kept = {str(each.id) for each in self._unread} if known else set()
         ops: list[Op] = [(REMOVE, ("metadata", name, each)) for each in known if each not in kept]
         return ops + self._entries_set(name, added)
 
@@ -332,6 +396,10 @@ class InboxChange:
                 break
             ops.append((REMOVE, ("data", digest)))
         return ops
+
+
+def _topic_in(place: str) -> str:
+    return place.partition("[")[0]
 
 
 def _digest(text: str) -> str:
