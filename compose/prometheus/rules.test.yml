@@ -179,6 +179,19 @@ tests:
       - {alertname: HeadwaterSourceDeadLetters, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="SourceRewound"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterSourceRewound, eval_time: 9m}
+      - alertname: HeadwaterSourceRewound
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: The topic of a source has lost records, and reuses their offsets.
+              runbook: docs/monitoring.md#sourcerewound
+      - {alertname: HeadwaterSourceRewound, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="SourceBlocked"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterSourceBlocked, eval_time: 9m}

@@ -99,6 +99,12 @@ groups:
         annotations:
           summary: Records of a source have become dead letters.
           runbook: docs/monitoring.md#sourcedeadletters
+      - alert: HeadwaterSourceRewound
+        expr: max(headwater_alerts{alert="SourceRewound"}) > 0
+        labels: {severity: medium}
+        annotations:
+          summary: The topic of a source has lost records, and reuses their offsets.
+          runbook: docs/monitoring.md#sourcerewound
       - alert: HeadwaterSourceBlocked
         expr: max(headwater_alerts{alert="SourceBlocked"}) > 0
         labels: {severity: high}

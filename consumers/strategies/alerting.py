@@ -49,6 +49,7 @@ _REPORTERS = {
     "BackupStale": ProcessRole.RETENTION,
     "SourceDeadLetters": ProcessRole.NODE,
     "SourceBlocked": ProcessRole.NODE,
+    "SourceRewound": ProcessRole.NODE,
 }
 
 

@@ -203,7 +203,9 @@ class Waves:
                 left.append(self._begin(member.finish_alone))
             elif member.outcome.done():
                 del active[member]
-        calls = [partial(call[0], *call[1:], list(items.values())) for call, items in groups.items()]
+        calls = [
+            partial(call[0], *call[1:], list(items.values())) for call, items in groups.items()
+        ]
         begun = [self._begin(call, is_own=not n) for n, call in enumerate(calls)]
         for members, work in zip(groups.values(), begun, strict=True):
             try:

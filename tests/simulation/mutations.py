@@ -565,7 +565,7 @@ _OF_SCALE = (
     Mutation(
         name="source-commits-what-it-has-read",
         module="headwater.kafka.source_consumer",
-        replace={"return next(iter(self.unfinished), self.position)": "return self.position"},
+        replace={"(self.position, self.unfinished, self.marks)": "(self.position, (), self.marks)"},
         seeds=20,
         only=("sources", "kills"),
     ),

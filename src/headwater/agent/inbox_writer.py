@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from headwater.agent.append import Appender
+from headwater.agent.append import Appender, AttemptEncoder
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
@@ -37,6 +37,7 @@ from headwater.log.inboxes import (
     InboxReceipt,
     Letter,
     inbox_id,
+    kept_by_deletion,
     may_be_successors,
     messages_of,
     predates,
@@ -108,6 +109,14 @@ def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
     return repeat(attempt, context.config.send_timeout.total_seconds())
 
 
+class _InboxAppender(Appender):
+    def keep_offsets(self) -> None:
+        """Before a DELETE: have it keep the offsets of the inbox that it extends."""
+        kept = kept_by_deletion(self.agent)
+        who = Claimant(agent_id=self._agent_id, session_id="inbox", request_id=kept)
+        self._encoder = AttemptEncoder(self._context.lease, who)
+
+
 class InboxWriter(GroupCommit[_Parcel]):
     """Writes to one inbox. Thread-safe: one caller at a time writes the messages of all that wait,
     in one record. If that caller is interrupted, the next one reads the record back.
@@ -120,7 +129,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._agent_id = agent_id
         name = inbox_id(agent_id, context.recovery.partitions)
         who = Claimant(agent_id=name, session_id="inbox", request_id=None)
-        self._inbox = Appender(context, who, self._timeout_s)
+        self._inbox = _InboxAppender(context, who, self._timeout_s)
         self._cursor = InboxCursor.of(None)
         self._outcomes: _Outcomes = {}
         """Those that hold if the record that was sent is admitted."""
@@ -318,6 +327,8 @@ class InboxWriter(GroupCommit[_Parcel]):
                 f"agent {self._agent_id!r}: process {head.node_id!r} has claimed its inbox "
                 f"{head.agent_id!r}; if that process has ended, open and release this id"
             )
+        if kind == "DELETE":
+            self._inbox.keep_offsets()
         self._inbox.append(kind, patch)
         crash_point("inbox.after_send")
 

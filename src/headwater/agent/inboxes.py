@@ -24,9 +24,11 @@ from headwater.log.inboxes import (
     InboxLimits,
     InboxReceipt,
     Letter,
+    former_offsets,
     has_key,
     inbox_id,
     is_inbox,
+    offsets_of,
     predates,
     run_requests,
     wake_of,
@@ -84,6 +86,32 @@ def delete_inherited_inbox(context: Context, found: Recovered) -> None:
     inbox = recovery.look(inbox_id(agent_id, recovery.partitions)).agent
     if predates(inbox, found.version) and (last := recovery.deletions.last(agent_id)):
         context.inboxes.delete(agent_id, last.version, erase=last.erases)
+
+
+def offsets_in_inbox(context: Context, agent_id: str) -> dict[str, list[int]]:
+    """What an id has got of its sources; nothing if its inbox needs a repair."""
+    recovery, name = context.recovery, inbox_id(agent_id, context.recovery.partitions)
+    with suppress(Unprovable):
+        return offsets_of((recovery.glance(name, None) or recovery.look(name)).agent)
+    return {}
+
+
+class RepeatedLetters(Exception):
+    """An agent that has since been deleted got all of them."""
+
+
+def refuse_repeats(context: Context, letters: Sequence[Letter], found: Recovered) -> None:
+    """Before a start that extends ``found``: raise :class:`RepeatedLetters` if it would get none of
+    these letters. Reads nothing for a new id.
+    """
+    if not found.version or letters[0][1] is None:
+        return
+    name = inbox_id(found.agent_id, context.recovery.partitions)
+    inbox = context.recovery.look(name, until=found.next_offset).agent
+    is_left_over = found.head.deleted and predates(inbox, found.version)
+    offsets = offsets_of(inbox) if is_left_over else former_offsets(inbox)
+    if all(position and position.is_among(offsets) for _, position in letters):
+        raise RepeatedLetters
 
 
 class Inboxes:

@@ -1,6 +1,6 @@
 """The lives of a restored cluster: completes its life entries, and derives ``routes`` from them.
 
-A restore does what the reconciler would, so that nodes need no service to resume their agents.
+A restore does what the reconciler would, so that nodes resume the agents that are awake unaided.
 """
 
 from __future__ import annotations

@@ -37,6 +37,7 @@ from headwater.log.inboxes import (
 )
 from headwater.log.limits import LIMIT_PREFIX
 from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, after_deletion, encode_life
+from headwater.log.progress import PROGRESS_PREFIX
 from headwater.log.records import Encoder, StateChange, parse
 from headwater.log.sealing import seal
 from headwater.log.snapshots import IndexEntry, Pointer, encode_entry, full_snapshot
@@ -139,7 +140,7 @@ class LossSurvey:
                 self._versions[name] = max(self._versions[name], _version(item))
 
     def _take(self, head: Head, document: Document) -> None:
-        if not head.exists or head.agent_id.startswith(LIMIT_PREFIX):
+        if not head.exists or head.agent_id.startswith((LIMIT_PREFIX, PROGRESS_PREFIX)):
             return
         if is_inbox(head.agent_id):
             self._owners[head.agent_id] = str(document["task"])

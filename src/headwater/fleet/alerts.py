@@ -106,6 +106,10 @@ RULES = {
         "Its records wait in Kafka. Read the node's log, and remove the cause.", "doctor",
         FailureType.PERFORMANCE_DEGRADATION,
     ),
+    "SourceRewound": AlertRule(
+        "Agents keep what they got of the lost records. Find out why the topic lost them.",
+        "doctor", severity=Severity.MEDIUM,
+    ),
     "EffectUnknown": AlertRule(
         "Find out whether the call took place, confirm or withdraw it, then start the agent.",
         "effects --agent={name}",

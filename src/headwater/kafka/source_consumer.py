@@ -1,13 +1,17 @@
-"""Reads an application's topic in a consumer group, and commits only finished records."""
+"""Reads an application's topic in a consumer group, from the progress that the log holds.
+
+The group shares the partitions. Its offsets follow the progress, for Kafka's tools and for earlier
+releases, and count only where a person or such a release has moved them.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -17,16 +21,23 @@ from confluent_kafka import (
     Message,
     TopicPartition,
 )
+from msgspec.structs import replace
 
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
 from headwater.kafka import clients
+from headwater.kafka.access import source_group
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
-from headwater.kafka.identity import id_by_full_name
+from headwater.kafka.identity import ask_ids, id_by_full_name, told_ids
 from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.outcomes import header_pairs
+from headwater.kafka.reader import OUT_OF_RANGE, Topic
+from headwater.kafka.source_history import check_unchanged, intact_part, mark_of, skipped_to
 from headwater.log.deadletters import Header
+from headwater.log.inboxes import SourcePosition
+from headwater.log.progress import RecordMark, SourceProgress
 
 log = logging.getLogger("headwater.kafka")
 
@@ -55,19 +66,38 @@ class RawRecord(NamedTuple):
         return f"{self.topic}[{self.partition}]@{self.offset}"
 
 
+class ProgressStore(Protocol):
+    """Where one kind keeps its progress in a topic."""
+
+    def load(self, kind: str, numbers: Collection[int]) -> dict[int, SourceProgress | None]:
+        """The progress of this kind, or of a former one, in some partitions."""
+
+    def save(self, progress: Mapping[int, SourceProgress]) -> None:
+        """Store what has changed. Raises if another member has stored any since it was loaded."""
+
+
 @dataclass(slots=True, eq=False)
 class SourcePartition:
     """One assignment of a partition. Offsets are negative while they are unknown."""
 
+    topic: str
     number: int
-    stream: str
-    """Its name, which no partition of another topic with the same name has."""
+    progress: SourceProgress
     position: int
-    """After the last record that was read."""
-    committed: int
+    """After the last record that was read. It may be below that of ``progress``."""
+    committed: int = -1
     end: int = -1
     unfinished: dict[int, int] = field(default_factory=dict)
     """The sizes of records by offset, in order. The caller removes each when it is finished."""
+    marks: list[RecordMark] = field(default_factory=list)
+    """Those that ``progress`` does not have yet."""
+    last: RecordMark | None = None
+    """Of the record before ``position``."""
+    intact_until: int = -1
+    shortfall: tuple[int, str] = 0, ""
+    """An alert, if the partition ended before the progress when it was assigned."""
+    is_reset: bool = False
+    """The group has an offset that a person has set."""
     is_paused: bool = False
     is_revoked: bool = False
     has_gap: bool = False
@@ -75,28 +105,57 @@ class SourcePartition:
     @property
     def next_offset(self) -> int:
         """Where a successor has to begin."""
-        return next(iter(self.unfinished), self.position)
+        return self.progress.next_offset
+
+    @property
+    def alert(self) -> tuple[int, str]:
+        """When the partition was last found to have lost records, and what happened."""
+        is_short = self.position < self.progress.position
+        at_ms, what = max(self.progress.alert, self.shortfall if is_short else (0, ""))
+        return at_ms, f"{self.topic}[{self.number}] {what}"
+
+    def position_of(self, offset: int) -> SourcePosition:
+        """By which an inbox knows a record, and takes no other one for it."""
+        stream = f"{self.topic}[{self.number}]:{self.progress.history_at(offset)}"
+        return SourcePosition(stream, offset, self.progress.reading)
+
+    def advance(self) -> SourceProgress:
+        """Bring ``progress`` up to date."""
+        self.progress = self.progress.advanced(self.position, self.unfinished, self.marks)
+        self.marks = []
+        return self.progress
 
 
 class SourceConsumer:
-    """A member of the first of ``groups``. A partition without a committed offset begins at that
-    of the other groups, or else at ``since_ms``. For one thread. After an error, use a new one.
+    """Reads for the first of ``kinds``. A partition that it has never read begins where the others
+    ended, or else at ``since_ms``. For one thread. After an error, use a new one.
     """
 
-    def __init__(self, config: Config, topic: str, groups: Sequence[str], since_ms: int) -> None:
-        self._config, self._topic, self._groups, self._since_ms = config, topic, groups, since_ms
+    def __init__(
+        self,
+        config: Config,
+        reader: Topic,
+        kinds: Sequence[str],
+        since_ms: int,
+        store: ProgressStore,
+    ) -> None:
+        topic, events = reader.name, config.topic("events")
+        self._config, self._topic, self._kinds, self._since_ms = config, topic, kinds, since_ms
+        self._reader, self._store = reader, store
+        self._group = source_group(config, kinds[0], topic)
         self._timeout_s = config.read_timeout.total_seconds()
         self._admin = clients.admin(config)
         if (found := id_by_full_name(self._admin, config, topic)) is None:
             raise TopicMismatch(f"the topic {topic} does not exist; create it")
         self._topic_id = found
+        self._events_id = told_ids(ask_ids(self._admin, config, [events]))[events] or ""
         self.partitions: dict[int, SourcePartition] = {}
         self.gaps: list[tuple[RawRecord, int]] = []
         """Ranges that Kafka deleted before they were read: the first record, and the length."""
         self._checked_s = self._ends_s = time.monotonic()
         self._member = GroupMember(
             config,
-            groups[0],
+            self._group,
             topic,
             _TUNING,
             on_assign=self._assign,
@@ -110,7 +169,9 @@ class SourceConsumer:
         return self._member.joined
 
     def read(self, timeout_s: float) -> list[tuple[SourcePartition, RawRecord]]:
-        """The next records, each of which is ``unfinished`` now."""
+        """The next records, each of which is ``unfinished`` now. Call :meth:`commit` before they
+        are delivered, so that no inbox has an offset without a mark.
+        """
         with mapped(f"reading {self._topic}"):
             self._pause_and_resume()
         before = dict(self.partitions)
@@ -119,13 +180,29 @@ class SourceConsumer:
             # Records of the former assignment would overtake earlier ones that are read again.
             raise Unavailable(f"partitions of {self._topic} were revoked and assigned at once")
         if messages or time.monotonic() - self._checked_s > _IDLE_CHECK_S:
+            self._check_history(messages)
             self._check_topic()
         with mapped(f"reading {self._topic}"):
             return [found for message in messages if (found := self._take(message))]
 
     def commit(self) -> None:
-        """Store where each partition continues. What fails is sent again with the next call."""
-        moved = {p: p.next_offset for p in self.partitions.values() if p.next_offset > p.committed}
+        """Store the progress, and then the group's offsets. Sends nothing if neither has moved."""
+        partitions = self.partitions.values()
+        for each in partitions:
+            if 0 <= each.committed == each.next_offset:
+                each.progress = replace(each.progress, events_id=self._events_id)
+        self._store.save({each.number: each.advance() for each in partitions})
+        self._commit_offsets()
+        if any(each.is_reset and each.committed < 0 for each in partitions):
+            # A successor would begin the replay once more.
+            raise Unavailable(f"group {self._group} was reset, and cannot be committed")
+        if any(each.has_gap and not each.unfinished for each in partitions):
+            raise Unavailable(f"{self._topic} is read again, after records that were deleted")
+
+    def _commit_offsets(self) -> None:
+        """What fails is sent again with the next call."""
+        partitions = self.partitions.values()
+        moved = {p: p.next_offset for p in partitions if 0 <= p.next_offset != p.committed}
         places = [
             TopicPartition(self._topic, partition.number, offset, self._topic_id)
             for partition, offset in moved.items()
@@ -133,13 +210,11 @@ class SourceConsumer:
         try:
             answers = self._consumer.commit(offsets=places, asynchronous=False) if places else []
         except KafkaException as error:
-            log.warning("group %s: offsets were not committed: %s", self._groups[0], error)
+            log.warning("group %s: offsets were not committed: %s", self._group, error)
             return
         failed = {each.partition for each in answers or () if each.error}
         for partition, offset in moved.items():
             partition.committed = partition.committed if partition.number in failed else offset
-        if any(p.has_gap and p.committed == p.position for p in self.partitions.values()):
-            raise Unavailable(f"{self._topic} is read again, after records that were deleted")
 
     def lags(self) -> dict[int, int]:
         """For each partition, the offsets between its first unfinished record and its end."""
@@ -174,6 +249,25 @@ class SourceConsumer:
             raise Unavailable(f"the topic {self._topic} was deleted")
         self._checked_s = time.monotonic()
 
+    def _check_history(self, messages: Sequence[Message]) -> None:
+        """Raise unless the records continue the log that was read before them."""
+        read: dict[int, list[RecordMark]] = {}
+        for message in messages:
+            partition = None if message.error() else self.partitions.get(message.partition() or 0)
+            if partition is not None and offset_of(message) >= partition.position:
+                marks = read.setdefault(
+                    partition.number, [partition.last] if partition.last else []
+                )
+                marks.append(mark_of(message))
+        check_unchanged(self._reader, read)
+
+    def _note_reuse(self, partition: SourcePartition, offset: int) -> None:
+        partition.progress = partition.advance().reused_from(offset, wall_ms())
+        log.warning("%s", partition.alert[1])
+        if offset < partition.position:
+            self._store.save({partition.number: partition.progress})
+            raise Unavailable(f"{self._topic} is read again, where its new records may begin")
+
     def _take(self, message: Message) -> tuple[SourcePartition, RawRecord] | None:
         number, error = message.partition(), message.error()
         partition = None if number is None else self.partitions.get(number)
@@ -182,7 +276,17 @@ class SourceConsumer:
             return None
         if partition is None or (offset := offset_of(message)) < partition.position:
             return None
-        partition.position, partition.unfinished[offset] = offset + 1, len(message)
+        mark = mark_of(message)
+        if offset < partition.progress.position:
+            reused = partition.progress.first_reused(mark, partition.intact_until)
+            if reused is not None:
+                self._note_reuse(partition, reused)
+        partition.position, partition.last = offset + 1, mark
+        if offset >= partition.progress.position:
+            partition.marks.append(mark)
+        elif not partition.progress.unfinished_between(offset, offset + 1):
+            return None
+        partition.unfinished[offset] = len(message)
         return partition, RawRecord(
             *(self._topic, partition.number, offset, message.key(), message.value()),
             *(header_pairs(message), message.timestamp()[1]),
@@ -194,7 +298,7 @@ class SourceConsumer:
         if error.code() == KafkaError._PARTITION_EOF:
             if partition is not None:  # the markers of transactions have offsets, too
                 partition.position = max(partition.position, offset_of(at))
-        elif error.code() == KafkaError._AUTO_OFFSET_RESET and partition is not None:
+        elif error.code() in OUT_OF_RANGE and partition is not None:
             self._skip_gap(partition)
         elif is_retryable(error) or error.code() == KafkaError._MAX_POLL_EXCEEDED:
             log.warning("reading %s: %s", self._topic, error.str())
@@ -207,10 +311,10 @@ class SourceConsumer:
         if not 0 <= partition.position < first:
             raise Unavailable(
                 f"{self._topic}[{partition.number}] has the offsets {first} to {end}, but group "
-                f"{self._groups[0]} is at {partition.position}"
+                f"{self._group} is at {partition.position}"
             )
-        lost = RawRecord(self._topic, partition.number, partition.position)
-        self.gaps.append((lost, first - partition.position))
+        if count := partition.progress.unfinished_between(partition.position, first):
+            self.gaps.append((RawRecord(self._topic, partition.number, partition.position), count))
         partition.position, partition.has_gap = first, True
 
     def _watermarks(self, consumer: Consumer, number: int) -> tuple[int, int]:
@@ -230,24 +334,90 @@ class SourceConsumer:
 
     def _assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
         numbers = [place.partition for place in places]
-        own = self._committed(consumer, numbers)
-        starts = self._first_offsets(consumer, [n for n in numbers if n not in own]) | own
+        # The progress first: a member that stalls in between cannot store an outdated reset.
+        stored = self._store.load(self._kinds[0], numbers)
+        offsets = self._committed(consumer, numbers)
+        known = self._continued(stored, offsets)
+        known |= self._of_former_kinds([n for n in numbers if n not in known])
+        for n, at in self._first_offsets(consumer, [n for n in numbers if n not in known]).items():
+            new = SourceProgress(topic_id=self._topic_id, reading=wall_ms())
+            known[n] = skipped_to(self._reader, n, new, at, wall_ms())
+        opened = {n: self._open(n, known[n], stored[n], offsets.get(n)) for n in numbers}
+        starts = {n: OFFSET_BEGINNING if p.position < 0 else p.position for n, p in opened.items()}
         consumer.incremental_assign([TopicPartition(self._topic, n, starts[n]) for n in numbers])
-        for number in numbers:
-            stream = f"{self._topic}[{number}]:{self._topic_id}"
-            self.partitions[number] = SourcePartition(
-                number, stream, max(-1, starts[number]), own.get(number, -1)
-            )
-        log.info("group %s: has partitions %s", self._groups[0], sorted(self.partitions))
+        self.partitions |= opened
+        log.info("group %s: has partitions %s", self._group, sorted(self.partitions))
 
-    def _committed(self, consumer: Consumer, numbers: list[int]) -> dict[int, int]:
+    def _open(
+        self,
+        number: int,
+        progress: SourceProgress,
+        stored: SourceProgress | None,
+        committed: TopicPartition | None,
+    ) -> SourcePartition:
+        if stored is not None and stored.topic_id != self._topic_id:
+            what = "was deleted and created again; the new topic's records are delivered"
+            # The same reading, since a broker that lags may report the former id.
+            progress = replace(progress, alert=(wall_ms(), what), reading=stored.reading)
+        partition = SourcePartition(self._topic, number, progress, progress.next_offset)
+        if committed is not None:
+            partition.is_reset = not committed.metadata
+            partition.committed = -1 if partition.is_reset else committed.offset
+        if progress.marks:
+            self._return_to_intact(partition)
+        return partition
+
+    def _return_to_intact(self, partition: SourcePartition) -> None:
+        """Read again all that may have been replaced. A short log alone changes no progress: a
+        deposed leader has one, too.
+        """
+        progress = partition.progress
+        try:
+            mark, start, end = intact_part(self._reader, partition.number, progress.marks)
+        except (
+            Unavailable
+        ) as error:  # its first records are checked; other partitions need not wait
+            log.warning("%s", error)
+            mark, end = progress.marks[-1], progress.position
+            start = mark.offset + 1
+        partition.intact_until = -1 if mark is None else mark.offset
+        if start <= partition.position:
+            partition.position, partition.last = start, mark
+        if end < progress.position:
+            what = f"ends at offset {end}, but was read up to {progress.position}"
+            partition.shortfall = wall_ms(), f"{what}; its new records will be delivered"
+
+    def _continued(
+        self, stored: Mapping[int, SourceProgress | None], offsets: Mapping[int, TopicPartition]
+    ) -> dict[int, SourceProgress]:
+        """Where the partitions continue that have a progress or a committed offset."""
+        known = {n: p for n, p in stored.items() if p is not None and p.topic_id == self._topic_id}
+        for number, committed in offsets.items():
+            progress = known.get(number, SourceProgress(topic_id=self._topic_id))
+            if not committed.metadata:
+                progress = progress.reset_to(committed.offset, wall_ms())
+            elif number in known and not "" != progress.events_id == self._events_id:
+                continue  # the offset is from before a restore, or a reuse of offsets
+            known[number] = skipped_to(self._reader, number, progress, committed.offset, wall_ms())
+        return known
+
+    def _of_former_kinds(self, numbers: list[int]) -> dict[int, SourceProgress]:
+        found: list[tuple[int, SourceProgress]] = []
+        for kind in self._kinds[1:] if numbers else ():
+            group = source_group(self._config, kind, self._topic)
+            stored = self._store.load(kind, numbers)
+            with closing(clients.consumer(self._config, {}, group_id=group)) as former:
+                found += self._continued(stored, self._committed(former, numbers)).items()
+        return dict(sorted(found, key=lambda each: each[1].next_offset))
+
+    def _committed(self, consumer: Consumer, numbers: list[int]) -> dict[int, TopicPartition]:
         """Without offsets of a deleted topic. An offset that a person has set has no metadata."""
         found = consumer.committed(self._places(numbers), self._timeout_s) if numbers else []
         for each in found:
             if each.error:
                 raise KafkaException(each.error)
         valid = (each for each in found if (each.metadata or self._topic_id) == self._topic_id)
-        return {each.partition: each.offset for each in valid if each.offset >= 0}
+        return {each.partition: each for each in valid if each.offset >= 0}
 
     def _first_offsets(self, consumer: Consumer, numbers: list[int]) -> dict[int, int]:
         starts = dict.fromkeys(numbers, OFFSET_BEGINNING)
@@ -259,10 +429,6 @@ class SourceConsumer:
                 if each.error:
                     raise KafkaException(each.error)
                 starts[each.partition] = each.offset if each.offset >= 0 else ends[each.partition]
-        for group in self._groups[1:] if numbers else ():
-            with closing(clients.consumer(self._config, {}, group_id=group)) as former:
-                for number, offset in self._committed(former, numbers).items():
-                    starts[number] = max(starts[number], offset)
         return starts
 
     def _revoke(self, consumer: Consumer, places: list[TopicPartition]) -> None:

@@ -11,10 +11,12 @@
              `RUN_REQUEST`: the agent's id and the newest of those ids; ``sources``: the
              highest offset of each stream; ``traces``: by id, a message's ``trace``;
              ``seal``: an `ExpirySeal`, which a sender has to call off before it writes;
-             ``full``: its unread messages when a waiting record last asked for a run
+             ``full``: its unread messages when a waiting record last asked for a run;
+             ``reading``: the highest of its positions; ``former``: `offsets_of` its predecessor
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
+A deleted inbox keeps `offsets_of` itself, as JSON in the request id of its DELETE.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ _STORED_FIELDS = 6
 _KEY_PREFIX = INBOX_PREFIX.encode()
 _WAKE, _REDELIVER, _REUSED, _FULL = "wake", "redeliver", "reused", "full"
 _RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
+_READING, _FORMER = "reading", "former"
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
 RUN_MARK = RUN_REQUEST[1].encode()
@@ -63,11 +66,19 @@ RUN_MARK = RUN_REQUEST[1].encode()
 
 class SourcePosition(NamedTuple):
     """Where a message comes from. An inbox stores none at or below the highest ``offset`` that it
-    has had of this ``stream``.
+    has had of this ``stream``. The offsets of the id's deleted inboxes count too, except in a later
+    ``reading``, which is a replay, and for a message that ``is_resent``.
     """
 
     stream: str
     offset: int
+    reading: int = 0
+    is_resent: bool = False
+
+    def is_among(self, offsets: Mapping[str, Sequence[int]]) -> bool:
+        """Whether an inbox with these `offsets_of` has had the message."""
+        reading, highest = offsets.get(self.stream, (0, -1))
+        return self.offset <= highest and self.reading <= reading and not self.is_resent
 
 
 Letter = tuple[StoredMessage, SourcePosition | None]
@@ -167,6 +178,34 @@ def predates(inbox: Agent, version: int) -> bool:
     return inbox.head.exists and bool(inbox.document["step"] < version)
 
 
+def offsets_of(inbox: Agent) -> dict[str, list[int]]:
+    """By stream, the reading and the highest offset that an inbox or its predecessors have had."""
+    metadata = inbox.document["metadata"]
+    own = {name: [metadata.get(_READING, 0), at] for name, at in metadata.get(_SOURCES, {}).items()}
+    return former_offsets(inbox) | own
+
+
+def former_offsets(inbox: Agent) -> dict[str, list[int]]:
+    """:func:`offsets_of` the last deleted inbox with this id."""
+    if inbox.head.deleted and (kept := inbox.head.request_id or "").startswith("{"):
+        return msgspec.json.decode(kept, type=dict[str, list[int]])
+    return dict(inbox.document["metadata"].get(_FORMER, ()))
+
+
+def kept_by_deletion(inbox: Agent) -> str | None:
+    """The request id for the inbox's DELETE."""
+    return msgspec.json.encode(offsets).decode() if (offsets := offsets_of(inbox)) else None
+
+
+def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:
+    """The letters for a new life, after they were stored for an agent that was deleted already."""
+    stored = {index for index, message_id in enumerate(receipt.ids) if message_id}
+    return [
+        (message, position and position._replace(is_resent=index in stored))
+        for index, (message, position) in enumerate(letters)
+    ]
+
+
 def may_be_successors(inbox: Agent) -> bool:
     """Whether an inbox may belong to a later life of its id than the first."""
     return inbox.head.deleted or _REUSED in inbox.document["metadata"]
@@ -227,6 +266,7 @@ class InboxChange:
         self._runs: dict[str, int] = {}
         self._used_ids = self._newest_run = 0
         self._positions: dict[str, int] = {}
+        self._former, self._reading = former_offsets(inbox), 0
         self.count = len(unread)
         self.size_bytes = sum(len(each.payload) for each in unread)
 
@@ -294,7 +334,7 @@ class InboxChange:
         """Add letters in order, until one finds the inbox full."""
         ids: list[int] = []
         for message, position in letters:
-            if position is not None and position.offset <= self._highest_offset(position.stream):
+            if position is not None and self._is_repeat(position):
                 ids.append(0)
                 continue
             if position is not None:
@@ -312,11 +352,13 @@ class InboxChange:
                 self._runs[redelivered] = self._newest_run = self._next_id()
             if position is not None:
                 self._positions[position.stream] = position.offset
+                self._reading = max(self._reading, position.reading)
         return InboxReceipt(ids, None)
 
-    def _highest_offset(self, stream: str) -> int:
-        stored: int = self._inbox.document["metadata"].get(_SOURCES, {}).get(stream, -1)
-        return self._positions.get(stream, stored)
+    def _is_repeat(self, position: SourcePosition) -> bool:
+        stored: int = self._inbox.document["metadata"].get(_SOURCES, {}).get(position.stream, -1)
+        highest = self._positions.get(position.stream, stored)
+        return position.offset <= highest or position.is_among(self._former)
 
     def _request(self, name: str, value: Any) -> int:
         """Merge a request with those before it, so that a late one undoes none."""
@@ -343,6 +385,8 @@ class InboxChange:
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
         ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
         ops += self._by_id(_TRACES, {str(m.id): m.trace for m in self._added if m.trace})
+        if self._reading > self._inbox.document["metadata"].get(_READING, 0):
+            ops.append((SET, ("metadata", _READING), self._reading))
         if seal is not None:
             ops.append((SET, ("metadata", _SEAL), msgspec.to_builtins(seal)))
         elif _SEAL in self._inbox.document["metadata"]:
@@ -352,6 +396,7 @@ class InboxChange:
             ops += [(SET, (name,), value) for name, value in fields.items()]
             ops.append((SET, ("step",), agent_version))
             ops += [(SET, ("metadata", _REUSED), True)] * self._inbox.head.deleted
+            ops += self._entries_set(_FORMER, self._former)
         for message in self._added:
             ops.append((APPEND, ("messages",), list(message[:_STORED_FIELDS])))
             if message.key is not None:

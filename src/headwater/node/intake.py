@@ -1,7 +1,7 @@
 """Delivers the records of a node's sources to their agents.
 
-An offset is committed after its record is in an inbox or a dead letter. An inbox keeps the highest
-offset of each partition, so the repeats of a successor, or of a stalled former member, store
+A record is finished once it is in an inbox or a dead letter. An inbox keeps the highest offset of
+each partition, even when deleted, so the repeats of a successor or a stalled former member store
 nothing. That requires that each agent is given the records of a partition in order, without a gap.
 """
 
@@ -14,19 +14,20 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
-from functools import partial
 
+from headwater.agent.inboxes import offsets_in_inbox
+from headwater.agent.progress import LoggedProgress
 from headwater.clock import back_off, jittered, suspended_clock, wall_ms
+from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, InboxFull
 from headwater.fleet.components import source_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.records import NodeMode
 from headwater.kafka import clients
-from headwater.kafka.access import source_group
+from headwater.kafka.reader import Topic
 from headwater.kafka.source_consumer import RawRecord, SourceConsumer, SourcePartition
 from headwater.kafka.writer import Writer
 from headwater.log.deadletters import MESSAGE_BYTES, DeadLetter, encode_letter
-from headwater.log.inboxes import SourcePosition
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
@@ -51,6 +52,8 @@ MOST_QUEUED = 1000
 BLOCKED_S = 60.0
 DEAD_LETTERS_S = 3600.0
 """For this long after a dead letter, its alert fires."""
+REWOUND_S = 3600.0
+"""The same after a topic has reused offsets."""
 
 _ROUND_S = 2.0
 """After so long a round begins no more work, so that the member polls and commits."""
@@ -119,6 +122,7 @@ class SourceIntake:
         self._by_agent: dict[str, _AgentLetters] = {}
         self._dead: list[DeadLetter] = []
         self._last_dead = -math.inf, ""
+        self._rewound = 0, ""
         self._queued = -math.inf, 0
         self._writer: Writer | None = None
         self._reading = self._longest = _Stall()
@@ -134,26 +138,33 @@ class SourceIntake:
         if now_s - dead_s < DEAD_LETTERS_S:
             message = f"{self._about}: records became dead letters, such as {place}"
             yield Condition("SourceDeadLetters", component, message)
+        at_ms, what = self._rewound
+        if wall_ms() - at_ms < 1000 * REWOUND_S:
+            yield Condition("SourceRewound", component, f"{self._about}: {what}")
 
     def run(self, stop: threading.Event) -> None:
-        """Until the event is set. After an error it begins again, at the committed offsets."""
-        groups = [source_group(self._config, name, self.source.topic) for name in self._names]
-        join = partial(
-            SourceConsumer, self._config, self.source.topic, groups, since_ms(self.source)
-        )
+        """Until the event is set. After an error it begins again, at the stored progress."""
         while not stop.wait(max(5 * _FIRST_WAIT_S, self._reading.retry_s - suspended_clock())):
             if not self._is_running(stop):
                 self._reading = _Stall()
                 continue
             try:
-                with closing(join()) as consumer:
-                    self._read(consumer, stop)
+                self._join(stop)
             except HeadwaterError as error:
                 self._reading.fail(str(error), _REJOIN_S, f"{self._about}: {error}")
             finally:
                 self._unmapped, self._by_agent, self._dead = {}, {}, []
                 self.lags, self._longest = {}, _Stall()
                 self._close_writer()
+
+    def _join(self, stop: threading.Event) -> None:
+        context, since = self._host.life.context, since_ms(self.source)
+        topic = Topic(self.source.topic, context.recovery.near)
+        with (
+            closing(LoggedProgress(context, self.kind.name, topic.name)) as store,
+            closing(SourceConsumer(self._config, topic, self._names, since, store)) as consumer,
+        ):
+            self._read(consumer, stop)
 
     def _is_running(self, stop: threading.Event) -> bool:
         is_ready = self._fleet.routes_read.is_set() and self._host.mode is NodeMode.RUNNING
@@ -169,18 +180,26 @@ class SourceIntake:
             self._drop_revoked()
             finished = self._finished()
             self._map(suspended_clock() + _ROUND_S)
-            self._deliver(suspended_clock() + _ROUND_S, stop)
-            while consumer.gaps:
-                first, count = consumer.gaps.pop()
-                reason = f"Kafka deleted the records of {count:,} offsets before they were read"
-                self._dead.append(dead_letter_of(first, "", reason, wall_ms()))
-            self._write_dead_letters()
-            consumer.commit()
+            self._commit(consumer)
+            if self._by_agent:
+                crash_point("source.before_delivery")
+                self._deliver(suspended_clock() + _ROUND_S, stop)
+                crash_point("source.after_delivery")
+                self._commit(consumer)
+            self._rewound = max((p.alert for p in consumer.partitions.values()), default=(0, ""))
             self.lags, self._longest = consumer.lags(), self._longest_stall()
             idle_rounds = idle_rounds + 1 if finished == self._finished() else 0
             joined_s = min(joined_s, suspended_clock()) if consumer.joined else math.inf
             if suspended_clock() - joined_s > _REJOIN_S and self._reading.failures:
                 self._reading = _Stall()  # not sooner: the error may come with each first read
+
+    def _commit(self, consumer: SourceConsumer) -> None:
+        while consumer.gaps:
+            first, count = consumer.gaps.pop()
+            reason = f"Kafka deleted the records of {count:,} offsets before they were read"
+            self._dead.append(dead_letter_of(first, "", reason, wall_ms()))
+        self._write_dead_letters()
+        consumer.commit()
 
     def _finished(self) -> int:
         return self.delivered + self.skipped + self.dead_letters
@@ -245,7 +264,7 @@ class SourceIntake:
 
     def _delivering(self, agent_id: str) -> Staged[int | Exception]:
         letters, deliver = self._by_agent[agent_id].letters, self._host.life.deliveries.delivering
-        placed = [(e.message, SourcePosition(p.stream, e.record.offset)) for p, e in letters]
+        placed = [(e.message, p.position_of(e.record.offset)) for p, e in letters]
         try:
             return (yield from deliver(agent_id, self.kind.cls, placed, letters[0][1].labels))
         except Exception as error:  # noqa: BLE001 - it holds up only this agent's records
@@ -276,7 +295,9 @@ class SourceIntake:
     def _settle(self, agent_id: str, outcome: int | Exception) -> None:
         held = self._by_agent.pop(agent_id)
         if isinstance(outcome, REFUSALS):
-            self._dead += [refused(letter, outcome, wall_ms()) for _, letter in held.letters]
+            had = offsets_in_inbox(self._host.life.context, agent_id)
+            new = (e for p, e in held.letters if not p.position_of(e.record.offset).is_among(had))
+            self._dead += [refused(letter, outcome, wall_ms()) for letter in new]
             count = len(held.letters)
         else:
             count = outcome if isinstance(outcome, int) else 0

@@ -150,7 +150,7 @@ def test_committed_records_arrive_once_and_bad_ones_are_dead_letters(hw, tickets
     assert CliRunner().invoke(cli, ["dead-letters", "show", "0@1"], env=env).exit_code == 3
 
     until(lambda: tickets.committed() == 7, "all is committed")
-    with tickets.group() as consumer:  # as if the node had died before its commit
+    with tickets.group() as consumer:  # a replay
         consumer.commit(offsets=[TopicPartition(tickets.topic, 0, 0)], asynchronous=False)
     tickets.write("a", 4)
     with node(hw, tickets.kind()):
@@ -244,7 +244,7 @@ def test_a_missing_topic_is_awaited_and_a_new_one_is_read_from_its_start(hw, tic
         tickets.create()
         tickets.write("a", 3, 4, 5)
         tickets.await_taken("a", [1, 2, 3, 4, 5])
-        until(lambda: not tickets.alerts(), "the alert ends")
+        until(lambda: list(tickets.alerts()) == ["SourceRewound"], "the alert changes")
 
 
 @pytest.mark.long

@@ -144,7 +144,7 @@ class Cluster:
         """Make a topic."""
         nodes = [*self.brokers, *self.brokers]
         known_at = {node: kernel.sim.now + self.latency() for node in self.brokers}
-        self.topic_ids[name] = self.topic_ids.get(name, 0) + 1
+        self.topic_ids[name] = max(self.topic_ids.values(), default=0) + 1
         self.topics[name] = [
             Partition(self, name, n, nodes[n % 3 : n % 3 + replication], settings, known_at)
             for n in range(partitions)

@@ -582,7 +582,12 @@ class Consumer(Client):
             if kernel.sim.now > end_s:
                 raise failure(KafkaError._TIMED_OUT)
             kernel.sim.sleep(0.1)
-        return _at(places, found)
+        return [
+            TopicPartition(p.topic, p.partition, p.offset, text)
+            if (text := group.metadata.get((p.topic, p.partition)))
+            else p
+            for p in _at(places, found)
+        ]
 
     def close(self) -> None:
         with self.lock:

@@ -111,6 +111,7 @@ class Group:
         self._targets: dict[Place, Member] = {}
         self._watching = False
         self.offsets: dict[Place, int] = {}
+        self.metadata: dict[Place, str | None] = {}
         self.undecided: dict[int, list[TopicPartition]] = {}
         """The offsets in open transactions, by producer id."""
 
@@ -126,6 +127,7 @@ class Group:
         if member is not None and not member.known:
             return int(KafkaError.UNKNOWN_MEMBER_ID)
         self.offsets.update({(place.topic, place.partition): place.offset for place in places})
+        self.metadata.update({(place.topic, place.partition): place.metadata for place in places})
         return 0
 
     def join(self, member: Member) -> None:

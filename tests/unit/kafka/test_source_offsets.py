@@ -8,6 +8,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from headwater import Config, Unavailable
 from headwater.kafka import source_consumer
+from headwater.log.progress import SourceProgress
 
 ERROR = KafkaError(KafkaError.COORDINATOR_NOT_AVAILABLE)
 PLACE = TopicPartition("tickets", 0)
@@ -30,13 +31,17 @@ def member(monkeypatch):
     monkeypatch.setattr(source_consumer, "GroupMember", join)
     monkeypatch.setattr(source_consumer, "clients", Mock())
     monkeypatch.setattr(source_consumer, "id_by_full_name", lambda *_: "id")
+    monkeypatch.setattr(source_consumer, "told_ids", lambda _: {"headwater.events": "events"})
+    monkeypatch.setattr(source_consumer, "check_unchanged", Mock())
     return member
 
 
 @pytest.fixture
 def source(member):
     config = Config(bootstrap_servers="127.0.0.1:1")
-    made = source_consumer.SourceConsumer(config, "tickets", ["group"], 0)
+    stored = SourceProgress(topic_id="id", position=5)
+    topic, store = SimpleNamespace(name="tickets"), Mock(load=lambda *_: {0: stored})
+    made = source_consumer.SourceConsumer(config, topic, ["Desk"], 0, store)
     member.assign()
     return made
 
@@ -50,6 +55,14 @@ def test_the_first_unfinished_offset_is_committed_until_that_succeeds(source, me
     for _ in range(4):
         source.commit()
     assert [call.kwargs["offsets"][0].offset for call in commit.call_args_list] == [6, 6, 6]
+
+
+def test_a_replay_delivers_nothing_until_its_reset_is_used_up(source, member):
+    member.consumer.committed.return_value = [TopicPartition("tickets", 0, 2)]
+    member.assign()
+    member.consumer.commit.side_effect = KafkaException(ERROR)
+    with pytest.raises(Unavailable, match="was reset"):
+        source.commit()
 
 
 def test_a_record_of_a_former_assignment_does_not_skip_earlier_ones(source, member):
