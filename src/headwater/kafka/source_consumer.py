@@ -363,7 +363,7 @@ class SourceConsumer:
         if committed is not None:
             partition.is_reset = not committed.metadata
             partition.committed = -1 if partition.is_reset else committed.offset
-        if progress.marks:
+        if progress.position > 0:
             self._return_to_intact(partition)
         return partition
 
@@ -374,12 +374,10 @@ class SourceConsumer:
         progress = partition.progress
         try:
             mark, start, end = intact_part(self._reader, partition.number, progress.marks)
-        except (
-            Unavailable
-        ) as error:  # its first records are checked; other partitions need not wait
+        except Unavailable as error:  # others need not wait: its first read is checked anyway
             log.warning("%s", error)
-            mark, end = progress.marks[-1], progress.position
-            start = mark.offset + 1
+            mark, end = next(reversed(progress.marks), None), progress.position
+            start = end if mark is None else mark.offset + 1
         partition.intact_until = -1 if mark is None else mark.offset
         if start <= partition.position:
             partition.position, partition.last = start, mark
@@ -396,7 +394,7 @@ class SourceConsumer:
             progress = known.get(number, SourceProgress(topic_id=self._topic_id))
             if not committed.metadata:
                 progress = progress.reset_to(committed.offset, wall_ms())
-            elif number in known and not "" != progress.events_id == self._events_id:
+            elif number in known and progress.events_id != (self._events_id or None):
                 continue  # the offset is from before a restore, or a reuse of offsets
             known[number] = skipped_to(self._reader, number, progress, committed.offset, wall_ms())
         return known
