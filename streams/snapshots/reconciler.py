@@ -37,6 +37,7 @@ from headwater.log.chain import partition_of
 from headwater.log.lists import OWING, LifeStage, stage_prefix
 from headwater.log.lives import Duty, LifeEntry
 from headwater.text import Throttle
+from headwater.waves import WAVE_SIZE
 
 from .ledger import Ledger
 from .retiring import SpareRoutes
@@ -47,6 +48,8 @@ GRACE_S = 1.0
 """For so long after its last change, an agent is left to the caller; longer if brokers are slow."""
 _GRACE_TRIPS = 8
 """The most requests in a row that a caller makes between two records of an act."""
+_GRACE_OF_CALL_S = 0.015
+"""More for each agent that has changed: a caller may be serving all of them in one wave."""
 _MOST_GRACES = 10
 _TICK_S = 0.25
 _ROUTES_S = 3.0
@@ -195,6 +198,8 @@ class Reconciler:
 
     def _round(self, now_s: float) -> None:
         self._grace_s = round_trips_of(self._config).patience_s(GRACE_S, _GRACE_TRIPS)
+        changed = len(self._suspects) + sum(len(e.lives.changed) for e in self._ledgers.values())
+        self._grace_s += _GRACE_OF_CALL_S * min(changed, WAVE_SIZE)
         self._follow_ledgers(now_s)
         self._collect(now_s)
         if not self._ledgers:

@@ -39,6 +39,8 @@ _TOPIC = "routes"
 _STALE_S = 3600.0
 """A copy that is older is read from the beginning: brokers remove tombstones after a day."""
 _IDENTITY_S = 5.0
+_LINGER_MS = 100
+"""Until the caller has handed over all of its records, and waits for them."""
 
 _Write = tuple[Callable[[], DeliveryReport], bytes | None]
 """What sends a record, and the life note in its header."""
@@ -328,7 +330,7 @@ class AgentDirectory:
 
     def _sender_for(self, topic: str, identity: str | None) -> Sender:
         with self._lock:
-            self._sender = self._sender or Sender(self._config)
+            self._sender = self._sender or Sender(self._config, linger_ms=_LINGER_MS)
             if (topic, identity) not in self._warm:
                 self._sender.warm(topic)
                 self._warm.add((topic, identity))

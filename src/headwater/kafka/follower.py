@@ -96,6 +96,7 @@ class _FollowedPartition:
     """The last records of all keys, from ``recent_since`` on: a subscription begins where a
     recovery has ended, a moment ago.
     """
+    recent_by_key: dict[bytes | None, list[Message]] = field(default_factory=dict)
     recent_since: int = 0
     aged: int = 0
     """How many of the recent records are forgotten next."""
@@ -110,7 +111,13 @@ class _FollowedPartition:
         if self.aged:
             self.recent_since = offset_of(self.recent[self.aged - 1]) + 1
             del self.recent[: self.aged]
+            kept = ((key, self.recent_of(key, self.recent_since)) for key in self.recent_by_key)
+            self.recent_by_key = {key: records for key, records in kept if records}
         self.aged = len(self.recent)
+
+    def recent_of(self, key: bytes | None, start: int) -> list[Message]:
+        records = self.recent_by_key.get(key, [])
+        return records[bisect_left(records, start, key=offset_of) :]
 
     def wake(self) -> None:
         waiting, self.waiting = self.waiting, []
@@ -309,7 +316,7 @@ class Follower:
         return followed.recent_since if followed is not None and followed.is_prompt else None
 
     def recent(
-        self, partition: int, keys: Container[bytes | None], start: int, until: int = 0
+        self, partition: int, keys: Collection[bytes], start: int, until: int = 0
     ) -> tuple[list[Message], int] | None:
         """The records of some keys from ``start`` on, as far as they were read and at least those
         below ``until``, and the offset after them. None if the caller has to read them itself.
@@ -323,8 +330,8 @@ class Follower:
             ):
                 return None
             followed.used_s, end = time.monotonic(), followed.position
-            records = followed.recent[bisect_left(followed.recent, start, key=offset_of) :]
-        return [each for each in records if each.key() in keys], end
+            records = [each for key in keys for each in followed.recent_of(key, start)]
+        return sorted(records, key=offset_of), end
 
     def check(self) -> None:
         """Raise ``failure``, if there is one."""
@@ -346,9 +353,8 @@ class Follower:
 
     def _new_buffer(self, partition: _FollowedPartition, key: bytes, start: int) -> _KeyBuffer:
         buffer = _KeyBuffer(min(max(start, partition.recent_since), partition.position))
-        for message in partition.recent[bisect_left(partition.recent, start, key=offset_of) :]:
-            if message.key() == key:
-                self._keep(buffer, message)
+        for message in partition.recent_of(key, start):
+            self._keep(buffer, message)
         return buffer
 
     def _keep(self, buffer: _KeyBuffer, message: Message) -> None:
@@ -493,6 +499,7 @@ class Follower:
             partition.markers_until_s = time.monotonic() + _TRANSACTION_S
         partition.position = offset + 1
         partition.recent.append(message)
+        partition.recent_by_key.setdefault(message.key(), []).append(message)
         self._recent_bytes += len(message) + _OVERHEAD_BYTES
         buffer = partition.buffers.get(message.key() or b"")
         if buffer is not None:
@@ -528,7 +535,7 @@ class Follower:
             partition.breaks += 1
             position = min(max(before, ends[0]), ends[1]) if ends else before
             partition.position = partition.recent_since = position
-            partition.recent, partition.aged = [], 0
+            partition.recent, partition.recent_by_key, partition.aged = [], {}, 0
             buffers = list(partition.buffers.values())
             for buffer in buffers:
                 empty_until = offset_of(buffer.records[0]) if buffer.records else before

@@ -225,7 +225,7 @@ class LogReader:
         return None
 
     def recent_tail(
-        self, partition: int, keys: Container[bytes | None], start: int, until: int = 0
+        self, partition: int, keys: Collection[bytes], start: int, until: int = 0
     ) -> tuple[Sequence[Message], int] | None:
         """:meth:`Follower.recent`, without the events of aborted transactions."""
         self.guard.check()
