@@ -273,7 +273,9 @@ class LatencyBucket(_Part, frozen=True, kw_only=True):
 
 
 class KindReport(_Part, frozen=True, kw_only=True):
-    """A kind of agent, with the counts and durations of its steps since the process started."""
+    """A kind of agent, with the counts and durations of its steps since the process started.
+    ``queued`` counts the agents that wait for a place, on this node or on none.
+    """
 
     kind: str
     deadline_ms: int = 0
@@ -285,6 +287,7 @@ class KindReport(_Part, frozen=True, kw_only=True):
     agents: int = 0
     failing: int = 0
     changes: int = 0
+    queued: int | None = None
 
 
 class PeerReport(_Part, frozen=True, kw_only=True):
