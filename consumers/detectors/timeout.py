@@ -24,7 +24,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.routes import RouteTable
 from headwater.fleet.slow_brokers import SLOW_BROKER_MS
-from headwater.log.causes import TIMEOUT, is_cause
+from headwater.log.causes import QUEUED, TIMEOUT, is_cause
 
 from .broker_delay import BrokerDelay
 from .detector import Finding, Silence, since_read
@@ -148,7 +148,8 @@ class TimeoutDetector:
         report = self._report(agent_id, now_s)
         if report is None:
             # Finished and sleeping agents have no route.
-            return f"no node runs agent {agent_id}" if route is None else ""
+            is_resting = route is None or is_cause(route.cause, QUEUED)
+            return f"no node runs agent {agent_id}" if is_resting else ""
         return _why_over(event, report)
 
     def _report(self, agent_id: str, now_s: float) -> AgentReport | None:

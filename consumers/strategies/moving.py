@@ -32,7 +32,7 @@ from headwater.fleet.records import (
     Route,
 )
 from headwater.fleet.sizes import fitting, pieces
-from headwater.log.causes import ERROR, NO_ROOM, is_cause, parse_refusal
+from headwater.log.causes import ERROR, NO_ROOM, QUEUED, is_cause, parse_refusal
 
 from .context import HandedOver, RecoveryContext, unanswered
 from .journal import FOUND
@@ -42,6 +42,8 @@ _CLAIM_S = 15.0
 _PATIENCE_S = 20.0
 _TRIAL_S = 10.0
 _HANDLED_S = 3.0
+_IN_QUEUE = "(queued)"
+"""In place of the node of an agent that was taken over, and then released to its queue."""
 _IN_VAIN_BYTES = 2000
 
 
@@ -174,6 +176,8 @@ class AgentMover:
         route, before = self._context.fleet.route(agent), self.origins.get(agent)
         if route is None or not route.needs_node:
             return ""
+        if route.pending and is_cause(route.cause, QUEUED):
+            return _IN_QUEUE
         if self._claim == "steal" and route.node_id in self._excluded:
             return ""  # it is asked to release the agent, also if the failure clears meanwhile
         process = self._context.fleet.process(route.node_id)
@@ -325,14 +329,19 @@ class AgentMover:
         """
         fleet = self._context.fleet
 
-        def proved(agent: str, node_id: str) -> bool:
+        def excused(agent: str, node_id: str) -> AgentReport | None:
             process = fleet.process(node_id)
             report = process.agents.get(agent) if process is not None else None
-            return report is not None and report.step > 0
+            return report if report is not None and report.step > 0 else None
+
+        def proved(agent: str, node_id: str) -> bool:
+            # One that waits for a limit may still crash the node afterwards.
+            report = excused(agent, node_id)
+            return report is not None and not is_cause(report.cause, QUEUED)
 
         def over(agent: str, node_id: str) -> bool:
             failed = not self.has_moved(agent) or fleet.failed_since(node_id, began_s)
-            return failed or proved(agent, node_id)
+            return failed or bool(excused(agent, node_id)) or self.elsewhere(agent) == _IN_QUEUE
 
         self._context.wait_for(lambda: all(over(*each) for each in agents.items()), _TRIAL_S)
         return [agent for agent, node in agents.items() if proved(agent, node)]

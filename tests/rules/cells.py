@@ -24,11 +24,12 @@ from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
 from tests.rules.stages import Script, attempt
 
 S, E, R = Situation, LifeEvent, Reaction
-ONLY_ON_NODES = {S.ABANDONED, S.PENDING, S.READ_ONLY, S.DOWN}
+ONLY_ON_NODES = {S.ABANDONED, S.PENDING, S.READ_ONLY, S.DOWN, S.LIMITED}
 UNHOSTED = {S.ABSENT, S.IDLE, S.OPEN, S.ABANDONED}
 WOKEN = S.SLEEPING, S.WAITING
 SLEEP_S = 3600
 DUE_S = 90
+QUOTA = headwater.Limit("quota", rate="1/24h")
 
 
 class Probe(HostedAgent):
@@ -38,6 +39,9 @@ class Probe(HostedAgent):
         task, due_s = agent.state.task, agent.state.data.get("due_s")
         if error := {S.FAILING: ConnectionError, S.EXHAUSTED: ConfigError}.get(task):
             raise error("the shop is closed")
+        while task == S.LIMITED:
+            with QUOTA:
+                pass
         with agent.change() as state:
             state.messages.extend(each.payload for each in state.inbox.take())
             if due_s and agent.now().timestamp() >= due_s:

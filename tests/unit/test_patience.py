@@ -18,6 +18,7 @@ from headwater.kafka.round_trips import round_trips_of
 from headwater.life import results
 from headwater.node import starting
 from headwater.node.hosted import kind_of
+from headwater.node.places import Places
 from headwater.recovery import index
 from streams.snapshots.reconciler import Reconciler
 from tests.unit.node.test_agent_slot import ManualClock, Worker
@@ -95,8 +96,11 @@ def pending_starts(monkeypatch, round_trip_s, room):
     routes = [Route(agent_id=str(number), kind=kind.name, node_id="") for number in range(10)]
     client = SimpleNamespace(node_id="n", config=cluster(round_trip_s))
     host = SimpleNamespace(client=client, kinds_by_name={kind.name: kind})
-    fleet = SimpleNamespace(pending_routes=lambda: routes, peer_statuses=list)
+    host.places, fleet = Places(None, {}, clock), SimpleNamespace(peer_statuses=list)
     starts = starting.PendingStarts(host, fleet, lambda: room, int)
+    starts.room_for = lambda _: room
+    for route in routes:
+        starts.take(route.agent_id, route)
 
     def chosen_after(seconds):
         clock.now_s += seconds

@@ -11,7 +11,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import takewhile
 from operator import attrgetter
@@ -24,7 +24,7 @@ from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
 from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
 from headwater.clock import back_off, wall_ms
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed, TerminalError, Unavailable
-from headwater.log.limits import PermitHolder, PermitQueue
+from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
 from headwater.state.patch import SET, Op, encode_patch
 from headwater.text import Throttle, error_text
 
@@ -33,6 +33,8 @@ log = logging.getLogger("headwater.limits")
 _MOST_LISTED = 32
 """Of a process's waiters for one key, the log has only the first: as many as there are permits."""
 _WATCH_S, _SWEEP_S, _LINGER_S = 0.1, 2.0, 10.0
+_SWEPT_KEYS = 100
+"""Of the keys without a ticket here, a sweep visits only the next so many."""
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.05, 1.0
 _LONGEST_TIMER_S = 60.0
 """Due times are of the wall clock, which may be set; timers are not."""
@@ -76,25 +78,35 @@ class Permits(PermitStore):
 
     def ask(self, ticket: Ticket) -> None:
         """See :class:`PermitStore`."""
-        state_id = ticket.address.state_id
         with self.lock:
             if self.is_closing:
                 ticket.error, ticket.is_ended = _closed(), True
                 return
-            writer = self.writers.get(state_id)
-            if writer is None:
-                writer = LimitWriter(self, state_id)
-                writer.thread.start()
-                self.writers[state_id] = writer
-            if self._watcher is None:
-                watcher = threading.Thread(None, self._watch, "headwater-holders", daemon=True)
-                watcher.start()
-                self._watcher = watcher
+            writer = self._writer(ticket.address.state_id)
             self._asked_us = max(self._asked_us + 1, 1000 * wall_ms())
             ticket.entry_id = f"{self.context.lease.incarnation[:8].hex()}{self._asked_us:x}"
             ticket.arrival = writer.version, self._asked_us
             writer.tickets.setdefault(ticket.address.key, {})[ticket] = None
             writer.wake.set()
+
+    def follow(
+        self, address: QueueAddress, notify: Callable[[], object]
+    ) -> Mapping[str, QueueEntry] | None:
+        """See :class:`PermitStore`."""
+        with self.lock:
+            return None if self.is_closing else self._writer(address.state_id).follow(notify)
+
+    def _writer(self, state_id: str) -> LimitWriter:
+        writer = self.writers.get(state_id)
+        if writer is None:
+            writer = LimitWriter(self, state_id)
+            writer.thread.start()
+            self.writers[state_id] = writer
+        if self._watcher is None:
+            watcher = threading.Thread(None, self._watch, "headwater-holders", daemon=True)
+            watcher.start()
+            self._watcher = watcher
+        return writer
 
     def end(self, ticket: Ticket) -> None:
         """See :class:`PermitStore`."""
@@ -246,6 +258,11 @@ class LimitWriter:
         """The last version of the state that was read."""
         self.others: frozenset[PermitHolder] = frozenset()
         """The other processes that have entries."""
+        self._holders: dict[str, set[PermitHolder]] = {}
+        """The same by key, as of the last visit of each."""
+        self._unswept: list[str] = []
+        self._entries: Mapping[str, QueueEntry] | None = None
+        self._on_change: Callable[[], object] | None = None
         self._losses = 0
         self._sweep_s = -math.inf
         self._used_s = time.monotonic()
@@ -257,6 +274,13 @@ class LimitWriter:
         with self._permits.lock:
             return [each for tickets in list(self.tickets.values()) for each in list(tickets)]
 
+    def follow(self, notify: Callable[[], object]) -> Mapping[str, QueueEntry] | None:
+        """See :meth:`PermitStore.follow`."""
+        before, self._on_change, self._used_s = self._on_change, notify, time.monotonic()
+        if before is None:
+            self.wake.set()
+        return self._entries
+
     def forget(self, ticket: Ticket) -> None:
         """Drop a ticket of which the log has nothing."""
         with self._permits.lock:
@@ -267,7 +291,7 @@ class LimitWriter:
             self._used_s = time.monotonic()
 
     def sweep_soon(self) -> None:
-        """Visit the queues of all keys."""
+        """Visit the queues with tickets, and the next ones of the others."""
         self._sweep_s = -math.inf
         self.wake.set()
 
@@ -345,31 +369,43 @@ class LimitWriter:
         state.glance()
         state.read_arrived(block=True)
         keys, data, now_ms = self._take_version(), state.agent.document["data"], wall_ms()
-        if sweeps := time.monotonic() >= self._sweep_s:
-            self._sweep_s = time.monotonic() + _SWEEP_S
+        swept = self._next_swept(data)
         ops: list[Op] = []
-        others, again_ms = set() if sweeps else set(self.others), math.inf
-        for key in dict.fromkeys([*keys, *data]) if sweeps else keys:
+        again_ms = math.inf
+        for key in dict.fromkeys([*keys, *swept]):
             queue = PermitQueue(data.get(key), now_ms)
+            if self._on_change is not None and queue.entries != self._entries:
+                self._entries = dict(queue.entries)
+                self._on_change()
             self._hand_out(queue, me, key)
-            others |= self._evict_expired(queue, me)
+            self._holders.pop(key, None)
+            if others := self._evict_expired(queue, me):
+                self._holders[key] = others
             with self._permits.lock:  # or a waiter could leave without the next one being listed
                 must_write, due_ms = reconcile(queue, me, _first(list(self.tickets.get(key, ()))))
             ops += queue.ops(key) if must_write else ()
             again_ms = min(again_ms, due_ms)
-        self.others = frozenset(others)
-        if sweeps and ops:
-            self._sweep_s = -math.inf  # this record may be refused
+        self.others = frozenset().union(*self._holders.values())
+        if swept and ops:
+            self._sweep_s = -math.inf  # this record may be refused, or more keys may be unused
         return ops, again_ms
 
+    def _next_swept(self, data: Iterable[str]) -> list[str]:
+        """The keys to visit in turn, so that unused ones and dead holders are removed."""
+        if time.monotonic() < self._sweep_s:
+            return []
+        self._sweep_s = time.monotonic() + _SWEEP_S
+        self._unswept = self._unswept or list(dict.fromkeys([*data, *self._holders]))[::-1]
+        return [self._unswept.pop() for _ in range(min(_SWEPT_KEYS, len(self._unswept)))]
+
     def _take_version(self) -> list[str]:
-        """Note how far the state was read. Returns the keys that have tickets."""
+        """Note how far the state was read. Returns the keys that have tickets or are followed."""
         with self._permits.lock:
             if self.version < 0:
                 for ticket in self.all_tickets():
                     ticket.arrival = self._state.head.version, ticket.arrival[1]
             self.version = self._state.head.version
-            return list(self.tickets)
+            return [*self.tickets, *[""] * (self._on_change is not None)]
 
     def _hand_out(self, queue: PermitQueue, me: PermitHolder, key: str) -> None:
         """Notify the tickets that a queue grants, and forget the settled ones."""
@@ -403,5 +439,5 @@ def _first(tickets: list[Ticket]) -> list[Ticket]:
         if waiting >= most and not ticket.is_listed:
             return tickets[:number]
         ticket.is_listed = True
-        waiting += ticket.is_waiting
+        waiting += ticket.is_waiting and ticket.due_ms is None  # a node asks only for its front
     return tickets

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Protocol
 
 from headwater.errors import HeadwaterError
 from headwater.log.limits import (
+    BY_TIME,
     Allowance,
     PermitHolder,
     PermitQueue,
     PermitStage,
     QueueAddress,
     QueueEntry,
+    Shares,
 )
 
 _LATEST_START_MS = 1000
@@ -44,6 +46,9 @@ class Ticket:
     notify: Callable[[], object]
     owner: TicketOwner | None = None
     is_patient: bool = False
+    shares: Shares = ()
+    due_ms: int | None = None
+    """Orders the ticket for a place of a kind, instead of its arrival."""
     entry_id: str = ""
     arrival: tuple[int, int] = (0, 0)
     is_listed: bool = False
@@ -74,6 +79,14 @@ class PermitStore(ABC):
     @abstractmethod
     def ask(self, ticket: Ticket) -> None:
         """Put a ticket into its queue."""
+
+    @abstractmethod
+    def follow(
+        self, address: QueueAddress, notify: Callable[[], object]
+    ) -> Mapping[str, QueueEntry] | None:
+        """The entries of a queue without a key; None until they are read. For some seconds,
+        ``notify`` is called when they change.
+        """
 
     def begin(self, ticket: Ticket) -> None:
         """The caller starts to use its permit."""
@@ -145,5 +158,6 @@ def _reconcile_entry(queue: PermitQueue, me: PermitHolder, ticket: Ticket) -> fl
     if is_ended:
         queue.paused_until = max(queue.paused_until, ticket.pause_until)
     elif allowance.concurrency or stage is not PermitStage.STARTED:
-        queue.entries[ticket.entry_id] = QueueEntry(ticket.arrival, stage, allowance, me)
+        arrival = ticket.arrival if ticket.due_ms is None else (BY_TIME, 1000 * ticket.due_ms)
+        queue.entries[ticket.entry_id] = QueueEntry(arrival, stage, allowance, me, ticket.shares)
     return again_ms

@@ -234,6 +234,12 @@ def _send_to_owners(
             lambda hw, name: hw.stop(name, reason=options["reason"], timeout=options["timeout"]),
             options,
         )
+    if unplaced:
+        from headwater.fleet.status import is_queued
+
+        running = [each.process for each in read_processes(config) if each.process and each.is_live]
+        asleep += [route for route in routes.values() if is_queued(route, running)]
+        unplaced = [agent_id for agent_id in unplaced if not is_queued(routes[agent_id], running)]
     if asleep and not (unplaced or options["dry_run"]):
         from headwater.fleet.following import place_sleepers
 
@@ -247,7 +253,7 @@ def _send_to_owners(
         )
         options["yes"] = confirm(waking, yes=options["yes"])
         routes |= place_sleepers(config, asleep, options["timeout"].total_seconds())
-        unplaced = [route.agent_id for route in routes.values() if route.is_asleep]
+        unplaced = [r.agent_id for r in routes.values() if r.is_asleep or not r.node_id]
     if unplaced:
         raise HeadwaterError(f"no node has {_names(unplaced)}; see `headwater locate`")
     placement = defaultdict(list)
@@ -383,9 +389,10 @@ def _send(
 def _wake(config: Config, agent_ids: list[str]) -> bool:
     """Wake the agents that sleep, without waiting; whether any of the agents will get a node."""
     from headwater.fleet.following import place_sleepers
+    from headwater.fleet.status import is_queued
 
     routes = _routes(config, agent_ids).values()
-    place_sleepers(config, [route for route in routes if route.is_asleep], 0.0)
+    place_sleepers(config, [r for r in routes if r.is_asleep or is_queued(r, ())], 0.0)
     return any(route.needs_node for route in routes)
 
 

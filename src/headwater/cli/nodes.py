@@ -206,8 +206,7 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     with connected(config) as client:
         route = client.locate(agent_id)
         if not follow:
-            node = read_nodes(config).get(route.node_id, ProcessView(route.node_id))
-            _print_location(route, node, as_json)
+            _print_location(route, read_nodes(config), as_json)
             return
         _print_change(route, as_json)
         for each in follow_routes(config, follow=True, timeout=None):
@@ -224,13 +223,18 @@ def _print_change(route: Route, as_json: bool) -> None:
         echo(f"{when}  {route.status}  {route.node_id}  epoch {route.epoch}  {route.address}")
 
 
-def _print_location(route: Route, node: ProcessView, as_json: bool) -> None:
+def _print_location(route: Route, nodes: dict[str, ProcessView], as_json: bool) -> None:
+    from headwater.fleet.status import is_queued
+
+    node = nodes.get(route.node_id, ProcessView(route.node_id))
     if as_json:
         node_json = record_json(node, node_mode="mode", node_silent_ms="silent_ms")
         emit_json(record_json(route) | node_json)
         return
     status = route.status.value
-    if route.pending:
+    if is_queued(route, (each.process for each in nodes.values() if each.process and each.is_live)):
+        status = "RUNNING: it waits without a node, for a place within max_running"
+    elif route.pending:
         status = f"PENDING: it waits for a node that runs kind {route.kind!r}"
         if route.needed_version:
             status += f" and knows version {route.needed_version} of its state"

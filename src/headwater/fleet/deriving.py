@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from headwater.clock import wall_ms
 from headwater.fleet.records import ASLEEP_REASON, Route, RouteStatus
+from headwater.fleet.routes import DERIVED as DERIVED
 from headwater.fleet.routes import LABELS, SET_ASIDE
 from headwater.fleet.routes import labels_in as labels_in
 from headwater.kafka.writer import Headers
@@ -22,7 +23,6 @@ from headwater.log.causes import ASLEEP, FAILED_OUTCOME, Cause, is_cause
 from headwater.log.fold import Head
 from headwater.log.lives import FAILED, LifeEntry, LifeNote, StatusNote
 
-DERIVED = "derived"
 DERIVED_HEADERS: Headers = [(DERIVED, b"")]
 FAILED_REASON = "it has failed"
 """The reason in the route, which says DONE, of an agent that returned ``Failed``."""

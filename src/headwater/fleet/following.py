@@ -13,11 +13,13 @@ from msgspec.structs import replace
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.commands import CommandClient, CommandResult, command_results
+from headwater.fleet.deriving import route_without_node
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Command, CommandAgent, CommandReply, Route
 from headwater.fleet.routes import Routes, RouteTable
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
+from headwater.log.causes import COMMANDED, QUEUED, is_cause
 
 _POLL_S = 0.05
 
@@ -51,20 +53,35 @@ def follow(
 
 
 def place_sleepers(config: Config, asleep: Sequence[Route], timeout_s: float) -> dict[str, Route]:
-    """Have nodes claim sleeping agents, which take no step for that. Returns the new routes of
-    those that were claimed in time.
+    """Have nodes claim sleeping or queued agents, which take no step for that. Returns the new
+    routes of those that were claimed in time.
     """
     deadline, placed = time.monotonic() + timeout_s, dict[str, Route]()
     with ExitStack() as stack:
         readers = stack.enter_context(closing(ReaderPool(config, clients.SCANS_TO_THE_END)))
         directory = stack.enter_context(closing(AgentDirectory(config, readers)))
         for route in asleep:
-            directory.set_status(route.agent_id, route.kind, route.status, route.epoch)
+            call_to_node(directory, route)
         while len(placed) < len(asleep) and time.monotonic() < deadline:
             time.sleep(_POLL_S)
             found = (directory.route(route.agent_id, _POLL_S) for route in asleep)
             placed = {route.agent_id: route for route in found if route and route.node_id}
     return placed
+
+
+def call_to_node(directory: AgentDirectory, route: Route) -> None:
+    """Ask for a node for a sleeping or queued agent. A queued one keeps its turn."""
+    name = route.agent_id
+    if route.is_asleep:
+        directory.set_route(
+            route_without_node(name, route.kind, route.status, route.epoch, "", COMMANDED)
+        )
+    else:
+        directory.derive({name: replace(route, cause=COMMANDED)})
+
+
+def _has_left_nodes(route: Route | None) -> bool:
+    return route is None or is_cause(route.cause, QUEUED)
 
 
 class CommandPursuit:
@@ -90,9 +107,9 @@ class CommandPursuit:
         )
 
     def unrouted(self, table: RouteTable) -> list[str]:
-        """The agents that were not on their nodes, and have no route."""
+        """The agents that were not on their nodes, and have no route or are queued."""
         absent = (each.agent_id for each in self.outcome() if each.detail.get("absent"))
-        return [name for name in absent if name and table.get(name) is None]
+        return [name for name in absent if name and _has_left_nodes(table.get(name))]
 
     def redirect(self, table: RouteTable) -> list[Command]:
         """New commands for the agents that were claimed again before theirs was executed."""
@@ -126,7 +143,7 @@ class CommandPursuit:
         for result in self._results(command):
             route = table.get(result.agent_id or "")
             missed = not result.answered or result.detail.get("absent")
-            if missed and route is not None and route.needs_node:
+            if missed and route is not None and route.needs_node and not _has_left_nodes(route):
                 yield route
 
     def _has_moved(self, command: Command, route: Route) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 import time
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -18,10 +18,13 @@ from confluent_kafka import Message
 from headwater.config import Config
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import Route, RouteStatus
+from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import connect_fleet
 from headwater.wire import codec
 
+DERIVED = "derived"
+"""The header of a record that only repeats the log."""
 LABELS = "!labels/"
 """A route with this before an agent's id is none: its ``reason`` holds the labels, in JSON."""
 SET_ASIDE = f"{LABELS}!aside/"
@@ -44,6 +47,13 @@ def labels_in(record: Route | None) -> dict[str, str]:
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(record.reason, type=dict[str, str]) if record else {}
     return {}
+
+
+def _relabelled(message: Message) -> str:
+    """The agent whose labels a message changes; empty for any other message."""
+    key = message.key() or b""
+    is_act = key.startswith(_LABELS_KEY) and DERIVED not in dict(header_pairs(message))
+    return key.removeprefix(_LABELS_KEY).decode(errors="replace") if is_act else ""
 
 
 def _says_done(value: bytes) -> bool:
@@ -80,6 +90,12 @@ class RouteTable:
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
         self._pending: dict[str, Route] = {}
+        self.pending_counts: Counter[str] = Counter()
+        """By kind, the agents without a node, except for those that wait for a newer one."""
+        self.on_pending: Callable[[str, Route | None], None] = lambda *_: None
+        """Called with an agent's new route if that needs a node and names none; afterwards with
+        None, once that is no longer so.
+        """
         self._active: set[str] = set()
         self._generation = 0
         self._kept: set[str] = set()
@@ -114,7 +130,6 @@ class RouteTable:
             return None
         if known is not None:
             self._by_node[known.node_id].discard(agent_id)
-            self._pending.pop(agent_id, None)
             self._active.discard(agent_id)
             self._finished.pop(agent_id, None)
         if route is None:
@@ -124,13 +139,22 @@ class RouteTable:
             self._by_node[route.node_id].add(agent_id)
             if route.needs_node and route.node_id:
                 self._active.add(agent_id)
-            elif route.needs_node:
-                self._pending[agent_id] = route
             elif route.status is RouteStatus.DONE:
                 self._finished[agent_id] = None
                 if len(self._finished) > self._most_finished:
                     self.take(next(iter(self._finished)), None)
+        is_pending = route is not None and route.needs_node and not route.node_id
+        self._set_pending(agent_id, route if is_pending else None)
         return route
+
+    def _set_pending(self, agent_id: str, route: Route | None) -> None:
+        if (before := self._pending.pop(agent_id, None)) is not None:
+            self.pending_counts[before.kind] -= not before.needed_version
+        if route is not None:
+            self._pending[agent_id] = route
+            self.pending_counts[route.kind] += not route.needed_version
+        if before is not None or route is not None:
+            self.on_pending(agent_id, route)
 
     def ignores(self, message: Message) -> bool:
         """Whether a message need not be decoded: labels that were not asked for, or one more
@@ -199,6 +223,8 @@ class Routes(RouteTable):
         """Agents of which an older route was read after a newer one."""
         self.first: list[Route] = []
         """The routes of the last read that had no predecessor."""
+        self.on_labels: Callable[[str], None] | None = None
+        """Called with an agent that was given other labels."""
 
     @property
     def caught_up(self) -> bool:
@@ -229,6 +255,8 @@ class Routes(RouteTable):
     def _take(self, messages: Iterable[Message]) -> list[Route]:
         changed, self.first = [], []
         for message in messages:
+            if self.on_labels is not None and (agent_id := _relabelled(message)):
+                self.on_labels(agent_id)
             if self.ignores(message):
                 continue
             known = self.get((message.key() or b"").decode(errors="replace"))

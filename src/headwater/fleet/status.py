@@ -57,6 +57,7 @@ STATUSES = {
     Situation.BORROWED: LifeStatus.OWNED,
     Situation.ABANDONED: LifeStatus.OWNER_GONE,
     Situation.QUEUED: LifeStatus.WAITING,
+    Situation.LIMITED: LifeStatus.WAITING,
     Situation.SLEEPING: LifeStatus.WAITING,
     Situation.EXHAUSTED: LifeStatus.PAUSED,
 }
@@ -119,7 +120,15 @@ def _by_owner(agent_id: str, owner: NodeProcess | None) -> Situation:
     is_retried = report.state is AgentMode.RUNNING and report.restarts > 0
     if is_retried or report.state is AgentMode.BACKING_OFF:
         return Situation.FAILING
-    return Situation.QUEUED if is_cause(report.cause, QUEUED) else Situation[report.state.name]
+    return Situation.LIMITED if is_cause(report.cause, QUEUED) else Situation[report.state.name]
+
+
+def is_queued(route: Route | None, live: Iterable[NodeProcess]) -> bool:
+    """Whether an agent without a node waits for a place, by its route or by a live node."""
+    if route is None or not route.pending or route.needed_version:
+        return False
+    reports = (process.kinds.get(route.kind) for process in live)
+    return is_cause(route.cause, QUEUED) or any(each and each.queued for each in reports)
 
 
 def stages_of(statuses: Iterable[LifeStatus]) -> set[LifeStage]:

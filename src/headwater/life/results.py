@@ -34,7 +34,8 @@ from headwater.threads import check_cancelled, in_thread, waker
 log = logging.getLogger("headwater.client")
 
 _DOING = {
-    Situation.QUEUED: "it waits for a limit, or for a place within max_running",
+    Situation.QUEUED: "it waits for a place within max_running or max_running_per_label",
+    Situation.LIMITED: "it waits for a limit, or for a place within max_running",
     Situation.READ_ONLY: "its node has made it read-only",
     Situation.BORROWED: "a program has opened it",
     Situation.DOWN: "its node is down; see `headwater nodes`",

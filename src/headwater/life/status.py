@@ -21,6 +21,7 @@ from headwater.fleet.records import AgentReport, Route
 from headwater.fleet.status import (
     STATUSES,
     LifeStatus,
+    is_queued,
     life_of,
     needs_state,
     situation_of,
@@ -91,7 +92,18 @@ class StatusReader:
         live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
         owner = live.get(head.incarnation)
         report = None if owner is None else owner.agents.get(head.agent_id)
-        return self._situation(head, life, route, owner), report
+        return self._or_queued(self._situation(head, life, route, owner), route, self._live), report
+
+    def _or_queued(
+        self, found: Situation, route: Route | None, live: Callable[[int], dict[bytes, NodeProcess]]
+    ) -> Situation:
+        """Only the nodes know whether a kind is limited."""
+        processes = (each for number in range(len(self._copies)) for each in live(number).values())
+        return (
+            Situation.QUEUED
+            if found is Situation.PENDING and is_queued(route, processes)
+            else found
+        )
 
     def _situation(
         self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
@@ -137,6 +149,7 @@ class StatusReader:
                 owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
                 owner = owners.get(head.incarnation)
                 situation = self._situation(head, proved.get(name, life), routes.get(name), owner)
+                situation = self._or_queued(situation, routes.get(name), live)
                 status, is_gone = STATUSES[situation], head.owned and owner is None
                 labels = recorded.get(name) or life.labels
                 rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))

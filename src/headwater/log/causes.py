@@ -14,12 +14,14 @@ import msgspec
 class Cause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Decisions depend on this, never on the message beside it. A later release may write any
     ``name``. ``attempts`` is the number of failed steps after which a node gave up on the agent.
-    ``version`` is the version of the state that a node must know to run it.
+    ``version`` is the version of the state that a node must know to run it. For a queued agent,
+    ``attempts`` counts its failed steps in a row, of which the last ``terminal`` were terminal.
     """
 
     name: str
     attempts: int = 0
     version: int = 0
+    terminal: int = 0
 
 
 # Who asked for a status.
@@ -32,6 +34,8 @@ NODE = Cause(name="node")
 ASLEEP = Cause(name="asleep")
 QUEUED = Cause(name="queued")
 """It waits for a permit, or for a place within ``max_running``."""
+COMMANDED = Cause(name="commanded")
+"""A command waits for the agent, so a node claims it even without such a place."""
 FAILED_OUTCOME = Cause(name="failed")
 NEWER_STATE = Cause(name="newer_state")
 CRASHES = Cause(name="crashes")

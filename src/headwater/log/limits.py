@@ -13,6 +13,7 @@ listings and expiry (docs/decisions/0090).
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from hashlib import sha256
@@ -23,6 +24,10 @@ from headwater.state.ids import prefixed_id
 from headwater.state.patch import REMOVE, SET, Op
 
 LIMIT_PREFIX = f"{INBOX_PREFIX}limit:"
+ANY_NUMBER = 2**31 - 1
+"""The concurrency of a kind that is limited only by label."""
+BY_TIME = -1
+"""In place of the version in an arrival: the queue is ordered by the times alone."""
 
 _STATES_FOR_KEYS = 16
 _STARTS_KEPT = 50
@@ -58,6 +63,30 @@ class Allowance(NamedTuple):
     period_ms: int = 0
 
 
+class Share(NamedTuple):
+    """A further limit of an entry: at ``most`` so many entries with this ``key`` hold permits."""
+
+    key: str
+    most: int
+
+
+Shares = tuple[Share, ...]
+
+
+def label_shares(limits: Mapping[str, int], labels: Mapping[str, str]) -> Shares:
+    """The shares of an agent with these labels, given ``max_running_per_label``."""
+    return tuple(_share(f"{n}\0{labels[n]}", most) for n, most in limits.items() if n in labels)
+
+
+def agent_share(agent_id: str) -> Share:
+    """Lets only one of the nodes have a place that ask for the same agent."""
+    return _share(agent_id, 1)
+
+
+def _share(text: str, most: int) -> Share:
+    return Share(sha256(text.encode(errors="surrogatepass")).digest()[:12].hex(), most)
+
+
 class PermitHolder(NamedTuple):
     """A process, in one generation of its lease."""
 
@@ -78,23 +107,29 @@ class PermitStage(IntEnum):
 
 class QueueEntry(NamedTuple):
     """A request for a permit. ``arrival`` orders requests: the version of the state that its
-    process had read, then that process's clock in microseconds.
+    process had read, then that process's clock in microseconds. For a place of a kind, it is -1 and
+    the time at which the agent became due.
     """
 
     arrival: tuple[int, int]
     stage: PermitStage
     allowance: Allowance
     holder: PermitHolder
+    shares: Shares = ()
 
     @classmethod
     def load(cls, stored: list[Any]) -> QueueEntry:
         """From its stored form."""
         arrival, stage, allowance, holder = stored[:4]
-        return cls(tuple(arrival), PermitStage(stage), Allowance(*allowance), PermitHolder(*holder))
+        shares = tuple(Share(*each) for each in stored[4]) if stored[4:] else ()
+        return cls(
+            tuple(arrival), PermitStage(stage), Allowance(*allowance), PermitHolder(*holder), shares
+        )
 
     def store(self) -> list[Any]:
         """Its stored form."""
-        return [list(self.arrival), int(self.stage), list(self.allowance), list(self.holder)]
+        stored = [list(self.arrival), int(self.stage), list(self.allowance), list(self.holder)]
+        return [*stored, list(map(list, self.shares))] if self.shares else stored
 
 
 class PermitQueue:
@@ -143,11 +178,16 @@ class PermitQueue:
     def grant(self) -> float:
         """Grant permits in the order of arrival, each by the allowance of its own entry. Returns
         when the next one is due; infinite if time alone does not bring that.
+
+        An entry with a full share is passed over, and holds nothing meanwhile.
         """
         holding = [each for each in self.entries.values() if each.stage is not PermitStage.WAITING]
         held, starting = len(holding), sum(each.stage is PermitStage.GRANTED for each in holding)
-        for name, entry in sorted(self.entries.items(), key=lambda item: item[1].arrival):
-            if entry.stage is not PermitStage.WAITING:
+        used = Counter(share.key for each in holding for share in each.shares)
+        first = int(any(each.arrival[0] == BY_TIME for each in self.entries.values()))
+        for name, entry in sorted(self.entries.items(), key=lambda item: item[1].arrival[first:]):
+            is_waiting = entry.stage is PermitStage.WAITING
+            if not is_waiting or any(used[key] >= most for key, most in entry.shares):
                 continue
             if 0 < entry.allowance.concurrency <= held:
                 return math.inf
@@ -156,6 +196,7 @@ class PermitQueue:
                 return due_ms
             stage = PermitStage.GRANTED if entry.allowance.starts else PermitStage.STARTED
             self.entries[name] = entry._replace(stage=stage)
+            used.update(share.key for share in entry.shares)
             held, starting = held + 1, starting + (stage is PermitStage.GRANTED)
         return math.inf
 

@@ -24,7 +24,9 @@ class Situation(StrEnum):
     """Not hosted, and owned by a dead program."""
     PENDING = auto()
     QUEUED = auto()
-    """Waits for a permit, or for a place within ``max_running``."""
+    """Waits for a place within ``max_running``, without a node."""
+    LIMITED = auto()
+    """Waits on its node: for a permit, or for a moment for a place."""
     RUNNING = auto()
     WAITING = auto()
     SLEEPING = auto()
@@ -95,7 +97,8 @@ idle         begin   keep     begin   keep        keep      ignore      wait
 open         wait    keep     wait    keep        keep      ignore      wait
 abandoned    begin   keep     begin   keep        keep      ignore      wait
 pending      ignore  keep     keep    keep        keep      ignore      wait
-queued       ignore  keep     keep    keep        keep      move        wait
+queued       ignore  keep     keep    keep        keep      ignore      wait
+limited      ignore  keep     keep    keep        keep      move        wait
 running      ignore  step     step    step        step      move        wait
 waiting      ignore  step     step    step        step      move        wait
 sleeping     ignore  step     step    step        step      ignore      wait
@@ -120,7 +123,8 @@ idle         refuse  refuse  refuse  copy    restore  delete  delete
 open         refuse  refuse  refuse  copy    wait     ignore  wait
 abandoned    refuse  refuse  refuse  copy    restore  delete  delete
 pending      stop    refuse  cancel  copy    restore  ignore  delete
-queued       stop    pause   cancel  copy    wait     ignore  wait
+queued       stop    pause   cancel  copy    restore  ignore  delete
+limited      stop    pause   cancel  copy    wait     ignore  wait
 running      stop    pause   cancel  copy    wait     ignore  wait
 waiting      stop    pause   cancel  copy    wait     ignore  wait
 sleeping     stop    pause   cancel  copy    restore  ignore  delete

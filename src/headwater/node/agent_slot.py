@@ -29,7 +29,9 @@ from headwater.life.failures import (
 )
 from headwater.log.causes import ERROR, PERSON, Cause
 from headwater.node.hosted import AgentKind, HostedAgent
-from headwater.node.limited import PermitWaits, RunningPlace, needs_place
+from headwater.node.kind_queue import RunningPlace
+from headwater.node.limited import PermitWaits, needs_place
+from headwater.state.ids import is_built_in
 from headwater.state.ledger import RecordedEffect, unknown_effects
 from headwater.state.life import parent_of
 from headwater.text import clean_text
@@ -61,8 +63,8 @@ class AgentRun:
     """
 
     __slots__ = (
-        "_agent", "_make", "control", "cycle", "handle", "interrupted", "place", "session", "task",
-        "timer",
+        "_agent", "_make", "control", "cycle", "handle", "interrupted", "is_built_in", "place",
+        "session", "task", "timer",
     )  # fmt: skip
 
     def __init__(
@@ -76,7 +78,7 @@ class AgentRun:
         self.session = session
         self.control = SessionControl(session)
         self.handle = handle
-        self.interrupted = False
+        self.interrupted = self.is_built_in = False
         self.place: RunningPlace | None = None
         self.task: Any = None
         self.timer: Any = None
@@ -178,6 +180,8 @@ class AgentSlot:
         "has_blocked",
         "held",
         "is_admitted",
+        "is_excused",
+        "is_suspect",
         "kind",
         "last_error",
         "lease_holds",
@@ -218,6 +222,10 @@ class AgentSlot:
         self.admit: Callable[[AgentSlot], bool] = lambda _: True
         self.is_admitted = False
         """Whether its next step has had its turn, after ``admit`` refused it."""
+        self.is_suspect = False
+        """Whether it was taken over, and so may have crashed its last node."""
+        self.is_excused = False
+        """Whether a heartbeat has counted its wait for a limit as its first step."""
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
         self.waiting = False
@@ -264,7 +272,8 @@ class AgentSlot:
     @property
     def awaits_limit(self) -> bool:
         """Whether it waits for a permit, or for a place within ``max_running``."""
-        return self._awaits_permit or self._is_queued
+        tickets = tuple(waits.waiting) if self.stepping and (waits := self._waits) else ()
+        return any(each.is_waiting for each in tickets) or self._is_queued
 
     @property
     def _awaits_permit(self) -> bool:
@@ -304,8 +313,11 @@ class AgentSlot:
         with self._lock:
             self.claiming = False
             self._lock.notify_all()
+            if run.place is not None and (self.gone or self.paused or self.read_only):
+                run.place.leave()
             if self.gone:
                 return False
+            run.is_built_in = is_built_in(self.kind.name)
             self.run, self.abandoned = run, None
             self.waiting = run.cycle.due_in_s() > 0
             self.backing_off = self._clock() < self._retry_s

@@ -27,8 +27,8 @@ class DueTasks:
     Tasks must not raise. One that returns False ends its thread; see :meth:`replace_thread`.
     """
 
-    def __init__(self, limit: int, name: str) -> None:
-        self.lock = threading.Condition()
+    def __init__(self, limit: int, name: str, lock: threading.RLock | None = None) -> None:
+        self.lock = threading.Condition(lock)
         """Reentrant; while it is held, no task begins or is cancelled."""
         self._limit = limit
         self._name = name

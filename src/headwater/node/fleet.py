@@ -37,7 +37,9 @@ class FleetFollower:
         self.heartbeats = HeartbeatTracker()
         self.heartbeats_read = threading.Event()
         self.routes_read = threading.Event()
-        self.start_requested = threading.Event()
+        self.on_pending: Callable[[str, Route | None], None] = lambda *_: None
+        self.on_labels: Callable[[str], None] | None = None
+        """These two are as in `Routes`."""
         self.on_outdated: Callable[[str], None] = lambda _: None
         """Called with an agent of which an older route was written after a newer one, or whose
         route the topic has lost.
@@ -70,13 +72,12 @@ class FleetFollower:
             raise Unavailable(f"waiting for the routes: {error}") from error
         try:
             routes.wait()
-            self._routes = routes
+            self._adopt(routes)
             self.routes_read.set()
             while not stop.is_set():
                 for route in routes.read(0.25):
                     if not route.node_id:
                         self.on_derived(route)
-                        self.start_requested.set()
                 for route in routes.first:
                     if route.incarnation == self._incarnation:
                         self.on_late(route.agent_id)
@@ -87,6 +88,14 @@ class FleetFollower:
                     self.on_outdated(routes.outdated.pop())
         finally:
             routes.close()
+
+    def _adopt(self, routes: Routes) -> None:
+        before, self._routes = self._routes, routes
+        for route in before.pending() if before is not None else ():
+            self.on_pending(route.agent_id, None)
+        for route in sorted(routes.pending(), key=lambda each: each.updated_at):
+            self.on_pending(route.agent_id, route)
+        routes.on_pending, routes.on_labels = self.on_pending, self.on_labels
 
     # This node.
 
@@ -126,6 +135,10 @@ class FleetFollower:
     def pending_routes(self) -> list[Route]:
         """The routes of started agents that no node has claimed yet."""
         return [] if self._routes is None else self._routes.pending()
+
+    def count_pending(self, kind: str) -> int:
+        """How many agents of a kind have no node, without those that wait for a newer one."""
+        return 0 if self._routes is None else self._routes.pending_counts[kind]
 
     def routes(self) -> list[Route]:
         """The routes of the agents that nodes run."""

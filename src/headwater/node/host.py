@@ -41,8 +41,9 @@ from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
-from headwater.node.limited import RunningPlace, deferral_s
+from headwater.node.limited import deferral_s
 from headwater.node.outbox import Outbox
+from headwater.node.places import Places
 from headwater.node.routing import RouteChecks
 from headwater.node.schedules import built_in_kinds
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
@@ -122,6 +123,7 @@ class AgentHost:
         """The kinds of which an agent has used its inbox."""
         self._lock = threading.Lock()
         self.clock, self.now_ms = suspended_clock, wall_ms
+        self.places = Places(self.life, kinds, lambda: self.clock())  # noqa: PLW0108 - it is replaced
         self.async_steps, self.thread_steps = self._new_drivers(threads)
 
     def _new_drivers(self, threads: int) -> tuple[AsyncStepDriver, ThreadStepDriver]:
@@ -313,10 +315,8 @@ class AgentHost:
         if self._is_for_newer(slot, session):
             return self._leave_to_newer(slot, session)
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
-        if slot.kind.max_running:
-            run.place = RunningPlace(
-                self.life.context.permits, slot.kind, partial(self._wake, slot)
-            )
+        route = self.routes.known(slot.agent_id)
+        run.place = self.places.attach(slot, route, partial(self._wake, slot))
         run.control.on_message(partial(self._wake, slot))
         if self._receives(slot):
             run.control.arrived()  # loads it together with others, and not in the step

@@ -26,7 +26,14 @@ from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.node.sources import Source, sources_of
 from headwater.state.ledger import RecordedEffect
-from headwater.state.life import STRICT, cancel_reason, former_names, kind_name, outcome_of
+from headwater.state.life import (
+    STRICT,
+    as_selector,
+    cancel_reason,
+    former_names,
+    kind_name,
+    outcome_of,
+)
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.text import clean_text, error_text
@@ -50,7 +57,7 @@ class HostedAgent:
     three steps in a row that raise a :class:`~headwater.TerminalError`, and after ``max_attempts``
     that fail in any way; by default there is no such limit. A :class:`~headwater.RetryAfter` is no
     failure. At most ``max_running`` agents of the kind run at once in the fleet; waiting ones do
-    not count.
+    not count. ``max_running_per_label = {"customer": 5}`` sets a limit for each value of a label.
 
     An agent with effects whose outcome is unknown gets them by :meth:`decide_effects` before its
     first step. If some stay undecided, the node stops the agent, and reports that to a person.
@@ -68,6 +75,7 @@ class HostedAgent:
     transitions: ClassVar[Mapping[str, Sequence[str]]] = {}
     max_attempts: ClassVar[int | None] = None
     max_running: ClassVar[int | None] = None
+    max_running_per_label: ClassVar[Mapping[str, int] | None] = None
     types: ClassVar[Sequence[Any]] = ()
     migrations: ClassVar[Migrations | None] = None
     former_kinds: ClassVar[Sequence[str]] = ()
@@ -149,6 +157,7 @@ class AgentKind:
     transitions: dict[str, list[str]] = field(default_factory=dict)
     former_names: tuple[str, ...] = ()
     max_running: int = 0
+    max_running_per_label: dict[str, int] = field(default_factory=dict)
     migrations: Migrations | None = None
     sources: tuple[Source, ...] = ()
     statistics: StepStatistics = field(default_factory=StepStatistics)
@@ -201,6 +210,7 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         cleans_up=cls.on_cancel is not HostedAgent.on_cancel,
         former_names=former_names(cls),
         max_running=as_most(cls.max_running, f"{cls.__name__}.max_running"),
+        max_running_per_label=_per_label(cls),
         migrations=_migrations(cls),
         sources=sources_of(cls),
         transitions={
@@ -217,6 +227,22 @@ def _max_attempts(cls: type[HostedAgent]) -> int | None:
     if (attempts := as_count(cls.max_attempts, name)) < 1:
         raise ConfigError(f"{name} must be at least 1, or None for no limit")
     return attempts
+
+
+def _per_label(cls: type[HostedAgent]) -> dict[str, int]:
+    name = f"{cls.__name__}.max_running_per_label"
+    found: object = {} if cls.max_running_per_label is None else cls.max_running_per_label
+    if not isinstance(found, Mapping):
+        raise ConfigError(f"{name} must be like {{'customer': 5}}, not {describe(found)}")
+    limits = {}
+    for key, value in found.items():
+        try:
+            (label,) = as_selector({key: ...})
+        except ConfigError as error:
+            raise ConfigError(f"{name}: {error}") from None
+        if most := as_most(value, f"{name}[{label!r}]"):
+            limits[label] = most
+    return limits
 
 
 def _migrations(cls: type[HostedAgent]) -> Migrations | None:

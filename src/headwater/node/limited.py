@@ -4,15 +4,12 @@ errors that say when to try again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from headwater.agent.call_errors import causes_of
 from headwater.agent.retry_after import retry_after_s
 from headwater.agent.steps import StepCycle
-from headwater.agent.tickets import PermitStore, Ticket
+from headwater.agent.tickets import Ticket
 from headwater.errors import TerminalError
-from headwater.log.limits import Allowance, kind_address
-from headwater.node.hosted import LONGEST_PAUSE_S, AgentKind
+from headwater.node.hosted import LONGEST_PAUSE_S
 
 _SHORTEST_DEFERRAL_S = 0.1
 
@@ -73,34 +70,3 @@ class PermitWaits:
         held = {each.address for each in self._held if not each.is_ended}
         is_stuck = all(each.address in held for each in tuple(self.waiting))
         return now_s - self._granted_s if is_stuck else 0.0
-
-
-class RunningPlace:
-    """An agent's place among the ``max_running`` of its kind; ``notify`` is called when it has got
-    one. Its slot's lock protects it.
-    """
-
-    def __init__(self, permits: PermitStore, kind: AgentKind, notify: Callable[[], object]) -> None:
-        self._permits = permits
-        self._kind = kind
-        self._notify = notify
-        self._ticket: Ticket | None = None
-
-    @property
-    def is_queued(self) -> bool:
-        """Whether the agent waits for a place."""
-        return (ticket := self._ticket) is not None and ticket.is_waiting
-
-    def take(self) -> bool:
-        """Whether the agent has a place. If not, it has asked for one."""
-        if self._ticket is None:
-            address, allowance = kind_address(self._kind.name), Allowance(self._kind.max_running)
-            self._ticket = Ticket(address, allowance, self._notify, is_patient=True)
-            self._permits.ask(self._ticket)
-        return self._ticket.is_granted
-
-    def leave(self) -> None:
-        """Give up the place, or the wait for it."""
-        if (ticket := self._ticket) is not None:
-            self._ticket = None
-            self._permits.end(ticket)

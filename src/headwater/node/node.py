@@ -22,7 +22,7 @@ from headwater.config import Config
 from headwater.errors import RetryableError, SessionClosed
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import Command
+from headwater.fleet.records import Command, Route
 from headwater.kafka.topics import connect_fleet
 from headwater.loops import LoopThreads
 from headwater.node import SHUTDOWN_S
@@ -44,7 +44,7 @@ from headwater.node.reclaim import OrphanClaimer, Reclaimer
 from headwater.node.replicas import WarmReplicas
 from headwater.node.report import HeartbeatReporter
 from headwater.node.resources import ResourceMeter
-from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers
+from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers, release_queued
 from headwater.node.starting import PendingStarts, StolenAgents
 from headwater.node.watchdog import NodeWatchdog
 from headwater.process.endpoint import Monitor
@@ -184,9 +184,32 @@ class Node:
 
     def _follow_routes(self, stop: threading.Event) -> None:
         self.fleet.on_outdated = self.host.publish_route
-        self.fleet.on_derived = self.host.follow_route
+        self.fleet.on_derived, self.fleet.on_pending = self._follow_route, self._starts.take
+        if any(kind.max_running_per_label for kind in self.host.kinds.values()):
+            places, slots = self.host.places, self.host.slots
+            self.fleet.on_labels = lambda agent_id: places.relabel(agent_id, slots.get(agent_id))
         self.fleet.on_late = self.host.check_route
         self.fleet.follow_routes(stop)
+
+    def _follow_route(self, route: Route) -> None:
+        self.host.follow_route(route)
+        self._starts.wake()
+
+    def _announce(self, slot: AgentSlot, then: Callable[[], object]) -> None:
+        def announce() -> None:
+            self.lease.announce(wait=True)
+            then()
+
+        self.host.changed.add(slot)
+        self.tasks.submit(announce)
+
+    def _start_queues(self) -> None:
+        places, room, peers = self.host.places, self._starts.room_for, self.fleet.peer_statuses
+        places.announce = self._announce
+        if places.queues:
+            self._loops.start("places", partial(places.run, room, peers))
+            self._loops.start("labels", places.run_reads)
+            self._loops.start("queued", partial(release_queued, self.host))
 
     def _executor(self) -> CommandExecutor:
         return CommandExecutor(
@@ -227,6 +250,7 @@ class Node:
         loops.start("replicas", self.replicas.run)
         loops.start("orphans", self.orphans.run)
         loops.start("starts", self._starts.run)
+        self._start_queues()
         loops.start("sleepers", self._sleepers.run)
         loops.start("stolen", self._stolen.run)
         for intake in intakes:

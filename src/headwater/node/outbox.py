@@ -21,7 +21,7 @@ from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
 from headwater.kafka.delivery import DeliveryReport
-from headwater.log.causes import NEWER_STATE, NODE, Cause
+from headwater.log.causes import NEWER_STATE, NODE, QUEUED, Cause
 from headwater.log.lives import SleepNote
 from headwater.log.steps import FAILURE_HEADER, encode_step
 from headwater.node.agent_slot import AgentRun, AgentSlot
@@ -123,6 +123,14 @@ class Outbox:
             self._note(slot, route)
         self._publish(route, is_act=is_act)
         return reason
+
+    def queue(self, slot: AgentSlot, due_ms: int) -> None:
+        """Publish a route without a node for an agent that has been due since ``due_ms``."""
+        cause = replace(QUEUED, attempts=slot.streak.failed, terminal=slot.streak.terminal)
+        route = route_without_node(
+            slot.agent_id, slot.kind.name, RouteStatus.RUNNING, slot.epoch, "it is queued", cause
+        )
+        self._publish(replace(route, updated_at=due_ms))
 
     def sleep(self, slot: AgentSlot, sleep: SleepNote) -> None:
         """After a release: note that the agent sleeps, and remove its route."""

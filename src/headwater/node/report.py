@@ -103,11 +103,12 @@ class HeartbeatReporter:
             self._count_changes(slot)
         agents = Counter(slot.kind.name for slot in slots if slot.was_claimed)
         failing = Counter(slot.kind.name for slot in awake if slot.restarts)
+        queued = {name: each.queued or None for name, each in self._host.places.queues.items()}
         # Former names and built-in kinds are listed so that their agents are placed here.
         return [
-            kind_report(kind, agents[name], failing[name])
+            kind_report(kind, agents[name], failing[name], queued.get(name))
             if name in self._host.kinds
-            else KindReport(kind=name)
+            else KindReport(kind=name, queued=queued.get(kind.name))
             for name, kind in self._host.kinds_by_name.items()
         ]
 
@@ -187,13 +188,15 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
     """An AgentReport, as a dictionary for the Avro encoder."""
     epoch, version, size = slot.position()
     mode = slot.mode
+    is_limited = mode is AgentMode.WAITING and not slot.waiting
+    slot.is_excused = is_limited and not slot.steps
     record = {
         "agent_id": slot.agent_id,
         "kind": slot.kind.name,
         "epoch": epoch,
         "version": version,
         # An agent that only waits here is not to be blamed for a crash of the node.
-        "step": slot.steps or int(slot.waiting),
+        "step": slot.steps or int(slot.waiting or is_limited),
         "step_started_at": slot.deadline_from,
         "state": mode.value,
         "restarts": slot.restarts,
@@ -201,11 +204,13 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
         "size_bytes": size,
     }
     if mode is AgentMode.WAITING:
-        return record | STORED_WAITING | ({} if slot.waiting else {"cause": QUEUED})
+        return record | STORED_WAITING | ({"cause": QUEUED} if is_limited else {})
     return record | {"cause": slot.error_cause} if record["last_error"] else record
 
 
-def kind_report(kind: AgentKind, agents: int, failing: int) -> KindReport:
+def kind_report(
+    kind: AgentKind, agents: int, failing: int, queued: int | None = None
+) -> KindReport:
     """A kind's statistics, with the present number of its agents."""
     statistics = kind.statistics
     return KindReport(
@@ -218,5 +223,6 @@ def kind_report(kind: AgentKind, agents: int, failing: int) -> KindReport:
         latency=[LatencyBucket(bucket=b, count=n) for b, n in statistics.latency()],
         agents=agents,
         failing=failing,
+        queued=queued,
         changes=statistics.changes,
     )

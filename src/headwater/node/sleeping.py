@@ -1,26 +1,31 @@
-"""Puts agents to sleep that have waited for long, or whose places a node needs."""
+"""Releases agents that only wait: to sleep, after long or on a full node, or to their queues."""
 
 from __future__ import annotations
 
 import logging
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
+from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.formats import LIVES_FORMAT
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.lives import WAKE_AHEAD_MS
-from headwater.node.agent_slot import AgentSlot
+from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.commands import MOST_AGENTS
 from headwater.node.host import AgentHost
+from headwater.waves import Staged
 
 log = logging.getLogger("headwater.node")
 
 SLEEP_AFTER_S = 600.0
+QUEUE_AFTER_S = 1.0
+"""An agent that has waited so long for a place within ``max_running`` leaves its node."""
 
 _CHECK_S = 0.25
 _LOOK_S = 5.0
@@ -89,6 +94,53 @@ class Sleepers:
         formats = [(role, known) for role, known in running if role is not ProcessRole.CLIENT]
         is_current = all(known >= LIVES_FORMAT for _, known in formats)
         return is_current and any(role is ProcessRole.COMPACTOR for role, _ in formats)
+
+
+def release_queued(host: AgentHost, stop: threading.Event) -> None:
+    """Release the agents that wait for a place, until the event is set."""
+    while not stop.wait(_CHECK_S):
+        if host.mode is NodeMode.RUNNING and any(q.queued for q in host.places.queues.values()):
+            after_s = round_trips_of(host.client.config).patience_s(QUEUE_AFTER_S, CLAIM_TRIPS)
+            awake = (slot for slot in list(host.slots.values()) if not slot.waiting)
+            due = [slot for slot in awake if stays_for_s(host, slot, after_s) <= 0]
+            return_to_queue(host, due[:_AT_ONCE])
+
+
+def stays_for_s(host: AgentHost, slot: AgentSlot, after_s: float = QUEUE_AFTER_S) -> float:
+    """The time until a queued agent is to leave its node; infinite for any other."""
+    place = None if (run := slot.run) is None else run.place
+    if place is None or (waiter := place.waiter) is None or waiter.may_run:
+        return math.inf
+    return max(waiter.seen_s + after_s, place.stays_until_s) - host.clock()
+
+
+def return_to_queue(host: AgentHost, slots: Iterable[AgentSlot]) -> None:
+    """Give queued agents pending routes, and release them.
+
+    The routes come first, so that other nodes find the agents if this one dies in between.
+    """
+    runs = []
+    for slot in slots:
+        with host.hold(slot, 0.0) as is_idle:
+            run = slot.run
+            if not is_idle or run is None or run.place is None or slot.held > 1:
+                continue
+            waiter = run.place.waiter
+            if waiter is None or waiter.may_run or host.outbox.is_writing(slot.agent_id):
+                continue
+            host.remove(slot)
+            host.outbox.queue(slot, waiter.due_ms)
+            runs.append(run)
+    if runs:
+        host.outbox.flush()
+        host.life.context.waves.together([_releasing(run) for run in runs])
+
+
+def _releasing(run: AgentRun) -> Staged[None]:
+    try:
+        yield from run.control.releasing()
+    except HeadwaterError as error:
+        log.warning("queued agent %s is released later: %s", run.session.agent_id, error)
 
 
 def put_to_sleep(host: AgentHost, slot: AgentSlot) -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
-from collections.abc import Callable, Iterable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, field
+from functools import cache
+from heapq import heappop, heappush
+from itertools import takewhile
 
 from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import back_off, jittered, suspended_clock
@@ -15,17 +19,23 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.placement import starting_node
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
+from headwater.node.commands import MOST_AGENTS
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
+from headwater.node.hosted import AgentKind
+from headwater.node.places import FIRST_CHOICE_S
 from headwater.recovery import Recovered
 from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
 
+MOST_LABELLED = 100_000
+"""A source queues so many agents of a kind with ``max_running_per_label``, of any labels."""
+
 _CHECK_S, _HELD_BACK_S = 0.25, 0.1
 _BATCH = 500
-_FIRST_CHOICE_S = 2.0
-"""For this long, an agent is left to the node that the hash of its id selects."""
+_RESERVED_SHARE = 0.1
+"""Of a node's places, so many are not for kinds whose steps wait for permits."""
 _CLAIM_S = 0.5
 _RETRY_S, _LONGEST_BACK_OFF_S = 2.0, 10.0
 _UNCLAIMED_S = 5.0
@@ -35,9 +45,64 @@ _UNCLAIMED_S = 5.0
 @dataclass(slots=True)
 class _PendingStart:
     route: Route
+    kind: AgentKind
     seen_s: float
-    retry_s: float = 0.0
     attempts: int = 0
+
+
+@dataclass(slots=True)
+class _StartLine:
+    """The agents of one kind that need only a node, oldest first. ``others`` were found to be left
+    to another node.
+    """
+
+    new: OrderedDict[str, _PendingStart] = field(default_factory=OrderedDict)
+    own: OrderedDict[str, _PendingStart] = field(default_factory=OrderedDict)
+    others: OrderedDict[str, _PendingStart] = field(default_factory=OrderedDict)
+
+    def discard(self, agent_id: str) -> None:
+        for part in (self.new, self.own, self.others):
+            part.pop(agent_id, None)
+
+    def in_order(self, is_own: Callable[[Route], bool], before_s: float) -> Iterator[_PendingStart]:
+        """This node's agents, and then the others that it has seen since ``before_s``."""
+        yield from self.own.values()
+        while self.new:
+            agent_id, each = self.new.popitem(last=False)
+            (self.own if is_own(each.route) else self.others)[agent_id] = each
+            if agent_id in self.own:
+                yield each
+        # Last, or nodes that are all behind would compete for the same agents.
+        yield from takewhile(lambda each: each.seen_s <= before_s, self.others.values())
+
+
+def start_gate(
+    host: AgentHost, fleet: FleetFollower, kind: AgentKind, most_pending: int, most_queued: int
+) -> Callable[[Mapping[str, str]], bool]:
+    """A source's back-pressure, for one round. The function says whether to start one more agent
+    with these labels. ``most_pending`` agents may wait for a node, and ``most_queued`` for a limit.
+
+    With limits by label, far more may: the next record may be another customer's.
+    """
+    queue, most = host.places.queues.get(kind.name), most_pending
+    if queue is not None:
+        most = MOST_LABELLED if kind.max_running_per_label else most_queued
+    room = most - sum(map(fleet.count_pending, (kind.name, *kind.former_names)))
+    slots = list(host.slots.values()) if len(host.slots) >= most_queued else []
+    is_congested = (
+        sum(s.stepping and s.kind is kind and s.awaits_limit for s in slots) >= most_queued
+    )
+
+    def may_start(labels: Mapping[str, str]) -> bool:
+        nonlocal room
+        if queue is None or not kind.max_running_per_label:
+            may = room > 0 and not is_congested
+        else:
+            may = room > 0 or (room > -most and queue.count(labels) < most_pending)
+        room -= may
+        return may
+
+    return may_start
 
 
 def _patience_s(host: AgentHost, least_s: float) -> float:
@@ -46,6 +111,7 @@ def _patience_s(host: AgentHost, least_s: float) -> float:
 
 class PendingStarts:
     """Claims agents whose route names no node yet. Where several nodes try, the log accepts one.
+    Kinds take turns, and an agent of a limited kind is claimed once it has a place.
 
     ``room`` returns how many more agents the node accepts, and ``admit`` how many of so many it
     may claim now.
@@ -63,47 +129,142 @@ class PendingStarts:
         self._fleet = fleet
         self._room = room
         self._known: dict[str, _PendingStart] = {}
+        self._lines = OrderedDict((kind.name, _StartLine()) for kind in host.kinds_by_name.values())
+        """The kind that was served last comes last."""
+        self._retries: list[tuple[float, str]] = []
+        self._congested = -math.inf, set[str]()
+        self._lock, self._requested = threading.Lock(), threading.Event()
+        host.places.on_granted, host.places.on_exempt = self._requested.set, self._exempt
+
+    def take(self, agent_id: str, route: Route | None) -> None:
+        """An agent has this route without a node, or no such route any more. Thread-safe."""
+        kind = None if route is None else self._host.kinds_by_name.get(route.kind)
+        with self._lock:
+            if (before := self._known.pop(agent_id, None)) is not None:
+                self._lines[before.kind.name].discard(agent_id)
+            if route is None or kind is None or route.needed_version > (kind.state_version or 1):
+                self._host.places.withdraw(agent_id)
+            else:
+                self._known[agent_id] = _PendingStart(route, kind, suspended_clock())
+                self._offer(self._known[agent_id])
+
+    def _offer(self, start: _PendingStart) -> None:
+        if not self._host.places.offer(start.route, start.kind):
+            self._line_up(start)
+
+    def _exempt(self, route: Route) -> None:
+        with self._lock:
+            if (start := self._known.get(route.agent_id)) is not None and start.route == route:
+                self._line_up(start)
+        self.wake()
+
+    def _line_up(self, start: _PendingStart) -> None:
+        line = self._lines[start.kind.name]
+        line.discard(start.route.agent_id)
+        line.new[start.route.agent_id] = start
+
+    def wake(self) -> None:
+        """Look at the routes that were taken. Thread-safe."""
+        self._requested.set()
 
     def run(self, stop: threading.Event) -> None:
         """Start agents until the event is set."""
         while not stop.is_set():
-            self._fleet.start_requested.wait(_CHECK_S)
-            self._fleet.start_requested.clear()
+            self._requested.wait(_CHECK_S)
+            self._requested.clear()
             if self._fleet.heartbeats_read.is_set() and (chosen := self._choose()):
                 if admitted := self._admit(len(chosen)):
-                    self._start(chosen[:admitted])
+                    self._attempt(chosen[:admitted])
                 if admitted < len(chosen):
                     stop.wait(_HELD_BACK_S)
-                self._fleet.start_requested.set()
+                self._requested.set()
+
+    def room_for(self, kind: AgentKind) -> int:
+        """How many more agents of a kind the node accepts now. Thread-safe."""
+        if not (self._fleet.routes_read.is_set() and self._fleet.heartbeats_read.is_set()):
+            return 0
+        room, most = self._room(), self._host.max_agents or MOST_AGENTS
+        reserved = math.ceil(most * _RESERVED_SHARE) if most > 2 else 0
+        if room > reserved:
+            return room - reserved
+        return 0 if room <= 0 or kind.name in self._congested_kinds() else room
+
+    def _congested_kinds(self) -> set[str]:
+        """The kinds with a step that waits for a permit, or that is too new to tell."""
+        (found_s, kinds), now_s = self._congested, suspended_clock()
+        if now_s >= found_s + _HELD_BACK_S:
+            kinds = {
+                slot.kind.name
+                for slot in list(self._host.slots.values())
+                if not slot.waiting
+                and (slot.awaits_limit or (not slot.steps and now_s < slot.active_s + _CHECK_S))
+            }
+            self._congested = now_s, kinds
+        return kinds
 
     def _choose(self) -> list[_PendingStart]:
-        now_s, before, me = suspended_clock(), self._known, self._host.client.node_id
-        self._known = {}
-        for route in self._fleet.pending_routes():
-            kind = self._host.kinds_by_name.get(route.kind)
-            if kind is not None and route.needed_version <= (kind.state_version or 1):
-                known = before.get(route.agent_id)
-                fresh = known is None or known.route is not route
-                self._known[route.agent_id] = (
-                    _PendingStart(route, now_s) if fresh else before[route.agent_id]
-                )
-        if not self._known or (room := min(self._room(), _BATCH)) <= 0:
-            return []
-        peers, left_s = self._fleet.peer_statuses(), _patience_s(self._host, _FIRST_CHOICE_S)
-        due = {name: each for name, each in self._known.items() if now_s >= each.retry_s}
-        own = (
-            agent_id
-            for agent_id, each in due.items()
-            if each.route.needed_version  # heartbeats do not say which nodes know it
-            or starting_node(agent_id, each.route.kind, me, peers) == me
-        )
-        chosen = [due.pop(agent_id) for agent_id in list(islice(own, room))]
-        # Last, or nodes that are all behind would compete for the same agents.
-        return (chosen + [each for each in due.values() if now_s - each.seen_s >= left_s])[:room]
+        with self._lock:
+            while self._retries and self._retries[0][0] <= suspended_clock():
+                start = self._known.get(heappop(self._retries)[1])
+                if start is not None and start.attempts:  # else it has a new route
+                    self._offer(start)
+            if not self._known:
+                return []
+            kinds = [self._host.kinds_by_name[name] for name in self._lines]
+            turns = deque((self.room_for(kind), self._candidates(kind)) for kind in kinds)
+            chosen: list[_PendingStart | None] = []
+            while turns:
+                room, candidates = turn = turns.popleft()
+                if len(chosen) < min(room, _BATCH):
+                    with suppress(StopIteration):
+                        chosen.append(next(candidates))
+                        turns.append(turn)
+            return list(filter(None, chosen))
+
+    def _candidates(self, kind: AgentKind) -> Iterator[_PendingStart | None]:
+        """None keeps room for an agent whose place is on its way."""
+        if (queue := self._host.places.queues.get(kind.name)) is not None:
+            granted = [self._known.get(route.agent_id) for route in queue.granted()]
+            yield from granted or [None] * queue.needs_room
+        me, peers = self._host.client.node_id, cache(self._fleet.peer_statuses)
+
+        def is_own(route: Route) -> bool:
+            # Heartbeats do not say which nodes know a version.
+            chosen = starting_node(route.agent_id, route.kind, me, peers())
+            return chosen == me or bool(route.needed_version)
+
+        before_s = suspended_clock() - _patience_s(self._host, FIRST_CHOICE_S)
+        yield from self._lines[kind.name].in_order(is_own, before_s)
+
+    def _attempt(self, chosen: list[_PendingStart]) -> None:
+        """Claim agents, and try again later for those whose routes stay as they are."""
+        places = self._host.places
+        with self._lock:
+            current = (each for each in chosen if self._known.get(each.route.agent_id) is each)
+            chosen = [each for each in current if places.begin_claim(each.route.agent_id)]
+            for each in chosen:
+                self._lines[each.kind.name].discard(each.route.agent_id)
+                self._lines.move_to_end(each.kind.name)
+        try:
+            self._start(chosen)
+        finally:
+            # The routes that were just written must be read first. One jitter keeps the batch.
+            now_s, first_s, share = (
+                suspended_clock(),
+                _patience_s(self._host, _RETRY_S),
+                jittered(1.0),
+            )
+            self._congested = -math.inf, set()
+            with self._lock:
+                for each in (e for e in chosen if self._known.get(e.route.agent_id) is e):
+                    places.withdraw(each.route.agent_id)
+                    each.attempts += 1
+                    pause_s = share * back_off(each.attempts, first_s, _LONGEST_BACK_OFF_S)
+                    heappush(self._retries, (now_s + pause_s, each.route.agent_id))
 
     def _start(self, chosen: list[_PendingStart]) -> None:
         host = self._host
-        kinds = {each.route.agent_id: host.kinds_by_name[each.route.kind] for each in chosen}
+        kinds = {each.route.agent_id: each.kind for each in chosen}
         for agent_id in kinds.keys() & host.slots.keys():
             host.publish_route(agent_id)
             del kinds[agent_id]
@@ -120,11 +281,6 @@ class PendingStarts:
                 log.info(
                     "agent %s was not started here: %s", result.agent_id, Content(result.error)
                 )
-        # The routes that were just written must be read first. One jitter keeps the batch together.
-        now_s, first_s, share = suspended_clock(), _patience_s(host, _RETRY_S), jittered(1.0)
-        for each in chosen:
-            each.attempts += 1
-            each.retry_s = now_s + share * back_off(each.attempts, first_s, _LONGEST_BACK_OFF_S)
 
     def _glance(self, agent_ids: Iterable[str]) -> dict[str, Recovered]:
         """The agents that the follower has, without any claim. If it has missed one, the log

@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 _TICK_S, _IDLE_TICK_S = 0.05, 0.5
 _BLOCKED_S = 0.25
-_THREADS_OF_RUN = 32
+_THREADS_OF_RUN = _OWN_THREADS = 32
 _RUN: ContextVar[AgentRun | None] = ContextVar("headwater_run", default=None)
 
 OnStepEnd = Callable[[AgentSlot, AgentRun, Any, BaseException | None], bool]
@@ -303,12 +303,15 @@ def call_in(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args:
 
 
 class ThreadStepDriver:
-    """Runs plain steps on up to ``limit`` threads, which are created as needed."""
+    """Runs plain steps on up to ``limit`` threads, which are created as needed. Headwater's own
+    steps have other threads, and so never wait for those of users.
+    """
 
     def __init__(self, on_end: OnStepEnd, limit: int) -> None:
         self._on_end = on_end
-        self._pool = DueTasks(limit, "headwater-step")
-        self._lock = self._pool.lock
+        self._lock = threading.RLock()
+        self._pool = DueTasks(limit, "headwater-step", self._lock)
+        self._own_pool = DueTasks(_OWN_THREADS, "headwater-own-step", self._lock)
         self._stuck: set[AgentRun] = set()
         self._pid = os.getpid()
 
@@ -327,13 +330,13 @@ class ThreadStepDriver:
             for run in runs:
                 if run.task is not None:  # else its step has just ended
                     self._stuck.add(run)
-                    self._pool.replace_thread()
+                    self._pool_of(run).replace_thread()
 
     def forget(self, *runs: AgentRun) -> None:
         """These runs begin no more steps: release their states, whenever the next was due."""
         with self._lock:
             for run in runs:
-                self._pool.cancel(run.timer)
+                self._pool_of(run).cancel(run.timer)
 
     def spare_thread(self) -> contextlib.AbstractContextManager[None]:
         """Within the block, in which a step only waits, another step may run in its place."""
@@ -342,11 +345,16 @@ class ThreadStepDriver:
     def stop(self) -> None:
         """Begin no more steps."""
         self._pool.stop()
+        self._own_pool.stop()
+
+    def _pool_of(self, run: AgentRun) -> DueTasks:
+        return self._own_pool if run.is_built_in else self._pool
 
     def _schedule(self, due_s: float, slot: AgentSlot, run: AgentRun) -> None:
         with self._lock:
-            self._pool.cancel(run.timer)  # of several entries for a run, only the last one counts
-            run.timer = self._pool.schedule(due_s, partial(self._step, slot, run))
+            pool = self._pool_of(run)
+            pool.cancel(run.timer)  # of several entries for a run, only the last one counts
+            run.timer = pool.schedule(due_s, partial(self._step, slot, run))
 
     def _step(self, slot: AgentSlot, run: AgentRun) -> bool:
         """Run a step if one is due; False if its thread was replaced meanwhile."""

@@ -14,6 +14,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 
 from headwater.agent.lease import Lease
 from headwater.agent.tickets import PermitStore, Ticket, TicketOwner
@@ -98,6 +99,7 @@ class NodeWatchdog:
             yield
             return
         try:
+            ticket.notify = partial(self._host.places.proceed, slot, ticket.notify)
             slot.begin_wait(run, ticket)
             with nullcontext() if slot.kind.is_async else self._host.thread_steps.spare_thread():
                 yield

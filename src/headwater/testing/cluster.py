@@ -5,15 +5,16 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import count
 from typing import Any
 from weakref import WeakSet
 
 from headwater.config import Config
 from headwater.fleet.deriving import RecordedRoutes, agent_of
 from headwater.fleet.records import Route
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.routes import LABELS, RouteTable
 from headwater.kafka.follower import Notify
 from headwater.log.fold import PATCHING, Admission, Agent, Head, fold, genesis, new_agent
 from headwater.log.large import joined
@@ -65,6 +66,11 @@ class MemoryCluster:
         self.routes, self.recorded = RouteTable(with_labels=True), RecordedRoutes()
         self.sent: dict[str, list[Any]] = {}
         """By topic, the records of committed transactions."""
+        self.next_turn = count(1).__next__
+        """Orders queued agents in place of the time, which stands still between steps."""
+        self.turns: dict[tuple[str, int], int] = {}
+        """Those of pending routes, by agent and epoch."""
+        self.on_labels: Callable[[str], None] = lambda _: None
         self.permits = MemoryPermits(self)
         self.by_key: defaultdict[bytes, list[MemoryRecord]] = defaultdict(list)
         self._subscriptions: defaultdict[bytes, WeakSet[_MemorySubscription]] = defaultdict(WeakSet)
@@ -108,6 +114,8 @@ class MemoryCluster:
             self.routes.take(key, route)
             self.recorded.take(key, route, is_derived=is_derived, at=at)
             self.lives.changed.append(agent_of(key).encode())
+        if key.startswith(LABELS) and not is_derived:
+            self.on_labels(agent_of(key))
 
     def adopt(self, key: bytes, before: LifeEntry, after: LifeEntry, offset: int) -> None:
         """Take the reconciler's new life entry, unless a record has changed the old one."""

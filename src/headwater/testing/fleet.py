@@ -18,10 +18,11 @@ from typing import Any
 
 from headwater.errors import ConfigError, HeadwaterError
 from headwater.fleet.commands import new_command
+from headwater.fleet.following import call_to_node
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Command, CommandKind
 from headwater.fleet.status import STATUSES
-from headwater.log.rules import RULES, LifeEvent, Reaction
+from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind
 from headwater.node.limited import deferral_s
@@ -105,6 +106,9 @@ class MemoryFleet:
             situation = self.node.life.statuses.situation(agent_id)
             if RULES[situation, LifeEvent.PAUSE] is Reaction.REFUSE:
                 raise HeadwaterError(f"no node has agent {agent_id!r}: it is {STATUSES[situation]}")
+            if situation is Situation.QUEUED and (route := self.cluster.routes.get(agent_id)):
+                call_to_node(self.node.life.directory, route)
+                self.settle()
             node_id, agents = self.node.process.node_id, [(agent_id, "")]
             self.execute(new_command("", 0, node_id, kind, agents, reason=as_reason(reason)))
 
@@ -220,9 +224,9 @@ class MemoryFleet:
                 self._unrouted[name] = None
                 self._services.notice(name)
             for name in list(self._unrouted):
-                if (route := self.cluster.routes.get(name)) is not None:
-                    detached(partial(self.node.follow, route))
+                detached(partial(self.node.follow, name))
                 del self._unrouted[name]
+            detached(self.node.serve_queues)
             detached(partial(self._services.work, self.node.is_due))
             if not (self.cluster.lives.changed or self.node.tasks):
                 return

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 import threading
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
-from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress
+from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
 
 _HOLDER = PermitHolder(bytes(16), 1, "harness", 0)
 
@@ -25,6 +26,7 @@ class MemoryPermits(PermitStore):
         self._lock = threading.RLock()
         self._queues: dict[QueueAddress, dict[str, Any]] = {}
         self._tickets: list[Ticket] = []
+        self._followers: dict[QueueAddress, Callable[[], object]] = {}
         self._asked = 0
 
     def now_ms(self) -> int:
@@ -41,6 +43,14 @@ class MemoryPermits(PermitStore):
             ticket.entry_id, ticket.arrival = str(self._asked), (0, self._asked)
             self._tickets.append(ticket)
             self._serve(ticket.address)
+
+    def follow(
+        self, address: QueueAddress, notify: Callable[[], object]
+    ) -> Mapping[str, QueueEntry]:
+        """See ``PermitStore``."""
+        with self._lock:
+            self._followers[address] = notify
+            return PermitQueue(self._queues.get(address), self._clock.now_ms).entries
 
     def begin(self, ticket: Ticket) -> None:
         """See ``PermitStore``."""
@@ -62,6 +72,7 @@ class MemoryPermits(PermitStore):
             tickets = [each for each in self._tickets if each.address == address]
             _, again_ms = reconcile(queue, _HOLDER, tickets)
             self._queues[address] = queue.store()
+            self._followers.get(address, bool)()
             for each in tickets:
                 if is_settled(queue, each):
                     self._tickets.remove(each)

@@ -8,17 +8,20 @@ from collections.abc import Callable, Iterable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec.structs import replace
+
 from headwater.agent.session import Session
-from headwater.fleet.records import AgentReport, Command, ProcessRole, Route
+from headwater.fleet.records import AgentReport, Command, KindReport, ProcessRole, Route
+from headwater.log.causes import QUEUED, is_cause
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.command_queue import ReplyStream
-from headwater.node.commands import CommandExecutor
+from headwater.node.commands import MOST_AGENTS, CommandExecutor
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer
 from headwater.node.report import agent_record
-from headwater.node.sleeping import put_to_sleep
+from headwater.node.sleeping import put_to_sleep, return_to_queue, stays_for_s
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, MemorySender
 from headwater.text import error_text
@@ -53,7 +56,13 @@ class MemoryNode(AgentHost):
         client = MemoryClient(process, ProcessRole.NODE)
         super().__init__(client, kinds, Outbox(sender, lease), unused, tasks)
         self.clock, self.now_ms = self._now_s, self.life.context.now_ms
-        self.routes.known = self._cluster.routes.get
+        self.routes.known = self._route
+        self.places.now_ms, self.places.on_exempt = self._cluster.next_turn, self._claim_by
+        self._cluster.on_labels = lambda name: self.places.relabel(name, self.slots.get(name))
+        process.fleet.live[process.incarnation].kinds = {
+            name: KindReport(kind=name, queued=int(kind.name in self.places.queues))
+            for name, kind in self.kinds_by_name.items()
+        }
         self.life.lives.state_versions = {n: k.state_version for n, k in self.kinds_by_name.items()}
         process.fleet.live[process.incarnation].agents = stand_in(get=self._report)
         self._claimer = OrphanClaimer(self, unused, self._cluster.head, process.node_id)
@@ -91,19 +100,51 @@ class MemoryNode(AgentHost):
         """Execute a STOP, PAUSE or RESUME."""
         self._executor(command, ReplyStream(self.outbox, command.node_id, command.command_id))
 
-    def follow(self, route: Route) -> None:
-        """Claim an agent that needs a node, or do as its new route says."""
-        agent_id = route.agent_id
+    def _route(self, agent_id: str) -> Route | None:
+        """A pending route has its turn as its time."""
+        cluster = self._cluster
+        if (route := cluster.routes.get(agent_id)) is None or not route.pending:
+            return route
+        turn = route.updated_at if is_cause(route.cause, QUEUED) else cluster.next_turn()
+        return replace(route, updated_at=cluster.turns.setdefault((agent_id, route.epoch), turn))
+
+    def follow(self, agent_id: str) -> None:
+        """Claim or queue an agent that needs a node, or do as its new route says."""
+        self.places.withdraw(agent_id)
+        if (route := self._route(agent_id)) is None:
+            return
         if agent_id in self.slots:
             if not route.node_id:
                 self.follow_route(route)
         elif route.needs_node:
             self.process.fleet.check_kind(agent_id, route.kind)
-            is_free = not self.life.context.claimer.is_owned(self._cluster.head(agent_id))
-            if is_free and route.needed_version <= (
-                self.kinds_by_name[route.kind].state_version or 1
-            ):
-                self._claimer.claim([route], "it was started", timeout_s=0)
+            kind = self.kinds_by_name[route.kind]
+            is_known = route.needed_version <= (kind.state_version or 1)
+            if is_known and not self.places.offer(route, kind):
+                self._claim_by(route)
+
+    def _claim_by(self, route: Route) -> None:
+        if not self.life.context.claimer.is_owned(self._cluster.head(route.agent_id)):
+            self._claimer.claim([route], "it was started", timeout_s=0)
+        self.places.withdraw(route.agent_id)
+
+    def serve_queues(self) -> None:
+        """Hand out the free places, and claim the agents that get one."""
+        while self.places.changed.is_set():
+            self.places.read_lives()
+            self.places.serve(lambda _: MOST_AGENTS, ())
+            for queue in self.places.queues.values():
+                for route in queue.granted():
+                    self._claim_by(route)
+
+    def _has_got_place(self, slot: AgentSlot) -> bool:
+        """Whether a queued agent may run after all. If not, it leaves the node in due time."""
+        self.serve_queues()
+        if not slot.awaits_limit:
+            return True
+        if self._has_passed(slot, stays_for_s(self, slot)):
+            return_to_queue(self, [slot])
+        return False
 
     def begin(self, slot: AgentSlot) -> AgentRun | None:
         """Do what is due for a slot. Returns its run if a step has begun."""
@@ -116,6 +157,8 @@ class MemoryNode(AgentHost):
         if (run := slot.run) is None:
             return None
         while wait_s := slot.begin_step(run):
+            if slot.awaits_limit and self._has_got_place(slot) and not slot.gone:
+                continue
             if not self._has_passed(slot, wait_s):
                 awake_s = slot.active_s + self._sleep_after_s - self.clock()
                 if slot.waiting and not slot.paused and self._has_passed(slot, awake_s):
@@ -161,6 +204,7 @@ class MemoryNode(AgentHost):
         self.process.is_dead = True
         for slot in list(self.slots.values()):
             slot.remove()
+        self.places.serve(lambda _: 0, ())
         self.client.close()
 
 

@@ -13,6 +13,7 @@ from headwater.node.admission import Admission
 from headwater.node.agent_slot import NEVER, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.hosted import kind_of
+from headwater.node.places import Places
 from headwater.node.reclaim import Reclaimer
 from headwater.node.starting import PendingStarts
 from tests.unit.node.test_agent_slot import ManualClock, Worker, start_run
@@ -223,11 +224,10 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
     )
     host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
     host.life = SimpleNamespace(recovery=SimpleNamespace(glance=lambda _: None))
-    fleet = SimpleNamespace(
-        start_requested=threading.Event(),
-        heartbeats_read=ready,
-        pending_routes=lambda: routes,
-        peer_statuses=list,
-    )
-    PendingStarts(host, fleet, lambda: 100, lambda _: 3).run(stop)
+    host.places, host.max_agents = Places(None, {}, float), 100
+    fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready, peer_statuses=list)
+    starts = PendingStarts(host, fleet, lambda: 100, lambda _: 3)
+    for route in routes:
+        starts.take(route.agent_id, route)
+    starts.run(stop)
     assert claimed == ["a0", "a1", "a2"]

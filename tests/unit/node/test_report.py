@@ -8,6 +8,7 @@ from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, NodeMode
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
+from headwater.node.places import Places
 from headwater.node.report import HeartbeatReporter
 from headwater.state.model import new_document
 from headwater.wire import codec
@@ -34,6 +35,7 @@ class FakeHost:
         self.kinds = self.kinds_by_name = {kind.name: kind}
         self.mode = NodeMode.RUNNING
         self.strain = False
+        self.places = Places(None, {}, float)
         self.removed: list[AgentSlot] = []
         self.changed: set[AgentSlot] = set()
         self.stepped: set[AgentSlot] = set()
