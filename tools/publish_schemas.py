@@ -58,6 +58,7 @@ TYPES: dict[str, Any] = {
     "LifeEntry": LifeEntry,
     "LifeNote": LifeNote,
     "Limit": layouts.LimitDocument,
+    "Progress": layouts.ProgressDocument,
     "ListRows": about(Rows, "By row: its change in a leaf, or else the offset of a child page."),
     "PageRoot": PageRoot,
     "Pane": Pane,

@@ -10,6 +10,7 @@ from msgspec import Meta, structs
 from headwater.fleet.records import FleetRecord
 from headwater.life.schedules import SchedulePlan
 from headwater.log.limits import QueueEntry
+from headwater.log.progress import SourceProgress
 from headwater.state.inbox import WakeRequest
 from headwater.wire import codec
 from headwater.wire.added import _shape
@@ -206,6 +207,17 @@ InboxMetadata = optional_fields(
         "seal": InboxSeal,
         "headwater.run": about(tuple[str, int], "The agent, and the newest id in `runs`."),
         "sources": about(dict[str, int], "The highest offset of each partition of a source."),
+        "reading": about(int, "The newest `reading` among the progress of these partitions."),
+        "former": about(
+            dict[str, tuple[int, int]],
+            "Reading and offset for each partition, from the id's deleted inboxes. The DELETE of "
+            "an inbox has this map as JSON in its `request_id`.",
+        ),
+        "full": about(
+            tuple[int, int],
+            "The number of unread messages and their last id, when a record that found no room "
+            "last asked for a run.",
+        ),
         "traces": about(dict[str, str], "By message id, the sender's W3C traceparent."),
     },
 )
@@ -233,6 +245,16 @@ class LimitDocument(StateDocument):
     """The state of a limit."""
 
     data: about(dict[str, LimitQueue], "By the digest of a key. The empty name means no key.")
+
+
+class ProgressDocument(StateDocument):
+    """The progress of a kind in one partition of a source."""
+
+    data: about(
+        dict[str, tuple[int | None, int | None, int]],
+        "By offset: the record's fingerprint, and the range of timestamps since the entry before.",
+    )
+    metadata: SourceProgress
 
 
 class ScheduleDocument(StateDocument):

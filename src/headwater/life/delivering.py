@@ -12,13 +12,14 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from headwater.agent.claim import same_session
 from headwater.agent.context import Context
 from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.inbox_writer import AgentExpiring, portions
-from headwater.agent.inboxes import limits_for, new_message
+from headwater.agent.inboxes import RepeatedLetters, limits_for, new_message, refuse_repeats
 from headwater.agent.owning import own, releasing
 from headwater.agent.staging import glancing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
@@ -35,7 +36,7 @@ from headwater.errors import (
 from headwater.fleet.records import RouteStatus
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lives import AgentLives, patience_s
-from headwater.log.inboxes import InboxReceipt, InboxRequest, Letter, SourcePosition
+from headwater.log.inboxes import InboxReceipt, InboxRequest, Letter, SourcePosition, resent
 from headwater.log.lives import with_runtime
 from headwater.log.records import StateChange
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
@@ -198,6 +199,7 @@ class Deliveries:
                 receipt = yield from self._store(agent_id, letters, found.version)
                 with _leaving_to_compactor(agent_id):
                     watch.read_through(receipt.until - 1)
+                    letters = resent(letters, receipt) if watch.was_deleted else letters
                     watch.has_messages = True
                     if outcome_of(watch.agent.document):
                         yield from apart()
@@ -206,7 +208,10 @@ class Deliveries:
                         watch.read_through(recovery.events_end(watch.partition) - 1)
                 if not watch.was_deleted:
                     return receipt
-        receipt = yield from self._start_and_store(agent_id, first, letters, unused)
+        try:
+            receipt = yield from self._start_and_store(agent_id, first, letters, unused)
+        except RepeatedLetters:
+            return InboxReceipt([0] * len(letters), None)
         yield from self._reopen_after(agent_id, kind, receipt)
         return receipt
 
@@ -235,8 +240,9 @@ class Deliveries:
         def attempt(found: Recovered | None) -> Staged[InboxReceipt]:
             try:
                 yield from self._lives.starting(
-                    agent_id, start, first.task, version, former, send=store, found=found
-                )
+                    agent_id, start, first.task, version, former, send=store, found=found,
+                    parent_version=partial(refuse_repeats, self._context(), letters),
+                )  # fmt: skip
             except AgentExpiring as error:
                 busy = Unavailable(f"{error}; nothing was stored: try again")
                 is_of_source = letters[0][1] is not None  # which serves other agents meanwhile
