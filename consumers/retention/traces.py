@@ -24,11 +24,12 @@ from headwater.fleet.feed import decoded, partitions_of
 from headwater.fleet.records import AuditRecord, Escalation, FailureEvent, RecoveryResult
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.rewritten import copy_headers, in_first_order
+from headwater.kafka.rewritten import copy_headers, in_first_order, origin_of
 from headwater.kafka.topics import find_problems
 from headwater.kafka.writer import Writer
 from headwater.log.deadletters import MESSAGE_BYTES, decode_letter, encode_letter
 from headwater.log.records import READERS, Kind, encode_outside
+from headwater.log.redeliveries import NOTE_TOPIC, LetterTable
 
 from .kafka import Broker
 
@@ -77,10 +78,10 @@ def _redact_command(erased: Erased, record: AuditRecord) -> bytes | None:
     return replace(record, detail=detail, reason="").encode()
 
 
-def redact_letter(erased: Erased, value: bytes) -> bytes:
-    """A dead letter; an erased agent's without its content."""
+def redact_letter(erased: Erased, table: LetterTable, number: int, value: bytes) -> bytes:
+    """A dead letter; an erased agent's without its content. A redelivery can name that agent."""
     letter = decode_letter(value)
-    is_erased = letter.found_at <= erased.get(letter.agent_id, -1)
+    is_erased = any(at <= erased.get(name, -1) for name, at in table.agents_of(number, letter))
     return encode_letter(letter.erased()) if is_erased else value
 
 
@@ -116,8 +117,8 @@ class TraceRemover:
         self, writer: Writer, erased: Erased | None, partitions: list[int]
     ) -> Iterator[Callable[[], None]]:
         if erased is not None:
-            yield partial(self._rewrite, writer, "dead-letters", partial(redact_letter, erased))
-            yield partial(self._rewrite, writer, "audit", partial(redact_audit, erased))
+            yield partial(self._rewrite_letters, writer, erased)
+            yield partial(self._rewrite, writer, "audit", lambda _, v: redact_audit(erased, v))
         for topic in ("events", "snapshots", "checkpoints", "index"):
             yield partial(self._fill, writer, topic, partitions)
         cluster = clients.metadata(clients.admin(self._config), self._config)
@@ -128,7 +129,17 @@ class TraceRemover:
                 yield partial(self._fill, writer, topic, range(partitions_of(topic)))
         yield self._check_settings
 
-    def _rewrite(self, writer: Writer, topic: str, redact: Callable[[bytes], bytes]) -> None:
+    def _rewrite_letters(self, writer: Writer, erased: Erased) -> None:
+        topic, notes = "dead-letters", []
+        messages = self._broker.read(topic, 0, None, self._broker.ends(topic, [0])[0])
+        for each in in_first_order(
+            m for m in messages if NOTE_TOPIC.encode() in (m.value() or b"")
+        ):
+            with suppress(UndecodableRecord, UnsupportedFormat):
+                notes.append((origin_of(each), decode_letter(each.value() or b"")))
+        self._rewrite(writer, topic, partial(redact_letter, erased, LetterTable(notes)))
+
+    def _rewrite(self, writer: Writer, topic: str, redact: Callable[[int, bytes], bytes]) -> None:
         """Copy a topic to its own end without the erased content, and delete the originals."""
         now_ms = wall_ms()
         end = self._broker.ends(topic, [0])[0]
@@ -137,7 +148,7 @@ class TraceRemover:
             value = message.value()
             if value and now_ms - message.timestamp()[1] > age * self._config.erase_step_ms:
                 with suppress(UndecodableRecord, UnsupportedFormat):
-                    return redact(value)
+                    return redact(origin_of(message), value)
             return value
 
         read = partial(self._broker.read, topic, 0, None, end)

@@ -76,7 +76,7 @@ SECTIONS = {
         "redeliver": ("messages", "Deliver messages again that were set aside."),
         "acknowledge": ("failures", "Mark an escalated failure as being worked on."),
         "resolve": ("failures", "Mark an escalated failure as repaired."),
-        "dead-letters": ("recovery", "List records that were set aside."),
+        "dead-letters": ("dead_letters", "List records that were set aside."),
         "skip-record": ("recovery", "Skip an unreadable record that blocks a partition."),
     },
     "Operate": {

@@ -143,13 +143,13 @@ def reading(config: Config | None = None, *, follow_index: bool = False) -> Iter
 
 
 @contextmanager
-def connected(config: Config | None = None) -> Iterator[Client]:
+def connected(config: Config | None = None, types: Iterable[Any] = ()) -> Iterator[Client]:
     """A connection that can write, to existing topics. Raises as :func:`reading` does."""
     import headwater
 
     config = config or load_config()
     check_topics(config)
-    with headwater.connect(config.with_(create_topics=False)) as client:
+    with headwater.connect(config.with_(create_topics=False), types=types) as client:
         yield client
 
 

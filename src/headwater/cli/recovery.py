@@ -1,14 +1,12 @@
-"""Commands that verify and repair stored data: ``recover``, ``verify``, ``replay``, ``repair``,
-``dead-letters`` and ``skip-record``.
+"""Commands that verify and repair stored data: ``recover``, ``verify``, ``replay``, ``repair``
+and ``skip-record``.
 """
 
 from __future__ import annotations
 
-import base64
 import re
 import sys
 import traceback
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from itertools import islice
@@ -33,13 +31,11 @@ from headwater.cli.options import (
     agents_argument,
     change_options,
     json_option,
-    number_option,
 )
 from headwater.cli.output import (
     Advance,
     confirm,
     counted,
-    emit_fields,
     emit_json,
     emit_table,
     local_time,
@@ -61,14 +57,12 @@ from headwater.text import suggested
 if TYPE_CHECKING:
     from headwater.config import Config
     from headwater.life.repair import Repaired
-    from headwater.log.deadletters import DeadLetter
     from headwater.recovery import Failed, Recovered, Recovery
     from headwater.recovery.rehearse import Rehearsed
     from headwater.recovery.verify import Verified
 
 _MAX_PLACES = 10
 _MAX_RECORDS = 20
-_MAX_VALUE_BYTES = 2000
 
 AgentIds = tuple[str, ...]
 _all_option = click.option("--all", "everything", is_flag=True, help="Every agent.")
@@ -470,7 +464,7 @@ def _print_repair(found: Repaired) -> None:
         emit_table(headings, rows, "OFFSET SEQUENCE BYTES")
 
 
-class _RecordPosition(click.ParamType):
+class RecordPosition(click.ParamType):
     """A record of the events topic: ``3@1234``, or ``events[3]@1234`` as in logs."""
 
     name = "position"
@@ -485,120 +479,12 @@ class _RecordPosition(click.ParamType):
         return int(found[1] or found[2]), int(found[3])
 
 
-class _LetterPosition(_RecordPosition):
-    """Also a record of a source: ``tickets[3]@1234``."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Topic, partition and offset; the topic is empty for events."""
-        found = re.fullmatch(r"([\w.-]+)\[(\d+)\]@(\d+)", str(value))
-        if found is None:
-            return "", *super().convert(value, param, ctx)
-        return found[1], int(found[2]), int(found[3])
+_position_argument = click.argument("position", metavar="PARTITION@OFFSET", type=RecordPosition())
 
 
-_position_argument = click.argument("position", metavar="PARTITION@OFFSET", type=_RecordPosition())
-
-
-@click.group("dead-letters", invoke_without_command=True)
-@number_option("--limit", None, "Only the newest N.")
-@json_option
-@click.pass_context
-def dead_letters(ctx: click.Context, /, limit: int | None, as_json: bool) -> None:
-    """List records that were set aside.
-
-    These are records that are not an agent's event, events that `headwater repair` removed,
-    records skipped with `headwater skip-record`, and records of a source that no agent can take;
-    oldest first.
-    """
-    if ctx.invoked_subcommand is not None:
-        return
-    letters = deque(_read_letters(), maxlen=limit)
-    if as_json:
-        emit_json([_letter_json(letter) for letter in letters])
-    elif letters:
-        own = _own_topics()
-        rows = (
-            [
-                f"{each.partition}@{each.offset}" if each.topic in own else each.place,
-                local_time(each.found_at),
-                _text(each.key),
-                size(each.value_size),
-                each.reason,
-            ]
-            for each in letters
-        )
-        emit_table(["RECORD", "SET ASIDE", "KEY", "BYTES", "REASON"], rows, "BYTES")
-    else:
-        say("no dead letters")
-
-
-@dead_letters.command()
-@click.argument("position", metavar="PARTITION@OFFSET", type=_LetterPosition())
-@json_option
-def show(position: tuple[str, int, int], as_json: bool) -> None:
-    """Show one dead letter: why it was set aside, and its contents.
-
-    Name a record of a source with its topic, as in `tickets[3]@1234`.
-    """
-    topic, partition, offset = position
-    topics = {topic, *(_own_topics() if topic in ("", "events") else ())}
-    wanted = {(each, partition, offset) for each in topics}
-    matching = [e for e in _read_letters() if (e.topic, e.partition, e.offset) in wanted]
-    if not matching:
-        raise PointNotFound(f"no dead letter for {topic or 'events'}[{partition}]@{offset}")
-    found = matching[-1]
-    if as_json:
-        contents = {"key_base64": _base64(found.key), "value_base64": _base64(found.value)}
-        headers = [{"name": name, "value_base64": _base64(v)} for name, v in found.headers]
-        emit_json({**_letter_json(found), **contents, "headers": headers})
-    else:
-        emit_fields(_letter_fields(found))
-
-
-def _own_topics() -> tuple[str, ...]:
-    return tuple(map(load_config().topic, ("events", "snapshots")))
-
-
-def _read_letters() -> Iterator[DeadLetter]:
-    from headwater.recovery.replaced import read_letters
-
-    with reading() as recovery:
-        yield from read_letters(recovery)
-
-
-def _text(data: bytes | None) -> str:
+def record_text(data: bytes | None) -> str:
+    """A key or value of a record, for a person."""
     return "-" if data is None else data.decode(errors="backslashreplace")
-
-
-def _base64(data: bytes | None) -> str | None:
-    return None if data is None else base64.b64encode(data).decode()
-
-
-def _letter_json(letter: DeadLetter) -> dict[str, Any]:
-    return {
-        **record_json(
-            letter,
-            "topic partition offset reason found_at sha256",
-            key_bytes="key_size",
-            value_bytes="value_size",
-            headers_bytes="headers_size",
-            whole="is_whole",
-        ),
-        "key": None if letter.key is None else _text(letter.key),
-    }
-
-
-def _letter_fields(letter: DeadLetter) -> Iterator[tuple[str, object]]:
-    yield "record", letter.place
-    yield "set aside", local_time(letter.found_at)
-    yield "reason", letter.reason
-    yield "key", _text(letter.key)
-    for name, value in letter.headers:
-        yield "header", f"{name}: {_text(value)}"
-    stored = "complete" if letter.is_whole else "only the beginning is stored"
-    yield "bytes", f"{letter.value_size:,}, {stored}; --json prints them"
-    yield "sha256", letter.sha256.hex() if letter.sha256 else "-"
-    yield "value", _text(letter.value and letter.value[:_MAX_VALUE_BYTES])
 
 
 @click.command("skip-record")
@@ -637,7 +523,10 @@ def skip_record(
         _skip(config, app, partition, records, what, reason)
     if as_json:
         shown = [
-            {**record_json(each, "offset size_bytes problem"), "key": each.key and _text(each.key)}
+            {
+                **record_json(each, "offset size_bytes problem"),
+                "key": each.key and record_text(each.key),
+            }
             for each in records
         ]
         emit_json({"records": shown, "skipped": done, "dry_run": dry_run, "reason": reason})
@@ -656,7 +545,10 @@ def _skip(
 def _print_unreadable(records: list[Any]) -> None:
     emit_table(
         ["OFFSET", "KEY", "BYTES", "PROBLEM"],
-        ([r.offset, _text(r.key), size(r.size_bytes), r.problem] for r in records[:_MAX_RECORDS]),
+        (
+            [r.offset, record_text(r.key), size(r.size_bytes), r.problem]
+            for r in records[:_MAX_RECORDS]
+        ),
         "OFFSET BYTES",
     )
     if len(records) > _MAX_RECORDS:

@@ -17,20 +17,21 @@ _ORIGIN = "origin"
 
 def is_copy(message: Message) -> bool:
     """Whether a record repeats an earlier one."""
-    return _origin(message) != message.offset()
+    return origin_of(message) != message.offset()
 
 
 def copy_headers(message: Message) -> list[tuple[str, bytes]]:
     """The headers for a copy of a record."""
-    return [(_ORIGIN, b"%d" % _origin(message))]
+    return [(_ORIGIN, b"%d" % origin_of(message))]
 
 
 def in_first_order(messages: Iterable[Message]) -> list[Message]:
     """The newest copy of each record of a partition, in the order of the originals."""
-    newest = {_origin(message): message for message in messages}
+    newest = {origin_of(message): message for message in messages}
     return [newest[offset] for offset in sorted(newest)]
 
 
-def _origin(message: Message) -> int:
+def origin_of(message: Message) -> int:
+    """The offset at which a record was first written."""
     named = dict(message.headers() or ()).get(_ORIGIN)
     return int(named) if named and named.isdigit() else offset_of(message)

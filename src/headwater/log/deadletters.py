@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from hashlib import sha256
 
@@ -19,12 +20,19 @@ _KEY_BYTES = 1024
 _VALUE_BYTES = 64 << 10
 _HEADERS_BYTES = 8192
 _REASON_CHARACTERS = 1000
+_ERASED = "(erased)"
+_SOURCE_HEADER = "headwater.source"
+_SOURCE = re.compile(rb"(-?\d{1,19}) (.+)", re.DOTALL)
 
 Header = tuple[str, bytes | None]
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
-    """A record that is part of no state, and why. Fields as in ``schemas/DeadLetter.avsc``."""
+    """A record that is part of no state, and why. Fields as in ``schemas/DeadLetter.avsc``.
+
+    That of a source also has the ``kind`` that read it and the record's ``timestamp_ms``, unless an
+    older release wrote it. Both are stored as its first header.
+    """
 
     topic: str
     partition: int
@@ -38,6 +46,8 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     headers_size: int
     sha256: bytes | None
     found_at: int
+    kind: str = ""
+    timestamp_ms: int = -1
 
     @property
     def agent_id(self) -> str:
@@ -49,9 +59,19 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
         """Where the record is, as in ``tickets[3]@1234``."""
         return f"{self.topic}[{self.partition}]@{self.offset}"
 
+    @property
+    def has_record(self) -> bool:
+        """False if it is erased, or stands for records that Kafka had deleted."""
+        is_blank = self.key is self.value is None and not self.headers and self.timestamp_ms < 0
+        return not is_blank and self.reason != _ERASED
+
+    def of_kind(self, kind: str) -> DeadLetter:
+        """The letter with the kind whose source has read it."""
+        return msgspec.structs.replace(self, kind=kind)
+
     def erased(self) -> DeadLetter:
         """The letter without the record's content."""
-        return msgspec.structs.replace(self, reason="(erased)", value=None, headers=(), sha256=None)
+        return msgspec.structs.replace(self, reason=_ERASED, value=None, headers=(), sha256=None)
 
     @property
     def is_whole(self) -> bool:
@@ -98,15 +118,23 @@ def dead_letter(
 
 def encode_letter(letter: DeadLetter) -> bytes:
     """Encode a dead letter as a record's value."""
-    headers = [{"name": name, "value": value} for name, value in letter.headers]
-    return codec("DeadLetter").encode({**msgspec.structs.asdict(letter), "headers": headers})
+    record = msgspec.structs.asdict(letter)
+    source = f"{record.pop('timestamp_ms')} {record.pop('kind')}".encode()
+    added = [(_SOURCE_HEADER, source)] if letter.kind and letter.reason != _ERASED else []
+    record["headers"] = [{"name": n, "value": value} for n, value in (*added, *letter.headers)]
+    record["headers_size"] += _size_of(added)
+    return codec("DeadLetter").encode(record)
 
 
 def decode_letter(value: bytes) -> DeadLetter:
     """Decode the value of a dead letter's record."""
     record = codec("DeadLetter").decode(value)
-    record["headers"] = tuple((each["name"], each["value"]) for each in record["headers"])
-    return DeadLetter(**record)
+    headers = [(each["name"], each["value"]) for each in record.pop("headers")]
+    name, first = headers[0] if headers else ("", None)
+    if name == _SOURCE_HEADER and (source := _SOURCE.fullmatch(first or b"")):
+        record["timestamp_ms"], record["kind"] = int(source[1]), source[2].decode(errors="replace")
+        record["headers_size"] -= _size_of([headers.pop(0)])
+    return DeadLetter(**record, headers=tuple(headers))
 
 
 def _size_of(headers: Iterable[Header]) -> int:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import json
 import re
+from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
+from decimal import Decimal
+from numbers import Integral
 from typing import Any, NamedTuple
 
 import msgspec
@@ -14,29 +19,25 @@ from confluent_kafka.serialization import Deserializer, MessageField, Serializat
 
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.config import Config
-from headwater.errors import AgentCancelled, AgentExists, ConfigError, RetryableError, describe
+from headwater.errors import AgentCancelled, AgentExists, ConfigError, describe
 from headwater.kafka.source_consumer import RawRecord
 from headwater.log.deadletters import DeadLetter, dead_letter
-from headwater.log.records import IdLike, check_agent_id
+from headwater.node.outages import is_outage
+from headwater.state.ids import IdLike, check_not_own
 from headwater.state.inbox import StoredMessage
 from headwater.state.life import LabelsLike, as_labels
 from headwater.state.types import Types
-from headwater.text import error_text
+from headwater.text import encodable, error_text
 from headwater.tracing import traceparent_in
 
 REFUSALS = (AgentExists, AgentCancelled)
 """A delivery raises these for an agent that will never take the record."""
 
 _KEY_HEADER = "headwater.key"
-# By name, since each HTTP library has its own classes.
-_OUTAGES = frozenset(
-    {
-        *("ConnectionError", "TimeoutError", "Timeout", "TransportError", "URLError", "gaierror"),
-        *("OAuthTokenError", "OAuthError", "ImportError", "MemoryError"),
-    }
-)
-_ABOUT_THE_RECORD = (400, 404, 422)
-_MOST_CAUSES = 10
+_CUT_EMOJI = re.compile(rb"(?:\xf0\x9f[\x80-\xbf]?|\xe2[\x98-\x9e])(?![\x80-\xbf])")
+_EXACT_FLOATS = 2**53
+
+_RecordName = IdLike | int | float | Decimal | bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +59,8 @@ class Source:
 
     ``agent_id`` names a record's agent, by default its key. ``payload`` makes the message's
     payload, by default the value, and ``labels`` those of an agent that the record starts. The
-    message's topic is ``message_topic``, or else the Kafka topic's name.
+    message's topic is ``message_topic``, or else the Kafka topic's name. ``key`` gives the
+    message's key, as in ``Client.send``: an agent gets one of the records that have the same.
 
     ``decode`` and ``decode_key`` are functions of bytes, or deserializers of confluent-kafka. By
     default values are JSON, and keys stay bytes. A record is skipped if ``where`` is false for it,
@@ -67,12 +69,13 @@ class Source:
 
     topic: str
     _: KW_ONLY
-    agent_id: Callable[[SourceRecord], IdLike] | None = None
+    agent_id: Callable[[SourceRecord], _RecordName] | None = None
     decode: Callable[..., Any] | None = None
     decode_key: Callable[..., Any] | None = None
     where: Callable[[SourceRecord], object] | None = None
     payload: Callable[[SourceRecord], Any] | None = None
     labels: Callable[[SourceRecord], LabelsLike] | None = None
+    key: Callable[[SourceRecord], _RecordName | None] | None = None
     message_topic: str | None = None
     since: datetime | None = None
     tombstones: bool = False
@@ -81,7 +84,7 @@ class Source:
         topic, renamed, since = map(self.__getattribute__, ("topic", "message_topic", "since"))
         if not (isinstance(topic, str) and re.fullmatch(r"[\w.-]{1,249}", topic, re.ASCII)):
             raise ConfigError(f"a source needs the name of a Kafka topic, not {describe(topic)}")
-        for name in ("agent_id", "decode", "decode_key", "where", "payload", "labels"):
+        for name in ("agent_id", "decode", "decode_key", "where", "payload", "labels", "key"):
             if (given := getattr(self, name)) is not None and not _is_plain_function(given):
                 raise ConfigError(
                     f"source {topic}: {name} must be a function that is not async, not "
@@ -141,16 +144,17 @@ def map_record(
         problem = "it cannot be mapped to an agent"
         if source.where is not None and not source.where(record):
             return None
-        agent_id = check_agent_id((source.agent_id or _key_as_id)(record))
+        agent_id = check_not_own(_as_text((source.agent_id or _key_as_id)(record)))
         problem = "it cannot be made a message"
-        labels = as_labels(source.labels(record) if source.labels else None)
+        labels = as_labels(encodable(source.labels(record)) if source.labels else None)
+        key = _as_text(source.key(record)) if source.key else None
         payload = source.payload(record) if source.payload else record.value
         topic = raw.topic if source.message_topic is None else source.message_topic
-        message = new_message(types, payload, topic, None, raw.place, now_ms)
+        message = new_message(types, payload, topic, key, raw.place, now_ms)
         message = message._replace(trace=traceparent_in(raw.headers))
         limits_for(config, agent_id, message)
     except Exception as error:
-        if _is_outage(error):
+        if is_outage(error, raw.value):
             raise
         return dead_letter_of(raw, agent_id, f"{problem}: {error_text(error)}", now_ms)
     return SourceLetter(raw, agent_id, message, labels)
@@ -164,9 +168,10 @@ def refused(letter: SourceLetter, error: BaseException, now_ms: int) -> DeadLett
 
 def dead_letter_of(raw: RawRecord, agent_id: str, reason: str, now_ms: int) -> DeadLetter:
     """A known agent is the letter's key, by which an erasure finds it."""
-    if agent_id:
-        raw = raw._replace(key=agent_id.encode(), headers=(*raw.headers, (_KEY_HEADER, raw.key)))
-    return dead_letter(
+    if agent_id or _has_key_header(raw):
+        headers = (*raw.headers, (_KEY_HEADER, raw.key))
+        raw = raw._replace(key=agent_id.encode() or raw.key, headers=headers)
+    letter = dead_letter(
         topic=raw.topic,
         partition=raw.partition,
         offset=raw.offset,
@@ -177,6 +182,20 @@ def dead_letter_of(raw: RawRecord, agent_id: str, reason: str, now_ms: int) -> D
         found_at=now_ms,
         whole=True,
     )
+    return msgspec.structs.replace(letter, timestamp_ms=raw.timestamp_ms)
+
+
+def record_of(letter: DeadLetter) -> RawRecord:
+    """The record that became a dead letter, as far as that has it."""
+    place = letter.topic, letter.partition, letter.offset
+    raw = RawRecord(*place, letter.key, letter.value, letter.headers, letter.timestamp_ms)
+    if _has_key_header(raw):
+        return raw._replace(key=raw.headers[-1][1], headers=raw.headers[:-1])
+    return raw
+
+
+def _has_key_header(raw: RawRecord) -> bool:
+    return bool(raw.headers) and raw.headers[-1][0] == _KEY_HEADER
 
 
 def _decoded(source: Source, raw: RawRecord) -> SourceRecord:
@@ -186,14 +205,19 @@ def _decoded(source: Source, raw: RawRecord) -> SourceRecord:
         if isinstance(decoder, Deserializer):
             headers: Any = list(raw.headers)
             return decoder(data, SerializationContext(raw.topic, MessageField(field), headers))
-        return decoder(data)
+        try:
+            return decoder(data)
+        except ValueError:
+            if not data.startswith(BOM_UTF8):
+                raise
+            return decoder(data.removeprefix(BOM_UTF8))
 
     return SourceRecord(
         topic=raw.topic,
         partition=raw.partition,
         offset=raw.offset,
         key=decode(source.decode_key, raw.key, "key"),
-        value=decode(source.decode or msgspec.json.decode, raw.value, "value"),
+        value=decode(source.decode or _from_json, raw.value, "value"),
         headers=dict(raw.headers),
         timestamp=datetime.fromtimestamp(max(0, raw.timestamp_ms) / 1000, UTC),
     )
@@ -202,20 +226,37 @@ def _decoded(source: Source, raw: RawRecord) -> SourceRecord:
 def _key_as_id(record: SourceRecord) -> Any:
     if record.key is None:
         raise ConfigError("it has no key, and the source has no agent_id function")
-    return record.key.decode() if isinstance(record.key, bytes) else record.key
+    return record.key
 
 
-def _is_outage(error: BaseException | None) -> bool:
-    """Whether an error, or one that caused it, is about a service or this process."""
-    for _ in range(_MOST_CAUSES):
-        if error is None:
-            break
-        names = {cls.__name__ for cls in type(error).__mro__}
-        if isinstance(error, RetryableError) or names & _OUTAGES:
-            return True
-        if "SchemaRegistryError" in names:
-            # Without a code of its own, the answer is a proxy's.
-            status, code = getattr(error, "http_status_code", 0), getattr(error, "error_code", None)
-            return status not in _ABOUT_THE_RECORD or code in (None, -1)
-        error = error.__cause__ or error.__context__
-    return False
+def _from_json(data: bytes) -> Any:
+    """Python's parser is slower, but takes byte order marks, UTF-16, NaN and lone surrogates."""
+    try:
+        return msgspec.json.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        encoding = json.detect_encoding(data)
+        if encoding.startswith("utf-8"):
+            data = _CUT_EMOJI.sub("\N{REPLACEMENT CHARACTER}".encode(), data)
+        # Without a mark, a binary number can look like a digit in UTF-16 or UTF-32.
+        if b"{" in data or b"[" in data or not encoding.endswith(("-le", "-be")):
+            with suppress(ValueError):
+                return json.loads(data)
+        raise
+
+
+def _as_text(name: Any) -> Any:
+    """An id or a key as text, if it is bytes or a number: 7, 7.0 and "7" are the same."""
+    if isinstance(name, bytes):
+        with suppress(UnicodeDecodeError):
+            if b"\0" not in name:
+                return name.decode()
+        raise ConfigError(f"{describe(name)} is not text; for a binary key, set decode_key")
+    if isinstance(name, float | Decimal):
+        if not Decimal(name).is_finite() or (
+            isinstance(name, float) and abs(name) >= _EXACT_FLOATS
+        ):
+            raise ConfigError(f"the number {name} is not exact, so it cannot be an id or a key")
+        whole, _, fraction = f"{Decimal(str(name)):f}".partition(".")
+        return f"{whole}.{fraction}".rstrip("0").removesuffix(".")
+    is_whole = isinstance(name, Integral) and not isinstance(name, bool)
+    return str(int(name)) if is_whole else encodable(name)

@@ -13,10 +13,11 @@ from hashlib import sha256
 import msgspec
 
 from headwater.errors import HeadwaterError, Unprovable
-from headwater.kafka.rewritten import in_first_order
+from headwater.kafka.rewritten import in_first_order, origin_of
 from headwater.log.deadletters import DeadLetter, decode_letter
 from headwater.log.fold import Agent, Head
 from headwater.log.records import parse
+from headwater.log.redeliveries import LetterStage, LetterTable
 from headwater.log.snapshots import PROOF_ERRORS, Snapshot
 from headwater.recovery.layers import OLDER, Event, Events, Search, from_sources, replay_to
 from headwater.recovery.past import Point
@@ -67,12 +68,24 @@ def find_replaced(recovery: Recovery, agent_id: str, version: int) -> Point | No
 
 
 def read_letters(recovery: Recovery) -> Iterator[DeadLetter]:
-    """All dead letters, oldest first; those of erased agents without their content."""
-    messages = in_first_order(recovery.scans.topic("dead-letters").scan(0))
+    """The dead letters that were not delivered again, oldest first."""
+    table = read_letter_table(recovery)
+    return (each for n, each in table.letters.items() if table.stage(n) is not LetterStage.CLOSED)
+
+
+def read_letter_table(recovery: Recovery, until: int | None = None) -> LetterTable:
+    """All dead letters, at least those below ``until``; of erased agents without their content."""
+    topic = recovery.scans.topic("dead-letters")
+    first, end = topic.range(0)  # a scan fails if an erasure rewrites the topic under it
+    messages = in_first_order(topic.scan(0, first, until and max(until, end)))
+    table = LetterTable((origin_of(m), decode_letter(m.value() or b"")) for m in messages)
     erasures = cache(recovery.deletions.erasures)
-    for letter in (decode_letter(message.value() or b"") for message in messages):
-        erasure = erasures(recovery.partition_of(letter.agent_id)).get(letter.agent_id)
-        yield letter if erasure is None or erasure.at < letter.found_at else letter.erased()
+    for number, letter in table.letters.items():
+        for agent_id, since_ms in table.agents_of(number, letter):
+            erasure = erasures(recovery.partition_of(agent_id)).get(agent_id)
+            if erasure is not None and erasure.at >= since_ms:
+                table.letters[number] = letter.erased()
+    return table
 
 
 def _read(recovery: Recovery, prefix: bytes) -> Remains | None:

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import sha256
 from uuid import UUID
 
-from headwater.errors import ConfigError, describe
+from headwater.errors import AgentExists, ConfigError, describe
 
 MAX_AGENT_ID_BYTES = 512
 _LONGEST_NAME_BYTES = 400
 _HASHED = "sha256:"
 
 SCHEDULE_KIND = "headwater.schedule"
+
+_OWN_PREFIXES = ("headwater.inbox:", f"{SCHEDULE_KIND}:", "headwater.cancellation:")
+"""Limits and the progress of sources have that of inboxes."""
+_ADAPTER_PREFIXES = ("langgraph/", "langgraph-page/", "openai-agents/", "pydantic-ai/")
+"""Earlier releases let programs start agents with such ids, and those keep working."""
 
 IdLike = str | UUID
 """The id of an agent, a session or a request; a UUID stands for its text."""
@@ -44,6 +50,40 @@ def check_agent_id(agent_id: IdLike) -> str:
     size = len(agent_id.encode())
     if size > MAX_AGENT_ID_BYTES:
         raise ConfigError(f"agent id has {size} bytes; the limit is {MAX_AGENT_ID_BYTES}")
+    return agent_id
+
+
+class _ReservedId(ConfigError, AgentExists):
+    """Also an `AgentExists`, which a source makes a dead letter, and a parent gets as a report."""
+
+
+def check_not_own(agent_id: IdLike) -> str:
+    """:func:`check_agent_id` for the receiver of a message, or for a child."""
+    return _without_prefix(check_agent_id(agent_id), _OWN_PREFIXES)
+
+
+def check_new_id(agent_id: str, origin: str = "") -> None:
+    """Refuse the ids of Headwater's own states for a new agent. The copy of an adapter's state,
+    ``origin``, may have that adapter's prefix.
+    """
+    others = (each for each in _ADAPTER_PREFIXES if not origin.startswith(each))
+    _without_prefix(agent_id, (*_OWN_PREFIXES, *others))
+
+
+def check_first_start(agent_id: str, kind: str, labels: Mapping[str, str]) -> None:
+    """:func:`check_new_id`, except for a schedule and for the runs that have its name."""
+    is_run = SCHEDULE_KIND in labels and agent_id.startswith(f"{labels[SCHEDULE_KIND]}@")
+    if not (is_run or (kind == SCHEDULE_KIND and is_built_in(agent_id))):
+        check_new_id(agent_id)
+
+
+def _without_prefix(agent_id: str, prefixes: tuple[str, ...]) -> str:
+    if agent_id.startswith(prefixes):
+        prefix = next(filter(agent_id.startswith, prefixes))
+        raise _ReservedId(
+            f"agent id {agent_id!r}: ids that start with {prefix!r} are reserved for Headwater's "
+            "own states; put a prefix of your own before it"
+        )
     return agent_id
 
 

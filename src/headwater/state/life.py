@@ -31,7 +31,7 @@ from headwater.errors import (
     HeadwaterError,
     describe,
 )
-from headwater.state.ids import IdLike, as_id, check_agent_id
+from headwater.state.ids import IdLike, as_id, check_not_own
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
@@ -303,7 +303,7 @@ def add_child(
     retry: bool = False,
 ) -> str:
     """See ``StateView.spawn``."""
-    agent_id = check_agent_id(agent_id)
+    agent_id = check_not_own(agent_id)
     if len(start.topic.encode()) > _LONGEST_TOPIC:
         raise ConfigError(f"the topic of a child has at most {_LONGEST_TOPIC} bytes")
     if not isinstance(retry, bool):

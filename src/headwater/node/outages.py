@@ -1,0 +1,122 @@
+"""Whether an error of a source's function is about its record, or about a service that it calls.
+
+HTTP clients are recognised by the names of their modules, so that none has to be installed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from traceback import walk_tb
+from types import FrameType
+
+from headwater.errors import RetryableError
+
+_HTTP_MODULE = re.compile(
+    r"(httpx\d?|httpcore\d?|requests|urllib3|urllib\.(error|request)|http\.client|aiohttp)(\.|$)"
+)
+_OUTAGES = frozenset(
+    {
+        *("ConnectionError", "TimeoutError", "Timeout", "TransportError", "gaierror", "SSLError"),
+        *("OAuthTokenError", "OAuthError", "ImportError", "MemoryError"),
+    }
+)
+_BAD_REQUESTS = frozenset(
+    {"ValueError", "InvalidURL", "InvalidJSONError", "UnsupportedProtocol", "LocalProtocolError"}
+)
+"""A client raises these if it cannot make a request from a record's fields."""
+_ABOUT_THE_RECORD = (400, 404, 409, 410, 413, 414, 415, 422)
+_PAGE = re.compile(r"\s*(<!doctype|<html)", re.IGNORECASE)
+_MOST_CAUSES = 10
+_LARGEST_SCHEMA_ID = 2**31 - 1
+
+
+def is_outage(error: BaseException, value: bytes | None) -> bool:
+    """Whether an error, or one that caused it, is about a service or this process. ``value`` is
+    the record's.
+    """
+    errors = [error]
+    for each in errors:
+        if (verdict := _judge(each, value or b"")) is not None:
+            return verdict
+        causes = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        if len(errors) < _MOST_CAUSES:
+            errors += [e for e in (*causes, each.__cause__ or each.__context__) if e is not None]
+    return False
+
+
+def _judge(error: BaseException, value: bytes) -> bool | None:
+    """None if it says nothing of a service."""
+    names = {cls.__name__ for cls in type(error).__mro__}
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    if isinstance(error, RetryableError):
+        return True
+    if "SchemaRegistryError" in names:
+        return _is_registry_down(error, frames)
+    if any(_module_of(frame).endswith(".schema_registry_client") for frame in frames):
+        return True  # that client reads only the registry's answers, never a record
+    if status := _failed_status(error) or _failed_status(getattr(error, "response", None)):
+        return status not in _ABOUT_THE_RECORD
+    is_unreadable = "JSONDecodeError" in names or isinstance(error, UnicodeDecodeError)
+    if _is_of_client(error) and not is_unreadable:
+        is_bad_url = "URLError" in names and isinstance(getattr(error, "reason", None), str)
+        return "SSLError" in names or not (is_bad_url or names & _BAD_REQUESTS)
+    if names & _OUTAGES:
+        return True
+    # A function may use an answer without checking its status, for which urllib3 raises nothing.
+    answers = [each for frame in frames for each in _answers_in(frame)]
+    if statuses := set(filter(None, map(_failed_status, answers))):
+        return not statuses.issubset(_ABOUT_THE_RECORD)
+    return (is_unreadable and _is_about_answer(error, frames, value)) or None
+
+
+def _is_registry_down(error: BaseException, frames: list[FrameType]) -> bool:
+    status, code = getattr(error, "http_status_code", 0), getattr(error, "error_code", None)
+    if status == code == 404:
+        # The path is unknown, and not the schema (404xx). No registry has one for too large an id.
+        asked = (frame.f_locals.get("schema_id") for frame in frames)
+        return not any(type(each) is int and each > _LARGEST_SCHEMA_ID for each in asked)
+    return status not in _ABOUT_THE_RECORD or code in (None, -1)  # without a code: a proxy's
+
+
+def _is_about_answer(error: BaseException, frames: list[FrameType], value: bytes) -> bool:
+    """Whether the text that could not be parsed is a service's, such as a maintenance page."""
+    for frame in frames:
+        module = _module_of(frame)
+        if (module == "json" or _HTTP_MODULE.match(module)) and _answers_in(frame):
+            return True  # answer.json(), or json.load(answer)
+    if not isinstance(error, json.JSONDecodeError):
+        return False
+    answers = [each for frame in frames for each in _answers_in(frame)]
+    if not error.doc:
+        return any(getattr(each, "headers", {}).get("Content-Length") == "0" for each in answers)
+    names = (frame.f_globals.get(name) for frame in frames for name in frame.f_code.co_names)
+    page = _PAGE.match(error.doc)
+    return bool(page and page[1].encode() not in value and (answers or any(map(_asks, names))))
+
+
+def _asks(used: object) -> bool:
+    """Whether it is a module, a function or an object of an HTTP client."""
+    name = str(getattr(used, "__module__", None) or getattr(used, "__name__", ""))
+    return name == "urllib" or bool(_HTTP_MODULE.match(name))
+
+
+def _answers_in(frame: FrameType) -> list[object]:
+    held = frame.f_locals.values()
+    return [e for e in held if type(e).__name__.endswith("Response") and _is_of_client(e)]
+
+
+def _failed_status(holder: object) -> int:
+    """The HTTP status of an error or an answer, from 400 on; else 0."""
+    for name in ("status_code", "status"):
+        if isinstance(status := getattr(holder, name, None), int) and 400 <= status < 600:
+            return status
+    return 0
+
+
+def _is_of_client(instance: object) -> bool:
+    return any(_HTTP_MODULE.match(cls.__module__) for cls in type(instance).__mro__)
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
