@@ -286,8 +286,10 @@ def abandoned_shadows(client: Client, observer: FleetObserver) -> list[str]:
     routes = {route.agent_id: route for route in known if is_shadow(route.agent_id)}
     heads = (each.entry.head for each in shadows)
     old_ms = wall_ms() - _COPYING_MS
+    # The id of any agent may have the prefix.
+    own = (each for each in routes.values() if each.kind == ShadowAgent.kind)
     return [
-        *(name for name, route in routes.items() if observer.node(route.node_id) is None),
+        *(route.agent_id for route in own if observer.node(route.node_id) is None),
         *(h.agent_id for h in heads if h.agent_id not in routes and h.updated_at < old_ms),
     ]
 

@@ -11,6 +11,7 @@ from traceback import walk_tb
 from types import FrameType
 
 from headwater.errors import RetryableError
+from headwater.text import error_text
 
 _HTTP_MODULE = re.compile(
     r"(httpx\d?|httpcore\d?|requests|urllib3|urllib\.(error|request)|http\.client|aiohttp)(\.|$)"
@@ -22,7 +23,10 @@ _OUTAGES = frozenset(
     }
 )
 _BAD_REQUESTS = frozenset(
-    {"ValueError", "InvalidURL", "InvalidJSONError", "UnsupportedProtocol", "LocalProtocolError"}
+    {
+        *("ValueError", "InvalidURL", "InvalidJSONError"),
+        *("UnsupportedProtocol", "LocalProtocolError", "NonHttpUrlClientError"),
+    }
 )
 """A client raises these if it cannot make a request from a record's fields."""
 _ABOUT_THE_RECORD = (400, 404, 409, 410, 413, 414, 415, 422)
@@ -49,25 +53,31 @@ def _judge(error: BaseException, value: bytes) -> bool | None:
     """None if it says nothing of a service."""
     names = {cls.__name__ for cls in type(error).__mro__}
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    if isinstance(error, RetryableError):
+    if isinstance(error, RetryableError) or _forget_empty_schema(frames):
         return True
     if "SchemaRegistryError" in names:
         return _is_registry_down(error, frames)
     if any(_module_of(frame).endswith(".schema_registry_client") for frame in frames):
         return True  # that client reads only the registry's answers, never a record
+    if type(error.__cause__).__module__ == "aiohttp.http_exceptions":
+        return True  # aiohttp gives an answer that is not HTTP the status 400
     if status := _failed_status(error) or _failed_status(getattr(error, "response", None)):
         return status not in _ABOUT_THE_RECORD
-    is_unreadable = "JSONDecodeError" in names or isinstance(error, UnicodeDecodeError)
-    if _is_of_client(error) and not is_unreadable:
+    if _is_of_client(error) and not _is_unreadable(error):
         is_bad_url = "URLError" in names and isinstance(getattr(error, "reason", None), str)
         return "SSLError" in names or not (is_bad_url or names & _BAD_REQUESTS)
-    if names & _OUTAGES:
-        return True
-    # A function may use an answer without checking its status, for which urllib3 raises nothing.
+    return True if names & _OUTAGES else _judge_answers(error, frames, value)
+
+
+def _judge_answers(error: BaseException, frames: list[FrameType], value: bytes) -> bool | None:
+    """A function may use an answer without checking its status, for which urllib3 never raises."""
     answers = [each for frame in frames for each in _answers_in(frame)]
     if statuses := set(filter(None, map(_failed_status, answers))):
         return not statuses.issubset(_ABOUT_THE_RECORD)
-    return (is_unreadable and _is_about_answer(error, frames, value)) or None
+    is_of_nothing = getattr(error, "doc", None) == "" or "'NoneType' object" in error_text(error)
+    if is_of_nothing and any(_is_empty(each) for each in answers):
+        return True
+    return (_is_unreadable(error) and _is_about_answer(error, frames, value)) or None
 
 
 def _is_registry_down(error: BaseException, frames: list[FrameType]) -> bool:
@@ -79,6 +89,26 @@ def _is_registry_down(error: BaseException, frames: list[FrameType]) -> bool:
     return status not in _ABOUT_THE_RECORD or code in (None, -1)  # without a code: a proxy's
 
 
+def _forget_empty_schema(frames: list[FrameType]) -> bool:
+    """The registry's client takes any JSON for a schema, also a gateway's, and caches it for good.
+    Returns whether a deserializer had such a one.
+    """
+    for held in (f.f_locals for f in frames if ".schema_registry." in _module_of(f)):
+        registry = getattr(held.get("self"), "_registry", None)
+        if registry and any(getattr(each, "schema_str", "") is None for each in held.values()):
+            registry.clear_caches()
+            return True
+    return False
+
+
+def _is_unreadable(error: BaseException) -> bool:
+    return type(error).__name__ in ("JSONDecodeError", "UnicodeDecodeError")
+
+
+def _is_empty(answer: object) -> bool:
+    return bool(getattr(answer, "headers", {}).get("Content-Length") == "0")
+
+
 def _is_about_answer(error: BaseException, frames: list[FrameType], value: bytes) -> bool:
     """Whether the text that could not be parsed is a service's, such as a maintenance page."""
     for frame in frames:
@@ -88,8 +118,6 @@ def _is_about_answer(error: BaseException, frames: list[FrameType], value: bytes
     if not isinstance(error, json.JSONDecodeError):
         return False
     answers = [each for frame in frames for each in _answers_in(frame)]
-    if not error.doc:
-        return any(getattr(each, "headers", {}).get("Content-Length") == "0" for each in answers)
     names = (frame.f_globals.get(name) for frame in frames for name in frame.f_code.co_names)
     page = _PAGE.match(error.doc)
     return bool(page and page[1].encode() not in value and (answers or any(map(_asks, names))))
