@@ -20,7 +20,6 @@ _KEY_BYTES = 1024
 _VALUE_BYTES = 64 << 10
 _HEADERS_BYTES = 8192
 _REASON_CHARACTERS = 1000
-_ERASED = "(erased)"
 _SOURCE_HEADER = "headwater.source"
 _SOURCE = re.compile(rb"(-?\d{1,19}) (.+)", re.DOTALL)
 
@@ -62,8 +61,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_record(self) -> bool:
         """False if it is erased, or stands for records that Kafka had deleted."""
-        is_blank = self.key is self.value is None and not self.headers and self.timestamp_ms < 0
-        return not is_blank and self.reason != _ERASED
+        return self.value is not None or bool(self.headers) or self.timestamp_ms >= 0
 
     def of_kind(self, kind: str) -> DeadLetter:
         """The letter with the kind whose source has read it."""
@@ -71,7 +69,9 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 
     def erased(self) -> DeadLetter:
         """The letter without the record's content."""
-        return msgspec.structs.replace(self, reason=_ERASED, value=None, headers=(), sha256=None)
+        return msgspec.structs.replace(
+            self, reason="(erased)", value=None, headers=(), sha256=None, kind="", timestamp_ms=-1
+        )
 
     @property
     def is_whole(self) -> bool:
@@ -120,7 +120,7 @@ def encode_letter(letter: DeadLetter) -> bytes:
     """Encode a dead letter as a record's value."""
     record = msgspec.structs.asdict(letter)
     source = f"{record.pop('timestamp_ms')} {record.pop('kind')}".encode()
-    added = [(_SOURCE_HEADER, source)] if letter.kind and letter.reason != _ERASED else []
+    added = [(_SOURCE_HEADER, source)] if letter.kind else []
     record["headers"] = [{"name": n, "value": value} for n, value in (*added, *letter.headers)]
     record["headers_size"] += _size_of(added)
     return codec("DeadLetter").encode(record)

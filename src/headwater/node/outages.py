@@ -94,9 +94,10 @@ def _forget_empty_schema(frames: list[FrameType]) -> bool:
     Returns whether a deserializer had such a one.
     """
     for held in (f.f_locals for f in frames if ".schema_registry." in _module_of(f)):
-        registry = getattr(held.get("self"), "_registry", None)
-        if registry and any(getattr(each, "schema_str", "") is None for each in held.values()):
-            registry.clear_caches()
+        if any(getattr(each, "schema_str", "") is None for each in held.values()):
+            for part in getattr(held.get("self"), "__dict__", {}).values():
+                if hasattr(part, "clear_caches"):  # a deserializer has no accessor for its client
+                    part.clear_caches()
             return True
     return False
 

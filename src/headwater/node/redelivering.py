@@ -21,6 +21,7 @@ from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.kafka import clients
 from headwater.kafka.outcomes import header_pairs
+from headwater.kafka.reader import Topic
 from headwater.kafka.source_consumer import RawRecord
 from headwater.kafka.writer import Writer
 from headwater.life.lifecycle import Lifecycle
@@ -36,7 +37,6 @@ from headwater.waves import WAVE_SIZE, Staged
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.05, 1.0
 _MOST_OUTAGES = 10
 """After so many in a row a source's functions are not called again: each may be a timeout."""
-_GONE = "its dead letter has only its beginning, and its topic no longer has it"
 
 
 @dataclass(slots=True)
@@ -50,6 +50,7 @@ class LetterAttempt:
     reason: str = ""
     agent_id: str = ""
     mapped: SourceLetter | None = None
+    is_lost: bool = False
 
 
 _Queue = list[tuple[LetterNote, LetterAttempt, SourceLetter]]
@@ -110,7 +111,8 @@ class LetterRedelivery:
             attempt.reason = f"it has to be read from its topic: {error}"
             return
         if record is None:
-            attempt.reason = _GONE
+            attempt.reason = "its letter has only its beginning, and its topic no longer has it"
+            attempt.is_lost = True
             return
         try:
             types = context.recovery.types
@@ -134,9 +136,9 @@ class LetterRedelivery:
             return kept
         if topic not in self._unreadable:
             try:
-                with self._context.recovery.scans.lend() as reader:
-                    first, end = reader.range(topic, letter.partition)
-                    found = reader.get(*kept[:3]) if first <= letter.offset < end else None
+                source = Topic(topic, self._context.recovery.scans)
+                is_kept = letter.offset in range(*source.range(letter.partition))
+                found = source.get(letter.partition, letter.offset) if is_kept else None
                 if found is not None and sha256(found.value() or b"").digest() == letter.sha256:
                     content = found.key(), found.value(), header_pairs(found)
                     return RawRecord(*kept[:3], *content, found.timestamp()[1])
@@ -211,7 +213,7 @@ class LetterRedelivery:
         held_up: dict[tuple[str, str], str] = {}
         for note in self._table.assignments():
             letter, attempt = self._table.letters.get(note.number), self._attempts.get(note.number)
-            if letter is None or not letter.has_record or (attempt and attempt.reason == _GONE):
+            if letter is None or not letter.has_record or (attempt and attempt.is_lost):
                 continue
             stream = note.agent_id, _position(note, letter).stream
             if attempt is None or attempt.mapped is None:
