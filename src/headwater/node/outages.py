@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+from inspect import getmembers
 from traceback import walk_tb
 from types import FrameType
 
@@ -95,7 +96,7 @@ def _forget_empty_schema(frames: list[FrameType]) -> bool:
     """
     for held in (f.f_locals for f in frames if ".schema_registry." in _module_of(f)):
         if any(getattr(each, "schema_str", "") is None for each in held.values()):
-            for part in getattr(held.get("self"), "__dict__", {}).values():
+            for _, part in getmembers(held.get("self")):
                 if hasattr(part, "clear_caches"):  # a deserializer has no accessor for its client
                     part.clear_caches()
             return True
