@@ -31,11 +31,11 @@ from headwater.state.life import cancel_reason, outcome_of
 from headwater.state.values import unpack
 from headwater.tiers import open_tier
 from tests.simulation import callers, kernel, services, shop
-from tests.simulation.biographies import Biographies
+from tests.simulation.biographies import EVENTS, Biographies
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.limited import most_at_once
-from tests.simulation.lives import PATIENCE_S, LivesWorld
+from tests.simulation.lives import LivesWorld
 from tests.simulation.mail import CAPACITY
 from tests.simulation.shop import ACCOUNT, APPROVAL, CAMPAIGN, CHAT, HOG, OF_CAMPAIGN, OF_HOG
 from tests.simulation.world import RESTORED, TICKETS
@@ -45,6 +45,7 @@ PLACES = {1: 7, 2: 4}
 HOG_ORDERS = 9
 KEEP = timedelta(seconds=0.3)
 EVERY_S = 4
+PATIENCE_S = 60.0
 PROMPT_S = 5.0
 """Without faults, new work behind the backlog is done within this time."""
 
@@ -264,12 +265,21 @@ class BacklogWorld(LivesWorld):
             hw.start(shop.CLOSER, kind="Closer", task=members, labels=labels)
             return
         if self.scenario.has("callers") and proc.name in self.jobs:
-            self.faults.kill_after(proc, self.scenario.latency_s * 10 ** (1 + 1.5 * self.sim.rnd()))
+            self._kill_at(proc, _events() + 1 + int(20 * self.sim.rnd() ** 2))
         with self.cancelling(members) as reason:
             if how == "family":
                 hw.cancel(CAMPAIGN, reason=reason, timeout=10)
             else:
                 hw.cancel(labels=labels, reason=reason, timeout=10)
+
+    def _kill_at(self, proc, events):
+        """Once the log has so many events."""
+        if proc.alive and not self.closing:
+            if _events() < events:
+                self.sim.after(self.scenario.latency_s, self._kill_at, proc, events)
+            else:
+                self.faults.count += 1
+                self.faults.kill(proc)
 
     # What agents and callers report.
 
@@ -376,7 +386,8 @@ class BacklogWorld(LivesWorld):
             self._chat(hw)
             self._produce("latecomer", "dan")
             is_calm = not (self.faults.count or self.scenario.delays)
-            self._expect(hw, self._unserved, PROMPT_S if is_calm else PATIENCE_S)
+            self._expect(hw, self._unserved, PROMPT_S if is_calm else None)
+            self._expect(hw, partial(self._misqueued, hw))
             if not self._under_way() or self.sim.rnd() < 0.3:
                 self._persist(self._cancel, hw, "customer")
                 self._expect(hw, self._unserved)
@@ -413,8 +424,8 @@ class BacklogWorld(LivesWorld):
         self._start_services(1, self._nodes)
         return True
 
-    def _expect(self, hw, problems, patience_s=PATIENCE_S):
-        began_s = self.sim.now
+    def _expect(self, hw, problems, patience_s=None):
+        began_s, patience_s = self.sim.now, patience_s or PATIENCE_S
         while left := list(problems()):
             if self.sim.now > began_s + patience_s:
                 self._check()
@@ -446,11 +457,31 @@ class BacklogWorld(LivesWorld):
         if due_s:
             yield from _missed_runs(taken, due_s)
 
+    def _misqueued(self, hw):
+        """A backlog uses the places that it may have, and the rest of it waits."""
+        running = {HOG: 1, f"{CAMPAIGN}/": 1 if self._mail_kind == "LimitedMail" else 2}
+        left = [life.agent_id for life in self._lives() if not outcome_of(life.document)]
+        lost = {each.agent_id for each in self.records.values() if each.is_lost}
+        for prefix, most in running.items():
+            names = {each for each in left if each.startswith(prefix)}
+            try:
+                found = Counter(str(hw.status(each)) for each in sorted(names))
+            except callers.EXPECTED as error:
+                yield str(error)
+                continue
+            least = min(most, len(names - lost))
+            if found.keys() - {"running", "waiting"} or not least <= found["running"] <= most:
+                yield f"the backlog of {prefix} is {dict(found)}"
+
     def _uncancelled(self, lives):
         ended = {life.agent_id for life in lives if outcome_of(life.document)}
         for reason in self._under_way():
             if left := sorted(set(self.cancellations[reason].members) - ended):
                 yield f"{reason} has not ended {left}"
+
+
+def _events():
+    return sum(log.end for log in brokers.cluster.topics[EVENTS])
 
 
 def _missed_runs(taken, due_s):

@@ -45,7 +45,7 @@ class Faults:
         favourite = random.Random(scenario.seed).choice(WITHIN_ACTS)
         self._favourite = scenario.focus if scenario.focus in WITHIN_ACTS else favourite
         acts = {
-            "pauses": self._pause, "kills": self._kill, "crashes": self._crash, "cuts": self._cut,
+            "pauses": self._pause, "kills": self.kill, "crashes": self._crash, "cuts": self._cut,
             "failovers": self._fail_over, "clocks": self._jump, "freezes": self._freeze,
             "outages": self._take_down, "isolations": self._isolate, "splits": self._split,
             "tiers": self._lose_tiers, "rules": self._deploy, "routes": self._delete_routes,
@@ -186,15 +186,10 @@ class Faults:
         proc.wall_error_s = self.sim.rng.choice([-1, 1]) * 10 ** (self.sim.rnd() * most - 2)
         self.world.say(proc.name, f"FAULT: its wall clock is {proc.wall_error_s:+.3f} s off")
 
-    def _kill(self, proc: kernel.Process) -> None:
+    def kill(self, proc: kernel.Process) -> None:
         self.world.say(proc.name, "FAULT: killed")
         self._replace(proc)
         self.sim.kill(proc)
-
-    def kill_after(self, proc: kernel.Process, seconds: float) -> None:
-        """Unless another fault kills it first."""
-        self.count += 1
-        self.sim.after(seconds, lambda: proc.alive and self._kill(proc))
 
     def _crash(self, proc: kernel.Process) -> None:
         """It dies at one of the next crash points or statements."""
@@ -225,7 +220,7 @@ class Faults:
         if nodes:
             self.release += 1
             self.world.say("operator", f"FAULT: release {self.release} has other transitions")
-            self._kill(self.sim.rng.choice(nodes))
+            self.kill(self.sim.rng.choice(nodes))
 
     def _delete_routes(self, _: kernel.Process) -> None:
         """Whoever next writes a route creates the topic again."""
