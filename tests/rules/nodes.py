@@ -54,7 +54,7 @@ class NodeStage(Stage, World):
 
     def _run_node(self, name):
         classes, sleep_after_s = self.nodes[name]
-        settings = NodeSettings(replicas=0, sleep_after_s=sleep_after_s)
+        settings = NodeSettings(replicas=0, sleep_after_s=sleep_after_s, **self.script.settings)
         kinds = {kind.name: kind for kind in map(kind_of, classes)}
         run(Node(self.config(name), kinds, settings), threading.Event())
 

@@ -28,6 +28,8 @@ class Script:
     sleep_after_s: float | None = None
     nodes: dict = field(default_factory=dict)
     seed: int = 1
+    settings: dict = field(default_factory=dict)
+    """Further settings of the nodes."""
 
 
 class Stage:

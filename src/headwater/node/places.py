@@ -188,20 +188,22 @@ class Places:
 
     def read_lives(self) -> bool:
         """Find the labels of new waiters, and whether they need a place. False after an error."""
-        is_complete = True
-        for queue in self.queues.values():
-            waiters = queue.unread(_READ_AT_ONCE)
-            lives = self._lives([each.agent_id for each in waiters])
-            found = {w: _labels(w, lives[w.agent_id]) for w in waiters if w.agent_id in lives}
-            is_complete &= len(found) == len(waiters)
-            if found:
-                queue.take_labels(found)
-            for waiter in (each for each in found if each.is_exempt):
-                if waiter.route is None:
-                    waiter.notify()
-                elif self.withdraw(waiter.agent_id, waiter.route):
-                    self.on_exempt(waiter.route)
-        return is_complete
+        while queues := [each for each in self.queues.values() if each.unread(1)]:
+            if False in [self._read_next(each) for each in queues]:
+                return False
+        return True
+
+    def _read_next(self, queue: KindQueue) -> bool:
+        waiters = queue.unread(_READ_AT_ONCE)
+        lives = self._lives([each.agent_id for each in waiters])
+        found = {w: _labels(w, lives[w.agent_id]) for w in waiters if w.agent_id in lives}
+        queue.take_labels(found)
+        for waiter in (each for each in found if each.is_exempt):
+            if waiter.route is None:
+                waiter.notify()
+            elif self.withdraw(waiter.agent_id, waiter.route):
+                self.on_exempt(waiter.route)
+        return len(found) == len(waiters)
 
     def _lives(self, agent_ids: list[str]) -> dict[str, LifeEntry]:
         recovery, lives = self._life.recovery, dict[str, LifeEntry]()
