@@ -2,8 +2,10 @@
 
 import pytest
 
+from headwater.agent.tickets import Ticket
+from headwater.log.limits import Allowance, kind_address, label_shares
 from tests.rules import queues
-from tests.rules.stages import on_harness
+from tests.rules.stages import Script, on_harness
 from tests.rules.test_rules import on_nodes
 
 QUICK = ("a_ticket_that", "woken_agents", "a_schedule")
@@ -18,3 +20,26 @@ def test_on_a_harness(name):
 def test_on_nodes(is_quick):
     names = [name for name in queues.CASES if name.startswith(QUICK) == is_quick]
     assert list(on_nodes("queues", *names)) == names
+
+
+@pytest.mark.long
+def test_a_hosted_graph_waits_for_its_label():
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    from headwater.ext.langgraph import HostedGraph
+
+    class Support(HostedGraph):
+        max_running_per_label = {"customer": 1}
+        graph = StateGraph(MessagesState).add_node("a", lambda _: {}).add_edge(START, "a").compile()
+
+    def run(stage):
+        shares = label_shares(Support.max_running_per_label, {"customer": "big"})
+        taken = Ticket(kind_address("Support"), Allowance(1), int, shares=shares)
+        stage.life.context.permits.ask(taken)
+        for name in ("big", "small"):
+            stage.hw.start(name, kind=Support, task={"messages": ["hi"]}, labels={"customer": name})
+        assert (stage.status("big"), stage.status("small")) == ("waiting", "done")
+        stage.life.context.permits.end(taken)
+        assert stage.hw.result("big")
+
+    on_harness(Script(run, (Support,)))
