@@ -40,6 +40,7 @@ from headwater.node.sources import (
     refused,
     since_ms,
 )
+from headwater.node.starting import start_gate
 from headwater.text import Content, error_text
 from headwater.waves import WAVE_SIZE, Staged
 
@@ -48,7 +49,7 @@ log = logging.getLogger("headwater.node")
 MOST_PENDING = 200
 """No further agent is started while so many of its kind wait for a node."""
 MOST_QUEUED = 1000
-"""Nor while so many on this node wait for a limit. More, since they may wait for one key only."""
+"""Nor while so many wait for a limit. More, since they may wait for one key only."""
 BLOCKED_S = 60.0
 DEAD_LETTERS_S = 3600.0
 """For this long after a dead letter, its alert fires."""
@@ -58,7 +59,7 @@ REWOUND_S = 3600.0
 _ROUND_S = 2.0
 """After so long a round begins no more work, so that the member polls and commits."""
 _FIRST_WAIT_S, _IDLE_S, _RETRY_S, _REJOIN_S = 0.02, 0.5, 2.0, 5.0
-_COUNT_S, _LOG_S = 0.1, 60.0
+_LOG_S = 60.0
 
 
 @dataclass(slots=True)
@@ -123,7 +124,6 @@ class SourceIntake:
         self._dead: list[DeadLetter] = []
         self._last_dead = -math.inf, ""
         self._rewound = 0, ""
-        self._queued = -math.inf, 0
         self._writer: Writer | None = None
         self._reading = self._longest = _Stall()
 
@@ -277,21 +277,13 @@ class SourceIntake:
         """
         if not self._by_agent:
             return
-        pending = (r for r in self._fleet.pending_routes() if not r.needed_version)
-        room = MOST_PENDING - sum(route.kind in self._names for route in pending)
+        may_start = start_gate(self._host, self._fleet, self.kind, MOST_PENDING, MOST_QUEUED)
         now_s = suspended_clock()
-        room = 0 if self._count_queued(now_s) >= MOST_QUEUED else room
         for agent_id, held in self._by_agent.items():
             if held.stall.retry_s <= now_s:
                 route = self._fleet.route(agent_id)
-                if (route is not None and route.needs_node) or (room := room - 1) >= 0:
+                if (route is not None and route.needs_node) or may_start(held.letters[0][1].labels):
                     yield agent_id
-
-    def _count_queued(self, now_s: float) -> int:
-        if now_s - self._queued[0] >= _COUNT_S:
-            slots = list(self._host.slots.values())
-            self._queued = now_s, sum(s.kind is self.kind and s.awaits_limit for s in slots)
-        return self._queued[1]
 
     def _settle(self, agent_id: str, outcome: int | Exception) -> None:
         held = self._by_agent.pop(agent_id)
@@ -330,7 +322,9 @@ class SourceIntake:
             timeout_s = config.send_timeout.total_seconds()
             self._writer = Writer(producer, timeout_s, "writing dead letters")
         for letter in letters:
-            self._writer.put(config.topic("dead-letters"), 0, None, encode_letter(letter))
+            self._writer.put(
+                config.topic("dead-letters"), 0, None, encode_letter(letter.of_kind(self.kind.name))
+            )
         self._writer.settle()
         log.warning(
             "%s: %d dead letters; %s: %s",

@@ -194,7 +194,6 @@ def test_no_more_agents_are_started_than_the_nodes_take(hw, tickets, monkeypatch
 @pytest.mark.long
 def test_no_more_agents_are_started_while_many_wait_for_a_limit(hw, tickets, monkeypatch):
     monkeypatch.setattr(intake, "MOST_QUEUED", 2)
-    monkeypatch.setattr(intake, "_COUNT_S", 0.0)
     kind, model = tickets.kind(), headwater.Limit(tickets.name, concurrency=1)
 
     def step(self, agent, take=kind.step):
