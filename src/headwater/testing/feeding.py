@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -32,10 +33,17 @@ class MemoryTopics:
         now_ms: int,
     ) -> RawRecord:
         """The next record of a topic."""
-        encoded = value if isinstance(value, bytes | None) else msgspec.json.encode(value)
+        encoded = value if isinstance(value, bytes | None) else _as_json(value)
         pairs = tuple((name, _as_bytes(each)) for name, each in headers.items())
         self._ends[topic] += 1
         return RawRecord(topic, 0, self._ends[topic] - 1, _as_bytes(key), encoded, pairs, now_ms)
+
+
+def _as_json(value: Any) -> bytes:
+    try:
+        return msgspec.json.encode(value)
+    except UnicodeEncodeError:  # half of an emoji, which needs an escape
+        return json.dumps(msgspec.to_builtins(value)).encode()
 
 
 def _as_bytes(text: str | bytes | None) -> bytes | None:
