@@ -9,6 +9,7 @@ import headwater
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
 from headwater import Done, HostedAgent, Source, Wait
+from tests.rules.cells import abandon
 from tests.rules.stages import Script
 
 CASES, NEED_NODES = {}, set()
@@ -202,6 +203,17 @@ def a_borrowed_agent_does_not_hold_up_the_queue(stage):
         stage.hw.send("first", "end")
         finish(stage, "bc", 3)
     finish(stage, "a", 15)
+
+
+@case(Job, needs_nodes=True)
+def a_queued_agent_with_a_dead_owner_is_not_down(stage):
+    start(stage, Job, ["first"], 1000)
+    start(stage, Job, "a")
+    stage.sim.process("program", lambda: abandon(stage, ["a"]))
+    stage.advance(6)
+    assert stage.status("a") == "waiting"
+    stage.hw.send("first", "end")
+    finish(stage, "a")
 
 
 @case(Job, Chat, nodes={"node-a": (Job, Chat), "node-b": (Job,)}, max_agents=1)

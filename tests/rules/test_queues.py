@@ -29,7 +29,7 @@ def test_a_hosted_graph_waits_for_its_label():
     from headwater.ext.langgraph import HostedGraph
 
     class Support(HostedGraph):
-        max_running_per_label = {"customer": 1}
+        max_running, max_running_per_label = 5, {"customer": 1}
         graph = StateGraph(MessagesState).add_node("a", lambda _: {}).add_edge(START, "a").compile()
 
     def run(stage):

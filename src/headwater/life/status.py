@@ -97,11 +97,13 @@ class StatusReader:
     def _or_queued(
         self, found: Situation, route: Route | None, live: Callable[[int], dict[bytes, NodeProcess]]
     ) -> Situation:
-        """Only the nodes know whether a kind is limited."""
+        """Only the nodes know whether a kind is limited. A restored agent keeps its dead owner
+        until it has a place.
+        """
         processes = (each for number in range(len(self._copies)) for each in live(number).values())
         return (
             Situation.QUEUED
-            if found is Situation.PENDING and is_queued(route, processes)
+            if found in (Situation.PENDING, Situation.DOWN) and is_queued(route, processes)
             else found
         )
 
