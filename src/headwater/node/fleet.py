@@ -132,10 +132,6 @@ class FleetFollower:
         """The last known route of an agent."""
         return self._routes.get(agent_id) if self._routes is not None else None
 
-    def pending_routes(self) -> list[Route]:
-        """The routes of started agents that no node has claimed yet."""
-        return [] if self._routes is None else self._routes.pending()
-
     def count_pending(self, kind: str) -> int:
         """How many agents of a kind have no node, without those that wait for a newer one."""
         return 0 if self._routes is None else self._routes.pending_counts[kind]

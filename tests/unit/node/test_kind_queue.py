@@ -140,3 +140,15 @@ def test_beyond_its_limit_a_source_starts_only_agents_of_short_queues(monkeypatc
 def test_invalid_limits_by_label_are_refused(limits):
     with pytest.raises(ConfigError, match=r"Job\.max_running_per_label"):
         kind(max_running_per_label=limits)
+
+
+def test_a_full_node_keeps_room_for_the_limited_kind_whose_turn_it_is():
+    node = Starter(room=1, max_running=5)
+    first, _ = node.add("Chat"), node.add("Chat")
+    node.settle()
+    job = node.add()
+    node.settle()
+    node.finish(first)
+    node.places.changed.set()
+    node.settle()
+    assert list(node.running) == [job]
