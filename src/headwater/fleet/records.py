@@ -509,6 +509,10 @@ class CommandReply(FleetRecord, frozen=True, kw_only=True):
         _complete_refusal(self)
 
 
+HOLDS = "!labels/!hold/"
+"""Begins the key of a hold in ``routes``, which older releases take for the labels of no agent. As
+the only agent of a VERIFY, it asks a node to read all holds.
+"""
 ASLEEP_REASON = "it sleeps until a message arrives or it is due"
 
 

@@ -1,4 +1,4 @@
-"""Cancels agents with their descendants.
+"""Cancels agents with their descendants: records the request, holds all members, and ends each.
 
 The request is a note, which makes the compactor continue. The decision is a change under a claim,
 so an agent's chain orders it with the agent's own outcome. Parents come first: once an agent has
@@ -8,157 +8,313 @@ that change it spawns no more, and its state lists all of its children.
 from __future__ import annotations
 
 import secrets
-import threading
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import closing
 from functools import partial
-from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from headwater.agent.claim import release_command, same_session
-from headwater.agent.owning import own, releasing
+from headwater.agent.claim import Taken, release_command, same_session
+from headwater.agent.current import current_agent
+from headwater.agent.owning import releasing, undo_claim
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.clock import wall_ms
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
-from headwater.errors import (
-    AgentNotFound,
-    AgentOwned,
-    AuthenticationFailed,
-    HeadwaterError,
-    TerminalError,
-)
+from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed
+from headwater.fleet.commands import EPOCHS
 from headwater.fleet.deriving import route_without_node
-from headwater.fleet.records import RouteStatus
-from headwater.life.lives import AgentLives, patience_s, why_done
-from headwater.log.lives import CancelNote, LifeNote
+from headwater.fleet.records import CommandAgent, Route, RouteStatus
+from headwater.fleet.sizes import pieces
+from headwater.life.holding import FamilyHold, FamilySurvey, SelectedLife, batches, beside, lives_of
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.lives import patience_s, why_done
+from headwater.log.fold import Head
+from headwater.log.lives import CancelNote, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
-from headwater.state.life import (
-    cancel_reason,
-    children_of,
-    outcome_of,
-    set_cancelled,
-    start_of,
-)
+from headwater.state.life import cancel_reason, children_of, outcome_of, set_cancelled, start_of
 from headwater.state.model import Document
 from headwater.state.spawns import spawns_of
-from headwater.threads import check_cancelled
+from headwater.threads import detached
+from headwater.waves import Staged, apart, shared
 
-T = TypeVar("T")
-R = TypeVar("R")
-
-_AT_ONCE = 8
 _COMPLETION_S = 10.0
-
-
-class _Child(NamedTuple):
-    """An id that the life of ``parent`` with this ``version`` has spawned."""
-
-    agent_id: str
-    parent: str
-    version: int
+_RECORDING_MS = 3_600_000
+"""For so long, the later parts of a list wait for its first."""
 
 
 class Cancellation:
-    """The work on one agent and its descendants, for a caller or for the reconciler. Any number of
-    processes may do it at once. ``timeout_s`` is how long to wait for each owner.
+    """The work on some agents and their descendants, for a caller or for the reconciler. Any number
+    of processes may do it at once. ``timeout_s`` is how long to wait for each owner.
     """
 
-    def __init__(
-        self, lives: AgentLives, agent_id: str, note: CancelNote, timeout_s: float
-    ) -> None:
-        self._lives, self._context = lives, lives._context()
-        self._agent_id, self._note, self._timeout_s = agent_id, note, timeout_s
-        self._is_noted = self._is_resumed = False
-        self._lock = threading.Lock()
+    _hold: FamilyHold
 
-    def request(self) -> bool:
-        """Whether the agent is cancelled afterwards. Raises :class:`AgentNotFound`."""
-        found = self._context.recovery.look(self._agent_id)
-        if not (found.head.exists and self._kind_of(found)):
-            raise AgentNotFound(f"agent {self._agent_id!r} was never started, or was deleted")
-        self._note = replace(self._note, version=found.version, id=secrets.token_hex(8))
+    def __init__(self, lifecycle: Lifecycle, note: CancelNote, timeout_s: float) -> None:
+        self._life, self._context = lifecycle, lifecycle.context
+        self._note, self._timeout_s = note, timeout_s
+        self._survey = FamilySurvey(lifecycle.lives, self._has_work)
+        self._noted: list[str] = []
+        """The ids whose lives have the request."""
+        self._is_resumed = False
+        self._cancelled: set[str] = set()
+        self._ended: set[str] = set()
+        """Those of them for which nothing is left to do."""
+        self._children: dict[str, list[SelectedLife]] = {}
+        """Of each member that needs no further change."""
+
+    def request(self, agent_ids: Sequence[str], *, missing_ok: bool) -> list[str]:
+        """See ``Client.cancel``. Families that have finished cost no record."""
+        survey, caller = self._survey, current_agent()
+        survey.add([SelectedLife(name) for name in agent_ids])
+        roots = {}
+        for name in agent_ids:
+            if (head := survey.heads.get(name)) is None or not head.exists:
+                survey.fail(name, _not_found(name))
+            elif name in survey.busy:
+                roots[name] = head.version
+        if caller is not None and caller.agent_id in survey.busy:
+            detached(partial(self._begin, roots))  # it cancels the task that waits for this call
+        else:
+            self._begin(roots)
+        for error in survey.errors.values():
+            if not (missing_ok and isinstance(error, AgentNotFound)):
+                raise error
+        return [name for name in agent_ids if name in self._cancelled]
+
+    def _begin(self, roots: Mapping[str, int]) -> None:
+        if not roots:
+            return
+        self._record(roots)
+        what = f"{len(roots)} agents" if self._note.parts else f"agent {self._noted[0]!r}"
         try:
-            return self._walk(found)
+            self._complete([SelectedLife(*each) for each in roots.items()])
         except AgentOwned as error:
             raise AgentOwned(
-                f"{error}. The cancellation of agent {self._agent_id!r} has begun, and the "
-                "compactor completes it once that agent is free",
+                f"{error}. The cancellation of {what} has begun, and the compactor completes it "
+                "once that agent is free",
                 error.epoch,
             ) from error
         except AuthenticationFailed as error:
-            if not self._is_noted:
-                raise
             raise AuthenticationFailed(
-                f"{error}. The cancellation of agent {self._agent_id!r} is in its log "
-                "nevertheless, and the compactor completes it"
+                f"{error}. The cancellation of {what} is in the log nevertheless, and the "
+                "compactor completes it"
             ) from error
 
+    def _record(self, roots: Mapping[str, int]) -> None:
+        """One record makes it an act: the note of a single root, or the first part of a list."""
+        note = replace(self._note, id=secrets.token_hex(8))
+        if len(roots) == 1:
+            notes = {name: replace(note, version=version) for name, version in roots.items()}
+        else:
+            parts = [dict(piece) for piece in pieces(roots.items())]
+            note = replace(note, parts=len(parts), expires_at=wall_ms() + _RECORDING_MS)
+            notes = {note.part_id(n): replace(note, members=part) for n, part in enumerate(parts)}
+        for name, each in reversed(notes.items()):
+            self._write(name, each)
+        self._note, self._noted = note, list(notes)
+
     def resume(self, found: Recovered) -> None:
-        """Complete what the note asks for, in the life that was ``found``."""
-        self._is_noted = self._is_resumed = True
-        with suppress(AgentNotFound):
-            self._walk(found)
+        """Complete what the note asks for, which is in the life that was ``found``."""
+        self._is_resumed, note = True, self._note
+        self._noted = [note.part_id(n) for n in range(note.parts)] or [found.agent_id]
+        roots = [SelectedLife(found.agent_id, found.version)]
+        if note.parts:
+            parts = lives_of(self._context.recovery, self._noted)
+            if found.agent_id != self._noted[0]:
+                self._end_part(found.agent_id, parts[0])
+                return
+            roots = [SelectedLife(*m) for p in parts if p.cancel for m in p.cancel.members.items()]
+        self._survey.add(roots)
+        leases_ms = (each.lease_ms for each in self._survey.heads.values())
+        self._timeout_s += max(leases_ms, default=0) / 500
+        self._complete(roots)
 
-    def _walk(self, root: Recovered) -> bool:
-        document, level = self._cancel(root)
-        seen, errors = {root.agent_id}, list[HeadwaterError]()
-        while level := [each for each in level if each.agent_id not in seen]:
-            found = dict(_each(self._cancel_child, level, errors))
-            seen.update(each.agent_id for each, children in found.items() if children)
-            level = [child for children in found.values() for child in children]
-        if errors:
-            raise errors[0]
-        if self._is_noted:
-            crash_point("life.before_cancel_ends")
-            self._write(replace(self._note, is_done=True))
-        return cancel_reason(document) is not None
+    def _end_part(self, name: str, first: LifeEntry) -> None:
+        """Drop a later part of a list that is complete, or whose caller has died before the act."""
+        is_over = first.revision or wall_ms() > self._note.expires_at
+        if first.cancel is None and is_over:
+            self._write_end(name)
 
-    def _cancel_child(self, child: _Child) -> list[_Child]:
-        found = self._context.recovery.look(child.agent_id)
-        if self._lives.children.is_child(found.agent.document, child.parent, child.version):
-            with suppress(AgentNotFound):
-                return self._cancel(found)[1]
-        return []
+    def _complete(self, level: list[SelectedLife]) -> None:
+        survey, (root, *_) = self._survey, self._noted
+        statuses, act_id = self._life.statuses, self._note.id
+        self._hold = FamilyHold(self._context, statuses, root, act_id, self._timeout_s)
+        unread, survey.errors = survey.errors, {}  # those of its own members come again
+        visited = set[tuple[str | None, str]]()
+        while level:
+            survey.add([each for each in level if each.agent_id not in survey.heads])
+            self._hold.extend(survey)
+            # Running steps first. The reconciler begins at the other end, in case the caller lives.
+            level.sort(key=lambda each: not ((h := survey.heads.get(each.agent_id)) and h.owned))
+            for batch in batches(level[::-1] if self._is_resumed else level):
+                self._cancel(batch)
+            # A failed child that was also a root is read again: its parent may have retried it.
+            children = (child for each in level for child in self._children.pop(each.agent_id, ()))
+            level = [each for each in children if (each.parent, each.agent_id) not in visited]
+            visited.update((each.parent, each.agent_id) for each in level)
+        for error in survey.errors.values():
+            if not isinstance(error, AgentNotFound):
+                raise error
+        survey.errors = unread
+        crash_point("life.before_cancel_ends")
+        for name in self._noted:
+            self._write_end(name)
+        self._hold.end()
 
-    def _cancel(self, found: Recovered) -> tuple[Document, list[_Child]]:
-        """Cancel one agent, unless it has finished; its state, and its children."""
-        name, seen, now_s = found.agent_id, found.version, self._context.monotonic
-        deadline_s = now_s() + self._timeout_s
-        while self._is_open(found):
-            self._announce()
-            wait_s = min(deadline_s - now_s(), patience_s(self._context.config, found))
-            try:
-                session = self._take(found, wait_s)
-            except AgentOwned:  # it may have moved, or another process has cancelled it
-                if now_s() >= deadline_s:
+    def _cancel(self, batch: Sequence[SelectedLife]) -> None:
+        """Cancel those of some agents that have not finished."""
+        survey, now_s = self._survey, self._context.monotonic
+        deadline_s, is_last = now_s() + self._timeout_s, False
+        batch = [each for each in batch if each.agent_id not in self._ended]
+        while batch:
+            checked = survey.on_threads(self._needs_claim, survey.read(batch)[0])
+            if not (members := {each.agent_id: each for each, needs in checked if needs}):
+                return
+            seen = {name: each.head for name, each in members.items()}
+            patience = max(patience_s(self._context.config, each) for each in members.values())
+            owned = self._claim_and_end(members, seen, max(0.0, min(deadline_s - now_s(), patience)))
+            if is_last:
+                survey.errors |= owned
+                return
+            # They may have moved, or another process has cancelled them.
+            batch = [SelectedLife(name, seen[name].version) for name in owned]
+            is_last = now_s() >= deadline_s
+
+    def _claim_and_end(
+        self, members: Mapping[str, Recovered], seen: Mapping[str, Head], timeout_s: float
+    ) -> dict[str, AgentOwned]:
+        """End each agent as soon as it is free. Returns the errors of those that were not."""
+        waves, owned = self._context.waves, dict[str, AgentOwned]()
+        ending: dict[str, Future[None]] = {}
+        try:
+            with closing(claims := self._claims(members, seen, timeout_s)):
+                for taken in claims:
+                    name = taken.who.agent_id
+                    if taken.claim is not None:
+                        session = Session(self._context, taken.who, taken.claim)
+                        call = self._ending(session, seen[name].version)
+                        is_alone = len(members) == 1 or not waves.has_threads
+                        ending[name] = waves.together([call])[0] if is_alone else waves.submit(call)
+                    elif isinstance(taken.error, AgentOwned):
+                        owned[name] = taken.error
+                    elif taken.error is not None:
+                        self._survey.fail(name, taken.error)
+        finally:
+            errors = {name: error for name, each in ending.items() if (error := each.exception())}
+        for name, error in errors.items():
+            self._survey.fail(name, error)
+        return owned
+
+    def _claims(
+        self, members: Mapping[str, Recovered], seen: Mapping[str, Head], timeout_s: float
+    ) -> Generator[Taken, None, None]:
+        def objection(head: Head) -> str:
+            before = seen[head.agent_id]
+            has_moved = head.epoch > before.epoch and head.incarnation != before.incarnation
+            return "was deleted" if head.deleted else "has a new owner" * has_moved
+
+        claimer = self._context.claimer
+        self._ask_for_release(filter(claimer.is_owned, seen.values()))
+        takeover = claimer.takeover(objection=objection)
+        with closing(takeover.run(members, same_session, timeout_s, members)) as outcomes:
+            for taken in outcomes:
+                try:
+                    yield taken
+                except BaseException:  # it may have no session yet
+                    name = taken.who.agent_id
+                    self._context.claims.give_up(name, takeover.tried[name], late=True)
                     raise
-            else:
-                with releasing(session):
-                    self._decide(session)
-                return self._with_children(name, session.version, session._document)
-            found = self._context.recovery.look(name)
-            if not (found.head.exists and self._lives.has_version(name, seen)):
-                raise AgentNotFound(f"agent {name!r} was deleted")
-        if _is_cleaning(found.agent.document):
-            self._announce()
-            self._route(found, is_free=not found.head.owned)
-        return self._with_children(name, found.version, found.agent.document)
 
-    def _with_children(
-        self, name: str, version: int, document: Document
-    ) -> tuple[Document, list[_Child]]:
-        """Those in the outbox are started, so that a stalled process cannot do that later."""
+    def _ask_for_release(self, heads: Iterable[Head]) -> None:
+        by_node: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        for head in heads:
+            by_node[head.node_id][head.agent_id] = head.epoch
+        for node_id, epochs in by_node.items():
+            arguments = {EPOCHS: epochs, "grace_s": 0, "unless_cancelled": self._note.cleans_up}
+            command = release_command(self._context.config, "", node_id, 0, **arguments)
+            agents = [CommandAgent(agent_id=name, kind="") for name in epochs]
+            self._context.directory.command(replace(command, agents=agents))
+
+    def _ending(self, session: Session, seen: int) -> Staged[None]:
+        """Cancel a claimed agent, if it is the life that had the version ``seen``."""
+        name = session.agent_id
+        with releasing(session):
+            decided = yield from shared(self._decide_all, item=(session, seen))
+            if (route := decided.result()) is not None:
+                yield from shared(self._derive_all, item=route)
+            yield from session._releasing()
+        if spawns_of(session._document):
+            yield from apart()
+        self._settle(name, session.version, session._document)
+
+    def _decide_all(self, claimed: Sequence[tuple[Session, int]]) -> list[Future[Route | None]]:
+        """Their changes share requests, and so do their reports to one parent."""
+        names = [session.agent_id for session, _ in claimed]
+        lives = lives_of(self._context.recovery, names + self._noted[: self._is_resumed])
+        # Then its caller has done everything, and a finished agent may have been reopened since.
+        is_over = self._is_resumed and lives.pop().cancel is None
+        calls = (
+            partial(_give_up, session)
+            if is_over or life.born_version > seen
+            else partial(self._decide, session, life)
+            for (session, seen), life in zip(claimed, lives, strict=True)
+        )
+        return self._context.waves.together(map(beside, calls))
+
+    def _decide(self, session: Session, life: LifeEntry) -> Route | None:
+        """Returns the route of an agent that has ended."""
+        if outcome_of(session._document) is not None:
+            complete_step(session)
+            reopen_if_asked(session)  # or a message that came first would let it run again
+        elif self._has_returned_done(session.recovered):
+            return None
+        with session.change(level=EVENTUAL) as state:
+            set_cancelled(state._recorder, self._note.reason, cleans_up=self._note.cleans_up)
+        crash_point("life.after_cancel")
+        if _is_cleaning(session._document):
+            self._route(session.recovered, life, is_free=True)
+            return None
+        complete_step(session)
+        kind, why = self._kind_of(session.recovered), why_done(session._document)
+        return route_without_node(session.agent_id, kind, RouteStatus.DONE, session.epoch, *why)
+
+    def _derive_all(self, routes: Sequence[Route]) -> Sequence[Route]:
+        self._context.directory.derive({each.agent_id: each for each in routes})
+        return routes
+
+    def _has_work(self, found: Recovered) -> bool:
+        document = found.agent.document
+        if not self._kind_of(found):
+            raise _not_found(found.agent_id)
+        if cancel_reason(document) is not None:
+            self._cancelled.add(found.agent_id)
+        return bool(_is_cleaning(document) or spawns_of(document) or self._is_open(found))
+
+    def _needs_claim(self, found: Recovered) -> bool:
+        """If it does not, this does all else for it."""
+        if self._is_open(found):
+            return True
+        if _is_cleaning(found.agent.document):
+            life = noted_life(self._context.recovery, found.agent_id)
+            self._route(found, life, is_free=not found.head.owned)
+        self._settle(found.agent_id, found.version, found.agent.document)
+        return False
+
+    def _settle(self, name: str, version: int, document: Document) -> None:
+        """Children in the outbox are started, so that a stalled process cannot do that later."""
         crash_point("life.before_descendants")
         if spawns := spawns_of(document):
-            self._announce()
-            self._lives.start_children(name, version, spawns)
-        return document, [_Child(child, name, version) for child in children_of(document)]
+            self._life.lives.start_children(name, version, spawns)
+        if cancel_reason(document) is not None:
+            self._cancelled.add(name)
+            self._ended.add(name)
+        self._children[name] = [SelectedLife(each, version, name) for each in children_of(document)]
 
     def _is_open(self, found: Recovered) -> bool:
         """Whether its state has to be changed."""
@@ -175,99 +331,39 @@ class Cancellation:
             return False
         return noted_life(self._context.recovery, found.agent_id).is_finished
 
-    def _decide(self, session: Session) -> None:
-        if self._is_resumed and noted_life(self._context.recovery, self._agent_id).cancel is None:
-            # Its caller has done everything, and a finished agent may have been reopened since.
-            raise AgentNotFound(f"the cancellation of agent {self._agent_id!r} is over")
-        if outcome_of(session._document) is not None:
-            complete_step(session)
-            reopen_if_asked(session)  # or a message that came first would let it run again
-        elif self._has_returned_done(session.recovered):
-            return
-        with session.change(level=EVENTUAL) as state:
-            set_cancelled(state._recorder, self._note.reason, cleans_up=self._note.cleans_up)
-        crash_point("life.after_cancel")
-        if _is_cleaning(session._document):
-            self._route(session.recovered, is_free=True)
-        else:
-            self._finish(session)
+    def _write(self, name: str, note: CancelNote) -> None:
+        self._context.directory.write(name, {}, LifeNote(at=wall_ms(), cancel=note))
 
-    def _announce(self) -> None:
-        """Before the first write: make it an act. A family that has finished costs no record."""
-        with self._lock:
-            if not self._is_noted:
-                self._write(self._note)
-                self._is_noted = True
-
-    def _write(self, note: CancelNote) -> None:
-        self._context.directory.write(self._agent_id, {}, LifeNote(at=wall_ms(), cancel=note))
+    def _write_end(self, name: str) -> None:
+        self._write(name, CancelNote(id=self._note.id, parts=self._note.parts, is_done=True))
 
     def _kind_of(self, found: Recovered) -> str:
         """Empty unless nodes run it. A command starts an agent without a start in its state."""
         start = start_of(found.agent.document)
         return start.kind if start else noted_life(self._context.recovery, found.agent_id).kind
 
-    def _take(self, found: Recovered, timeout_s: float) -> Session:
-        context, head = self._context, found.head
-        if context.claimer.is_owned(head):
-            command = release_command(
-                context.config, head.agent_id, head.node_id, head.epoch,
-                grace_s=0, unless_cancelled=self._note.cleans_up,
-            )  # fmt: skip
-            context.directory.command(command)
-        return own(context, same_session(found), "wait", timeout_s, found.version)
-
-    def _finish(self, session: Session) -> None:
-        complete_step(session)
-        name, why = session.agent_id, why_done(session._document)
-        kind = self._kind_of(session.recovered)
-        done = route_without_node(name, kind, RouteStatus.DONE, session.epoch, *why)
-        self._context.directory.write(name, {name: done})
-
-    def _route(self, found: Recovered, *, is_free: bool) -> None:
+    def _route(self, found: Recovered, life: LifeEntry, *, is_free: bool) -> None:
         """Have a node run its clean-up, also if it was stopped or paused."""
-        life = noted_life(self._context.recovery, name := found.agent_id)
         if life.status != RouteStatus.QUARANTINED and (
             is_free or life.status != RouteStatus.RUNNING
         ):
             kind, epoch = life.kind or self._kind_of(found), found.head.epoch
-            self._context.directory.set_status(name, kind, RouteStatus.RUNNING, epoch)
+            self._context.directory.set_status(found.agent_id, kind, RouteStatus.RUNNING, epoch)
 
 
-def cancel_all(
-    cancellation: Callable[[str], Cancellation], agent_ids: Sequence[str], *, missing_ok: bool
-) -> list[str]:
-    """See ``Client.cancel``."""
-    errors: list[HeadwaterError] = []
-    done = list(_each(lambda name: cancellation(name).request(), agent_ids, errors))
-    for error in errors:
-        if not (missing_ok and isinstance(error, AgentNotFound)):
-            raise error
-    return [name for name, is_cancelled in done if is_cancelled]
-
-
-def complete_cancellation(lives: AgentLives, found: Recovered, note: CancelNote) -> None:
+def complete_cancellation(lifecycle: Lifecycle, found: Recovered, note: CancelNote) -> None:
     """Continue what a caller has left. Raises :class:`AgentOwned` while an agent is not free."""
-    timeout_s = _COMPLETION_S + found.head.lease_ms / 500
-    Cancellation(lives, found.agent_id, note, timeout_s).resume(found)
+    Cancellation(lifecycle, note, _COMPLETION_S).resume(found)
+
+
+def _give_up(session: Session) -> None:
+    undo_claim(session)
+    raise _not_found(session.agent_id)
+
+
+def _not_found(agent_id: str) -> AgentNotFound:
+    return AgentNotFound(f"agent {agent_id!r} was never started, or was deleted")
 
 
 def _is_cleaning(document: Document) -> bool:
     return situation_in(document) is Situation.CANCELLING
-
-
-def _each(
-    call: Callable[[T], R], items: Sequence[T], errors: list[HeadwaterError]
-) -> Iterator[tuple[T, R]]:
-    """Call it for several items at once. Errors that concern only one agent go to ``errors``."""
-    with ThreadPoolExecutor(_AT_ONCE, "headwater-cancel") as threads:
-        for first in range(0, len(items), _AT_ONCE):
-            check_cancelled()
-            batch = items[first : first + _AT_ONCE]
-            results: list[Callable[[], R]] = [partial(call, batch[0])]  # on this thread
-            results += [threads.submit(call, item).result for item in batch[1:]]
-            for item, result in zip(batch, results, strict=True):
-                try:
-                    yield item, result()
-                except (TerminalError, AgentOwned) as error:
-                    errors.append(error)

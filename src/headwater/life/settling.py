@@ -72,7 +72,7 @@ def settle_life(
     if not _write_routes(lifecycle, life, head, recorded):
         return
     if life.cancel is not None:
-        complete_cancellation(lifecycle.lives, found, life.cancel)
+        complete_cancellation(lifecycle, found, life.cancel)
     elif not (leave_to_owner and head.owned):
         _do_duties(lifecycle, found, life, last)
         propose(life.without(*Duty), found.next_offset)

@@ -128,6 +128,10 @@ class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
 class CancelNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Asks to cancel the life that had ``version``, with its descendants. A second note with the
     same ``id`` says that this ``is_done``.
+
+    A request for several agents has ``parts`` notes on ids without an agent, each with the versions
+    of some ``members``. The first is written last; without it, the others are void from
+    ``expires_at`` on, in ms since 1970.
     """
 
     id: str = ""
@@ -135,6 +139,13 @@ class CancelNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str = ""
     cleans_up: bool = True
     is_done: bool = False
+    members: dict[str, int] = {}
+    parts: int = 0
+    expires_at: int = 0
+
+    def part_id(self, number: int) -> str:
+        """The id whose life has one of the parts."""
+        return f"headwater.cancellation:{self.id}:{number}"
 
 
 class SleepNote(msgspec.Struct, frozen=True, kw_only=True):
@@ -293,7 +304,7 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         life = replace(life.owing(Duty.UNDO), undo=note.undo)
     if note.sleep is not None and note.sleep.holds(head) and life.status == _RUNNING:
         life = life if life.outcome else replace(life, sleep=note.sleep)
-    if note.cancel is not None and head.exists:
+    if note.cancel is not None and (head.exists or note.cancel.parts):
         life = _with_cancel(life, note.cancel)
     if note.spared_epoch > life.spared_epoch:
         life = replace(life, spared_epoch=note.spared_epoch)

@@ -14,7 +14,7 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.feed import Feed, decoded
-from headwater.fleet.records import AgentResult, Command, CommandKind, CommandReply
+from headwater.fleet.records import HOLDS, AgentResult, Command, CommandKind, CommandReply
 from headwater.fleet.sizes import fitting
 from headwater.log.causes import ERROR, Cause
 from headwater.node.background import TaskPool
@@ -130,6 +130,8 @@ class QueuedCommand:
 
     def must_follow(self, earlier: QueuedCommand) -> bool:
         """Whether it must wait for an earlier command."""
+        if HOLDS in self.agents or HOLDS in earlier.agents:
+            return False
         if self.is_about_node:
             # It must not wait for claims, which may take long.
             return earlier.is_about_node

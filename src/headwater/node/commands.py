@@ -17,6 +17,7 @@ from headwater.fleet.components import node_component
 from headwater.fleet.nodes import NodeProcess, command_time_ms
 from headwater.fleet.placement import FULL_MEMORY
 from headwater.fleet.records import (
+    HOLDS,
     AgentResult,
     Command,
     CommandKind,
@@ -38,6 +39,7 @@ from headwater.recovery import Recovered
 from headwater.state.life import cancel_reason
 from headwater.state.model import state_hash
 from headwater.text import clean_text
+from headwater.waves import Staged, alone
 
 _CLAIM_S = 30.0
 _GRACE_S = 5.0
@@ -81,6 +83,7 @@ class CommandExecutor:
         self._preceded_crash = preceded_crash
         self._wake = wake
         self._end = end
+        self.read_holds: Callable[[], None] = lambda: None
 
     def __call__(self, command: Command, reply: ReplyStream) -> None:
         """Execute a command, and add the result for each agent to ``reply``."""
@@ -242,20 +245,29 @@ class CommandExecutor:
     # Releasing agents.
 
     def _stop(self, command: Command, reply: ReplyStream) -> None:
-        handover = bool(command.arguments.get("handover"))
+        host, handover = self._host, bool(command.arguments.get("handover"))
         status = None if handover else RouteStatus.STOPPED
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
 
-        def release(slot: AgentSlot) -> AgentResult:
+        def releasing(slot: AgentSlot) -> Staged[AgentResult]:
             run = slot.run if command.arguments.get("unless_cancelled") else None
             if run is not None and cancel_reason(run.control.document) is not None:
                 return done(slot)  # the command is late, and must not interrupt the clean-up
-            self._host.release(slot, grace_s, status, command.reason, cause_of(command))
+            try:
+                yield from host.releasing(slot, grace_s, status, command.reason, cause_of(command))
+            except HeadwaterError as error:
+                return failed(slot.agent_id, str(error), slot)
             if handover and not command.failure_id:
-                self._host.on_stolen(slot.agent_id, slot.epoch)
+                host.on_stolen(slot.agent_id, slot.epoch)
             return done(slot)
 
-        self._each(self._slots(command, reply), reply, release)
+        # All are held first, or each would hand its place or its thread to the next.
+        with host.hold_all(slots := self._slots(command, reply), 0.0):
+            if grace_s:
+                self._each(slots, reply, lambda slot: alone(releasing(slot)))
+                return
+            for outcome in host.life.context.waves.together(map(releasing, slots)):
+                reply.add(outcome.result())
 
     def _migrate(self, command: Command, reply: ReplyStream) -> None:
         target = str(command.arguments.get("target", ""))
@@ -373,6 +385,10 @@ class CommandExecutor:
         """
         slots = self._host.slots
         named = [each.agent_id for each in command.agents]
+        if named == [HOLDS]:
+            self.read_holds()
+            reply.add(AgentResult(agent_id=HOLDS, ok=True))
+            return
         wanted = named or [*slots, *(a for a in self._replicas.agent_ids() if a not in slots)]
         here = [slots[agent_id] for agent_id in wanted if agent_id in slots]
         others = [agent_id for agent_id in wanted if agent_id not in slots]

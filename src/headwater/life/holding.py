@@ -1,0 +1,266 @@
+"""Keeps whole families from beginning a step, before their members are ended one by one.
+
+Otherwise each member would hand its place or permit to the next one (docs/decisions/0114).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from headwater.agent.claim import CLAIM_TRIPS
+from headwater.agent.context import Context
+from headwater.crash import crash_point
+from headwater.errors import AgentOwned, AuthenticationFailed, HeadwaterError, TerminalError
+from headwater.fleet.commands import CommandClient
+from headwater.fleet.feed import partitions_of
+from headwater.fleet.holds import end_epoch, hold_records
+from headwater.fleet.records import HOLDS, CommandKind, ProcessRole
+from headwater.kafka.round_trips import round_trips_of
+from headwater.life.lives import AgentLives
+from headwater.life.status import StatusReader
+from headwater.log.fold import Head
+from headwater.log.lives import NO_LIFE, LifeEntry
+from headwater.recovery import Recovered, Recovery
+from headwater.recovery.bulk import agent_heads, agent_lives, look_many
+from headwater.state.life import children_of, outcome_of, start_of
+from headwater.state.spawns import spawns_of
+from headwater.threads import check_cancelled
+from headwater.waves import Staged, apart
+
+log = logging.getLogger("headwater.client")
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_BATCH = 512
+_ROUNDS = 4
+"""A step that spawns without end must not delay its own cancellation."""
+_CONFIRM_S, _POLL_S = 2.0, 0.25
+
+
+class SelectedLife(NamedTuple):
+    """The life of an id that had ``version``; its present one for None. With a ``parent``, it is
+    the child of that agent's life which had ``version``.
+    """
+
+    agent_id: str
+    version: int | None = None
+    parent: str | None = None
+
+
+class FamilySurvey:
+    """The members of some families, read in batches. It keeps no states. ``has_work`` says whether
+    a member has to be acted on.
+    """
+
+    def __init__(self, lives: AgentLives, has_work: Callable[[Recovered], bool]) -> None:
+        self._lives, self._context, self._has_work = lives, lives._context(), has_work
+        self.heads: dict[str, Head] = {}
+        """Also of the children that are still in an outbox."""
+        self.kinds: set[str] = set()
+        """Of the members with work; an empty one stands for any."""
+        self.errors: dict[str, HeadwaterError] = {}
+        self.busy: set[str] = set()
+        """The members with work, and their ancestors."""
+        self._parents: dict[str, str] = {}
+
+    def add(self, level: Sequence[SelectedLife]) -> None:
+        """Read these agents, and those of their descendants that are not known yet."""
+        spawned: dict[str, str] = {}
+        while level:
+            children: list[SelectedLife] = []
+            for batch in batches(level):
+                found, absent = self.read(batch)
+                for head in (each for each in absent if each.agent_id in spawned):
+                    self.heads[head.agent_id] = head
+                    self._mark(head.agent_id, spawned[head.agent_id])
+                for each, has_work in self.on_threads(self._has_work, found):
+                    children += self._take(each, has_work=has_work)
+                    spawns = spawns_of(each.agent.document).items()
+                    spawned |= {name: spawn.start["kind"] for name, spawn in spawns}
+            level = [each for each in children if each.agent_id not in self.heads]
+
+    def _take(self, found: Recovered, *, has_work: bool) -> list[SelectedLife]:
+        name, document = found.agent_id, found.agent.document
+        self.heads[name], start = found.head, start_of(document)
+        if start is not None and start.parent is not None:
+            self._parents[name] = start.parent
+        if has_work:
+            self._mark(name, "" if start is None else start.kind)
+        elif name in self.busy:  # a descendant was read first
+            self._mark_ancestors(name)
+        return [SelectedLife(child, found.version, name) for child in children_of(document)]
+
+    def _mark(self, name: str, kind: str) -> None:
+        self.kinds.add(kind)
+        self.busy.add(name)
+        self._mark_ancestors(name)
+
+    def _mark_ancestors(self, name: str) -> None:
+        while (name := self._parents.get(name, "")) and name not in self.busy:
+            self.busy.add(name)
+
+    def refresh(self) -> None:
+        """Read the busy members again that have changed, since they may have spawned."""
+        known = {name: head.version for name, head in self.heads.items() if name in self.busy}
+        heads = [entry.head for entry in agent_heads(self._context.recovery, known)]
+        changed = (each.agent_id for each in heads if each.version != known[each.agent_id])
+        self.add([SelectedLife(name, known[name]) for name in changed])
+
+    def held(self) -> dict[str, int]:
+        """The busy members, each with its `end_epoch`."""
+        return {name: end_epoch(head) for name, head in self.heads.items() if name in self.busy}
+
+    def read(self, batch: Sequence[SelectedLife]) -> tuple[list[Recovered], list[Head]]:
+        """Those of the lives that exist, and the heads of the ids without any agent."""
+        recovery, read = self._context.recovery, dict[str, Recovered]()
+        for result in look_many(recovery, {each.agent_id for each in batch}):
+            if isinstance(result, Recovered):
+                read[result.agent_id] = result
+            else:
+                self.fail(result.agent_id, result.error)
+        existing = [(e, r) for e in batch if (r := read.get(e.agent_id)) and r.head.exists]
+        changed = [e for e, r in existing if not e.parent and e.version not in (None, r.version)]
+        lives = zip(changed, lives_of(recovery, [each.agent_id for each in changed]), strict=True)
+        ended = {each for each, life in lives if life.born_version > (each.version or 0)}
+        is_child = self._lives.children.is_child
+        members = {
+            each.agent_id: found
+            for each, found in existing
+            if each not in ended
+            and (not each.parent or is_child(found.agent.document, each.parent, each.version or 0))
+        }
+        return list(members.values()), [r.head for r in read.values() if not r.head.exists]
+
+    def on_threads(
+        self, call: Callable[[Recovered], R], members: Sequence[Recovered]
+    ) -> Iterator[tuple[Recovered, R]]:
+        """Call it for several members at once. Leaves out those for which it fails."""
+        outcomes = self._context.waves.together(beside(partial(call, each)) for each in members)
+        for each, outcome in zip(members, outcomes, strict=True):
+            if (error := outcome.exception()) is None:
+                yield each, outcome.result()
+            else:
+                self.fail(each.agent_id, error)
+
+    def fail(self, agent_id: str, error: BaseException) -> None:
+        """Keep an error that concerns only one agent, and raise any other."""
+        if not isinstance(error, TerminalError | AgentOwned):
+            raise error
+        self.errors.setdefault(agent_id, error)
+
+
+class FamilyHold:
+    """One process's hold for the act ``act_id``, which the life of ``root`` owes. If the process
+    does not :meth:`end` it, nodes do so once the act is complete.
+    """
+
+    def __init__(
+        self, context: Context, statuses: StatusReader, root: str, act_id: str, timeout_s: float
+    ) -> None:
+        self._context, self._statuses = context, statuses
+        self._root, self._act_id, self._timeout_s = root, act_id, timeout_s
+        self._held: set[str] = set()
+        self._keys: list[str] = []
+        self._silent: set[str] = set()
+
+    def extend(self, survey: FamilySurvey) -> None:
+        """Return when no busy member of a survey can begin a step."""
+        for _ in range(_ROUNDS):
+            if not (new := {n: e for n, e in survey.held().items() if n not in self._held}):
+                return
+            records = hold_records(self._root, self._act_id, new)
+            self._held.update(new)
+            self._keys += records
+            self._context.directory.derive(records)
+            crash_point("cancel.after_hold")
+            # The node of a Harness shares the caller's table of routes.
+            if len(self._held) > 1 and self._context.waves.has_threads:
+                self._await_nodes(survey.kinds)
+                survey.refresh()
+
+    def end(self) -> None:
+        """Remove its records."""
+        self._context.directory.derive(dict.fromkeys(self._keys))
+
+    def _await_nodes(self, kinds: Collection[str]) -> None:
+        if not (nodes := sorted(self._nodes(kinds) - self._silent)):
+            return
+        config = self._context.config
+        try:
+            with closing(CommandClient(config, f"node:{config.node_id}")) as control:
+                self._silent.update(silent := self._ask(control, nodes, kinds))
+        except AuthenticationFailed:
+            return  # without commands, it takes no agent from a node, and so frees no place
+        if silent:
+            log.warning("these nodes have not confirmed a hold in time: %s", ", ".join(silent))
+
+    def _ask(self, control: CommandClient, nodes: list[str], kinds: Collection[str]) -> list[str]:
+        """Returns the live nodes that have not answered. They must not prevent the act."""
+        now_s, trips = self._context.monotonic, round_trips_of(self._context.config)
+        left = [control.command(node, CommandKind.VERIFY, [(HOLDS, "")]) for node in nodes]
+        control.send(*left)
+        deadline_s = now_s() + max(self._timeout_s, trips.patience_s(_CONFIRM_S, CLAIM_TRIPS))
+        while left and now_s() < deadline_s:
+            check_cancelled()
+            replies = control.wait(left, _POLL_S)
+            if left := [each for each in left if not replies[each.command_id]]:
+                live = self._nodes(kinds)
+                left = [each for each in left if each.node_id in live]
+        return [each.node_id for each in left]
+
+    def _nodes(self, kinds: Collection[str]) -> set[str]:
+        """The live nodes that may run one of the kinds."""
+        return {
+            each.node_id
+            for partition in range(partitions_of("heartbeats"))
+            for each in self._statuses._live(partition).values()
+            if each.beat.role is ProcessRole.NODE
+            and ("" in kinds or not each.kinds or not each.kinds.keys().isdisjoint(kinds))
+        }
+
+
+@contextmanager
+def holding_family(
+    lives: AgentLives, root: str, version: int, timeout_s: float
+) -> Iterator[None]:
+    """Hold the descendants of an agent whose deletion is noted, until that is complete."""
+    context, survey = lives._context(), FamilySurvey(lives, _may_step)
+    statuses = StatusReader(context.recovery, context.directory)
+    hold = FamilyHold(context, statuses, root, str(version), timeout_s)
+    survey.add([SelectedLife(root, version)])
+    if survey.held().keys() - {root}:
+        hold.extend(survey)
+    yield
+    hold.end()
+
+
+def _may_step(found: Recovered) -> bool:
+    return outcome_of(found.agent.document) is None
+
+
+def lives_of(recovery: Recovery, agent_ids: Sequence[str]) -> list[LifeEntry]:
+    """The life of each id at the end of the log, with one read of each partition."""
+    found = {
+        entry.head.agent_id: life
+        for partition, keys in recovery.by_partition(agent_ids)
+        for entry, life in agent_lives(recovery, partition, keys, missing_ok=True)
+    }
+    return [found.get(name, NO_LIFE) for name in agent_ids]
+
+
+def batches(items: Sequence[T]) -> Iterable[Sequence[T]]:
+    """As many at a time as one command can name."""
+    for first in range(0, len(items), _BATCH):
+        check_cancelled()
+        yield items[first : first + _BATCH]
+
+
+def beside(call: Callable[[], R]) -> Staged[R]:
+    """A blocking call as a call of a wave."""
+    yield from apart()
+    return call()
