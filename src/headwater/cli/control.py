@@ -230,7 +230,8 @@ def _send_to_owners(
     if kind == "stop" and (unplaced or asleep):
         return _without_nodes(
             f"stop {_names(list(routes))}",
-            routes,
+            # Queued ones first, or they would get the places of those that run.
+            sorted(routes, key=lambda name: bool(routes[name].node_id)),
             lambda hw, name: hw.stop(name, reason=options["reason"], timeout=options["timeout"]),
             options,
         )

@@ -71,7 +71,7 @@ from headwater.life.arguments import (
     optional_timeout,
     wake_ids,
 )
-from headwater.life.cancelling import Cancellation, cancel_all
+from headwater.life.cancelling import Cancellation
 from headwater.life.delivering import FirstStart, first_start
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.repair import Reconstructed, Repaired
@@ -575,11 +575,7 @@ class Client:
     ) -> list[str]:
         note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
         timeout_s = as_duration(timeout, "timeout").total_seconds()
-        return cancel_all(
-            lambda name: Cancellation(self._life.lives, name, note, timeout_s),
-            names,
-            missing_ok=missing_ok,
-        )
+        return Cancellation(self._life, note, timeout_s).request(names, missing_ok=missing_ok)
 
     def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
         """Wait until a hosted agent has finished, and return the value of its :class:`Done`.

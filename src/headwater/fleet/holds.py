@@ -5,7 +5,7 @@ A hold is derived from a cancellation or a deletion that the log owes, and is vo
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 
@@ -16,6 +16,8 @@ from headwater.fleet.records import HOLDS, Route, RouteStatus
 from headwater.fleet.sizes import pieces
 from headwater.log.fold import Head
 from headwater.log.lives import LifeEntry
+
+_ANY_EPOCH = 2**53
 
 
 class StepHold(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +49,14 @@ def hold_records(root: str, act_id: str, agents: Mapping[str, int]) -> dict[str,
         key = HOLDS + sha256((act_id + text).encode()).hexdigest()[:32]
         records[key] = route_without_node(key, "", RouteStatus.STOPPED, 0, text)
     return records
+
+
+def restored_holds(agent_id: str, life: LifeEntry) -> Iterable[Route]:
+    """For a restored cluster, whose nodes may start before a compactor resumes a cancellation."""
+    if (note := life.cancel) is None:
+        return ()
+    roots = dict.fromkeys(note.members or [agent_id], _ANY_EPOCH)
+    return hold_records(agent_id, note.id, roots).values()
 
 
 def hold_in(record: Route) -> StepHold | None:

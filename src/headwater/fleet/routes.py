@@ -17,7 +17,7 @@ from confluent_kafka import Message
 
 from headwater.config import Config
 from headwater.fleet.feed import Feed, decoded
-from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.records import HOLDS, Route, RouteStatus
 from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import connect_fleet
@@ -38,7 +38,7 @@ FINISHED_KEPT = 4096
 _POLL_S = 0.25
 _TEXTS_BEFORE_EPOCH, _ONE_BYTE = 5, 0x7F
 _DONE = 2 * list(RouteStatus).index(RouteStatus.DONE)
-_LABELS_KEY, _SET_ASIDE_KEY = LABELS.encode(), SET_ASIDE.encode()
+_LABELS_KEY, _MARK_KEYS = LABELS.encode(), (SET_ASIDE.encode(), HOLDS.encode())
 _KEPT_S = 3600.0
 
 
@@ -87,6 +87,8 @@ class RouteTable:
         """The labels by agent, if they were asked for."""
         self.set_aside: dict[str, str] = {}
         """The kinds of the agents with a message that is set aside; empty if none is known."""
+        self.holds: dict[str, Route] = {}
+        """By key. Each change makes a new object, since other threads read it."""
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
         self._pending: dict[str, Route] = {}
@@ -115,6 +117,9 @@ class RouteTable:
         """Apply a record, or a tombstone for None; returns the route if it is the new one."""
         is_kept = agent_id in self._kept
         self._kept.discard(agent_id)
+        if agent_id.startswith(HOLDS):
+            self.holds = {k: r for k, r in {**self.holds, agent_id: route}.items() if r is not None}
+            return None
         if agent_id.startswith(SET_ASIDE):
             self.set_aside.pop(name := agent_id.removeprefix(SET_ASIDE), None)
             if route is not None:
@@ -162,7 +167,7 @@ class RouteTable:
         """
         key = message.key() or b""
         if key.startswith(_LABELS_KEY):
-            return not (self._with_labels or key.startswith(_SET_ASIDE_KEY))
+            return not (self._with_labels or key.startswith(_MARK_KEYS))
         is_full = len(self._finished) >= self._most_finished
         is_new = is_full and key.decode(errors="replace") not in self._routes
         return is_new and _says_done(message.value() or b"")
@@ -219,6 +224,7 @@ class Routes(RouteTable):
     ) -> None:
         super().__init__(finished=finished)
         self._feed = Feed(config, "routes", via=via, delay_s=delay_s)
+        self._applied = dict(self._feed.positions)
         self.outdated: list[str] = []
         """Agents of which an older route was read after a newer one."""
         self.first: list[Route] = []
@@ -237,20 +243,22 @@ class Routes(RouteTable):
         return self._feed.generation
 
     def has_read(self, partition: int, end: int) -> bool:
-        """Whether all records of a partition below the offset ``end`` were read."""
-        return self._feed.positions[partition] >= end
+        """Whether all records of a partition below the offset ``end`` were applied. Thread-safe."""
+        return self._applied.get(partition, 0) >= end
 
     def wait(self) -> None:
         """Read all that the topic held when this was created; raises :class:`Unavailable`."""
         for message in self._feed.read_all():
             self._take([message])
+        self._applied = dict(self._feed.positions)
 
     def read(self, timeout_s: float) -> list[Route]:
         """The routes that changed; waits up to ``timeout_s`` for the first."""
         messages = self._feed.read(timeout_s)
         for key in self.expire(self.generation, time.monotonic()):
             self.take(key, None)
-        return self._take(messages)
+        changed, self._applied = self._take(messages), dict(self._feed.positions)
+        return changed
 
     def _take(self, messages: Iterable[Message]) -> list[Route]:
         changed, self.first = [], []

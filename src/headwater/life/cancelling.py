@@ -154,6 +154,8 @@ class Cancellation:
             level.sort(key=lambda each: not ((h := survey.heads.get(each.agent_id)) and h.owned))
             for batch in batches(level[::-1] if self._is_resumed else level):
                 self._cancel(batch)
+            gone = (each for each in level if not (each.parent or each.agent_id in self._children))
+            unread |= {each.agent_id: _not_found(each.agent_id) for each in gone}
             # A failed child that was also a root is read again: its parent may have retried it.
             children = (child for each in level for child in self._children.pop(each.agent_id, ()))
             level = [each for each in children if (each.parent, each.agent_id) not in visited]
@@ -178,7 +180,9 @@ class Cancellation:
                 return
             seen = {name: each.head for name, each in members.items()}
             patience = max(patience_s(self._context.config, each) for each in members.values())
-            owned = self._claim_and_end(members, seen, max(0.0, min(deadline_s - now_s(), patience)))
+            owned = self._claim_and_end(
+                members, seen, max(0.0, min(deadline_s - now_s(), patience))
+            )
             if is_last:
                 survey.errors |= owned
                 return

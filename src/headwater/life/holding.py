@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -226,12 +227,12 @@ class FamilyHold:
 
 @contextmanager
 def holding_family(
-    lives: AgentLives, root: str, version: int, timeout_s: float
+    lives: AgentLives, root: str, version: int, timeout: timedelta
 ) -> Iterator[None]:
     """Hold the descendants of an agent whose deletion is noted, until that is complete."""
     context, survey = lives._context(), FamilySurvey(lives, _may_step)
     statuses = StatusReader(context.recovery, context.directory)
-    hold = FamilyHold(context, statuses, root, str(version), timeout_s)
+    hold = FamilyHold(context, statuses, root, str(version), timeout.total_seconds())
     survey.add([SelectedLife(root, version)])
     if survey.held().keys() - {root}:
         hold.extend(survey)

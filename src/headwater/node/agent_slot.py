@@ -167,6 +167,7 @@ class AgentSlot:
         "admit",
         "agent_id",
         "backing_off",
+        "bars_step",
         "claiming",
         "counted_version",
         "deferred_steps",
@@ -182,6 +183,7 @@ class AgentSlot:
         "is_admitted",
         "is_excused",
         "is_suspect",
+        "keep_place",
         "kind",
         "last_error",
         "lease_holds",
@@ -219,6 +221,10 @@ class AgentSlot:
         self.noted: RouteStatus | None = None
         """The status that the agent's log has for its kind, as far as this node knows."""
         self.lease_holds: Callable[[], bool] = lambda: True
+        self.bars_step: Callable[[AgentSlot, AgentRun], bool] = lambda *_: False
+        """Whether a hold forbids its step. If so, it is scheduled when that ends."""
+        self.keep_place: Callable[[AgentRun, float], bool] = lambda *_: False
+        """Takes over the place of an abandoned run whose call continues, until a deadline."""
         self.admit: Callable[[AgentSlot], bool] = lambda _: True
         self.is_admitted = False
         """Whether its next step has had its turn, after ``admit`` refused it."""
@@ -238,13 +244,8 @@ class AgentSlot:
         self.stepping = False
         self.active_s = clock()
         """When it came to this node, or its last step ended."""
-        self.step_started_s = 0.0
-        self.step_started_at = 0
-        self.next_step_s = 0.0
-        self.next_claim_s = 0.0
-        self.step_interval_s = 0.0
-        self.steps = 0
-        self.restarts = 0
+        self.step_started_s = self.next_step_s = self.next_claim_s = self.step_interval_s = 0.0
+        self.step_started_at = self.steps = self.restarts = 0
         self.streak = FailureStreak()
         """Its failed steps in a row, since it was resumed."""
         self.deferred_steps = 0
@@ -375,6 +376,9 @@ class AgentSlot:
             if not self.lease_holds():  # after a suspension, the watchdog may not have run yet
                 return _FENCING_S
             self.backing_off, self._waits = False, None
+            if self.bars_step(self, run):
+                self._leave_place()
+                return NEVER
             if run.place is not None and needs_place(run.cycle) and not run.place.take():
                 return NEVER
             if not (self.is_admitted or self.admit(self)):
@@ -479,7 +483,8 @@ class AgentSlot:
             if if_overdue and not self.is_overdue(self._clock()):
                 return None
             self.position()
-            self._leave_place()
+            if not self.keep_place(ended, self.step_started_s + self.kind.deadline_s):
+                self._leave_place()
             self.run, self.abandoned = None, ended.session
             ended.interrupted = self.stepping
             self.stepping, self.step_started_at = False, 0

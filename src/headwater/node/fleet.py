@@ -136,6 +136,14 @@ class FleetFollower:
         """How many agents of a kind have no node, without those that wait for a newer one."""
         return 0 if self._routes is None else self._routes.pending_counts[kind]
 
+    def holds(self) -> dict[str, Route]:
+        """See `RouteTable`."""
+        return {} if self._routes is None else self._routes.holds
+
+    def has_read(self, partition: int, end: int) -> bool:
+        """See `Routes`."""
+        return self._routes is not None and self._routes.has_read(partition, end)
+
     def routes(self) -> list[Route]:
         """The routes of the agents that nodes run."""
         return [] if self._routes is None else self._routes.active()

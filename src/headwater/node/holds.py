@@ -4,6 +4,7 @@ interrupted step keeps its place while its call runs.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import threading
@@ -22,6 +23,7 @@ from headwater.life.holding import lives_of
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
+from headwater.node.limited import needs_place
 from headwater.state.life import start_of
 
 log = logging.getLogger("headwater.node")
@@ -59,9 +61,11 @@ class NodeHolds:
         self._calls: deque[_InterruptedCall] = deque()
         places = host.places
         places.is_barred, places.bars_step = self.bars_claim, self._bars_step
-        places.keep = lambda run, deadline_s: self._calls.append(_InterruptedCall(run, deadline_s))
+        places.keep = self._keep
 
     def _held(self) -> dict[str, int]:
+        if self._records() is self._decoded:
+            return self._epochs
         with self._lock:
             if (records := self._records()) is not self._decoded:
                 holds = {key: self._holds.get(key) or hold_in(r) for key, r in records.items()}
@@ -79,6 +83,8 @@ class NodeHolds:
         return (route := self._host.routes.known(agent_id)) is not None and route.epoch < epoch
 
     def _bars_step(self, slot: AgentSlot, run: AgentRun) -> bool:
+        if not needs_place(run.cycle):
+            return False
         if not ((name := self._held_as(run)) or self._host.clock() < self._behind_until_s):
             return False
         with self._lock:
@@ -109,6 +115,20 @@ class NodeHolds:
 
         permits.waiting = checking
 
+    def _keep(self, run: AgentRun, deadline_s: float) -> bool:
+        call = _InterruptedCall(run, deadline_s)
+        if run.place is None or run.task is None or not self._is_running(call):
+            return False
+        self._calls.append(call)
+        return True
+
+    def _is_running(self, call: _InterruptedCall) -> bool:
+        """A call that hangs must not keep its place for longer than its step could have."""
+        host, task = self._host, call.run.task
+        is_in_step = not task.done() if isinstance(task, asyncio.Task) else task is not None
+        has_calls = is_in_step or host.async_steps.threads.has_calls(call.run)
+        return has_calls and host.clock() < call.deadline_s
+
     def catch_up(self) -> None:
         """Return when the node has read all holds. Raises :class:`Unavailable`."""
         recovery, clock = self._host.life.recovery, self._host.clock
@@ -124,8 +144,7 @@ class NodeHolds:
         """Do what is due, without I/O. For one thread."""
         host, now_s = self._host, self._host.clock()
         for call in [self._calls.popleft() for _ in range(len(self._calls))]:
-            is_running = call.run.task is not None or host.async_steps.threads.has_calls(call.run)
-            if is_running and now_s < call.deadline_s:
+            if self._is_running(call):
                 self._calls.append(call)
             elif call.run.place is not None:
                 call.run.place.leave()

@@ -35,6 +35,7 @@ from headwater.node.fencing import LeaseGuard, remove_erased
 from headwater.node.fleet import FleetFollower
 from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
+from headwater.node.holds import NodeHolds
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.intake import SourceIntake
@@ -147,6 +148,8 @@ class Node:
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
         self.meter = ResourceMeter(settings.data_dir)
         executor = self._executor()
+        self._holds = NodeHolds(self.host, self.tasks, self.fleet.holds, self.fleet.has_read)
+        executor.read_holds = self._holds.catch_up
         self.commands = CommandQueue(config.node_id, self.outbox, executor)
         self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
@@ -178,6 +181,7 @@ class Node:
 
     def _admit(self) -> None:
         self.admission.tick(self.watchdog.late_s)
+        self._holds.tick()
 
     def _backlog_s(self) -> float:
         return max(self.host.async_steps.loop.delay_s, self.tasks.delay_s)
@@ -241,6 +245,7 @@ class Node:
         loops.start("resources", self._measure)
         loops.start("topics", self.host.life.recovery.guard.watch)
         self.watchdog.watch_waits(self.host.life.context.permits)
+        self._holds.watch_waits(self.host.life.context.permits)
         share_heartbeats(self.client, self.fleet.heartbeats)
         loops.start("watchdog", self.watchdog.run)
         self.lease.may_beat = self.watchdog.may_beat

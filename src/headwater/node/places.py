@@ -18,7 +18,7 @@ from headwater.life.failures import FailureStreak
 from headwater.life.lifecycle import Lifecycle
 from headwater.log.causes import COMMANDED, QUEUED, is_cause
 from headwater.log.lives import NO_LIFE, LifeEntry
-from headwater.node.agent_slot import AgentSlot
+from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind
 from headwater.node.kind_queue import KindQueue, PlaceWaiter, RunningPlace
 from headwater.recovery.bulk import agent_lives
@@ -52,6 +52,9 @@ class Places:
         self.now_ms: Callable[[], int] = wall_ms
         self.is_barred: Callable[[str], bool] = lambda _: False
         """Whether an agent must get no place now."""
+        self.bars_step: Callable[[AgentSlot, AgentRun], bool] = lambda *_: False
+        self.keep: Callable[[AgentRun, float], bool] = lambda *_: False
+        """These two are as in `AgentSlot`."""
         self.on_granted: Callable[[], object] = lambda: None
         self.on_exempt: Callable[[Route], object] = lambda _: None
         """Called with a route that was offered, and turns out to need no place."""
@@ -110,6 +113,7 @@ class Places:
         self, slot: AgentSlot, route: Route | None, wake: Callable[[], object]
     ) -> RunningPlace | None:
         """The place for a new run, if its kind has any. ``route`` is the last one that was read."""
+        slot.bars_step, slot.keep_place = self.bars_step, self.keep
         route = None if slot.was_claimed else route
         if route is not None:
             slot.is_suspect = bool(route.node_id) or is_cause(route.cause, QUEUED)

@@ -246,7 +246,7 @@ class PendingStarts:
                 self._lines[each.kind.name].discard(each.route.agent_id)
                 self._lines.move_to_end(each.kind.name)
         try:
-            self._start(chosen)
+            self._start([each for each in chosen if not places.is_barred(each.route.agent_id)])
         finally:
             # The routes that were just written must be read first. One jitter keeps the batch.
             now_s, first_s, share = (

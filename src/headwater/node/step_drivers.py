@@ -66,6 +66,10 @@ class RunThreads(ThreadPoolExecutor):
         with self._lock:
             return sum(c.running for run, c in self._calls.items() if run and run.session.ended)
 
+    def has_calls(self, run: AgentRun) -> bool:
+        """Whether a thread is in a call of this run."""
+        return run in self._calls
+
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Make a call as soon as the caller's run has a thread to spare."""
         future: Future[T] = Future()

@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from headwater.config import Config
 from headwater.fleet.deriving import RecordedRoutes, agent_of
-from headwater.fleet.records import Route
+from headwater.fleet.records import HOLDS, Route
 from headwater.fleet.routes import LABELS, RouteTable
 from headwater.kafka.follower import Notify
 from headwater.log.fold import PATCHING, Admission, Agent, Head, fold, genesis, new_agent
@@ -112,6 +112,8 @@ class MemoryCluster:
         """Add a record to ``routes``."""
         with self.lock:
             self.routes.take(key, route)
+            if key.startswith(HOLDS):
+                return
             self.recorded.take(key, route, is_derived=is_derived, at=at)
             self.lives.changed.append(agent_of(key).encode())
         if key.startswith(LABELS) and not is_derived:

@@ -228,6 +228,7 @@ class MemoryFleet:
                 del self._unrouted[name]
             detached(self.node.serve_queues)
             detached(partial(self._services.work, self.node.is_due))
+            detached(self.node.holds.review)
             if not (self.cluster.lives.changed or self.node.tasks):
                 return
 

@@ -16,6 +16,7 @@ from headwater.log.causes import QUEUED, is_cause
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.command_queue import ReplyStream
 from headwater.node.commands import MOST_AGENTS, CommandExecutor
+from headwater.node.holds import NodeHolds
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Outbox
@@ -65,6 +66,7 @@ class MemoryNode(AgentHost):
         }
         self.life.lives.state_versions = {n: k.state_version for n, k in self.kinds_by_name.items()}
         process.fleet.live[process.incarnation].agents = stand_in(get=self._report)
+        self.holds = NodeHolds(self, tasks, lambda: self._cluster.routes.holds, unused)
         self._claimer = OrphanClaimer(self, unused, self._cluster.head, process.node_id)
         self._executor = CommandExecutor(
             self, tasks, unused, route=self.routes.known, peer=unused, replicas=unused,
