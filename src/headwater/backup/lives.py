@@ -19,6 +19,7 @@ from headwater.config import Config
 from headwater.errors import UndecodableRecord
 from headwater.fleet.deriving import DERIVED_HEADERS, derived_routes, labels_in, status_note
 from headwater.fleet.feed import Sender
+from headwater.fleet.holds import restored_holds
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka.topics import connect_fleet
@@ -150,6 +151,7 @@ def routes_of(archive: Archive, part: Live) -> Iterator[Route]:
     for name, life in lives.items():
         if (entry := entry_of(name, entries)) is None or (life.kind and not entry.head.exists):
             continue
+        yield from restored_holds(name, life)
         records = derived_routes(name, life, entry.head.epoch)
         is_due = entry.head.owned or Duty.SPAWN in life.owed or Duty.REPORT in life.owed
         if life.outcome and is_due and (route := records[name]) is not None:

@@ -99,7 +99,7 @@ RULES = {
         for_kind="nodes",
     ),
     "SourceDeadLetters": AlertRule(
-        "No agent got these records. Read their reasons, and write them to the topic again.",
+        "No agent got these records. Read their reasons, and redeliver them after a fix.",
         "dead-letters --limit 20", severity=Severity.MEDIUM,
     ),
     "SourceBlocked": AlertRule(

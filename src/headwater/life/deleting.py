@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -30,6 +30,7 @@ from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.life.expiring import FamilyMember, decide_expiry, family_of, is_covered
+from headwater.life.holding import holding_family
 from headwater.life.lives import AgentLives
 from headwater.life.repair import Repairer
 from headwater.life.restoring import restore_owned
@@ -41,7 +42,14 @@ from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.travel import last_state
 from headwater.state.belongings import PAGE_PREFIX, Belonging, Relation, belongings_of
-from headwater.state.life import SPAWNED, AgentOutcome, StartRecord, outcome_of, parent_of
+from headwater.state.life import (
+    SPAWNED,
+    AgentOutcome,
+    StartRecord,
+    children_of,
+    outcome_of,
+    parent_of,
+)
 from headwater.state.model import Document, new_document
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import spawns_of
@@ -159,8 +167,11 @@ class _FamilyDeletion(ExitStack):
 
     def finish(self, root: _Stopped) -> None:
         """Delete what belongs to an agent, and then itself."""
+        may_run = self._how != Duty.EXPIRE and children_of(root.document)
+        held = holding_family(self._lives, root.agent_id, root.version, self._timeout)
         try:
-            self._walk(root)
+            with held if may_run else nullcontext():
+                self._walk(root)
         except AgentOwned as error:
             if not self._noted:
                 raise
