@@ -159,6 +159,7 @@ class BacklogWorld(LivesWorld):
         if self._forgets_group and group:
             self.say("brokers", f"FAULT: the group's offsets are forgotten: {group.offsets}")
             group.offsets.clear()
+            group.metadata.clear()
         stop = self._stops[name] = threading.Event()
         settings = NodeSettings(replicas=0, max_agents=PLACES[self._nodes], grace_s=0.3)
         if self.scenario.has("sleep"):

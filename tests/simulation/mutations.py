@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.simulation.backlog_mutations import OF_BACKLOGS
 from tests.simulation.kafka_mutations import OF_KAFKA
 from tests.simulation.mutation import Mutation
 
@@ -612,5 +613,7 @@ _OF_SCALE = (
     ),
 )
 
-MUTATIONS = {mutation.name: mutation for mutation in (*OF_KAFKA, *_ALL, *_OF_LIVES, *_OF_SCALE)}
+MUTATIONS = {
+    mutation.name: mutation for mutation in (*OF_KAFKA, *_ALL, *_OF_LIVES, *_OF_SCALE, *OF_BACKLOGS)
+}
 """By name."""

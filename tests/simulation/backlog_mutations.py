@@ -1,0 +1,42 @@
+"""Defects that only a backlog shows."""
+
+from __future__ import annotations
+
+from tests.simulation.mutation import Mutation
+
+OF_BACKLOGS = (
+    # Members are cancelled without a hold, so each hands its place to a queued one.
+    Mutation(
+        name="cancellation-begins-queued-calls",
+        module="headwater.life.cancelling",
+        replace={"self._hold.extend(survey)": "pass"},
+        seeds=20,
+        only=("backlog",),
+    ),
+    # A node continues at the group's offset, which one waiting record holds back.
+    Mutation(
+        name="deploy-repeats-expired-orders",
+        module="headwater.kafka.source_consumer",
+        replace={"if not committed.metadata:": "if True:"},
+        seeds=10,
+        only=("backlog", "deploys"),
+    ),
+    # A full inbox keeps no room for other senders.
+    Mutation(
+        name="source-locks-out-the-approval",
+        module="headwater.log.inboxes",
+        replace={
+            "held, group = self._unread + self._added, self._group_of(message)": "return False"
+        },
+        seeds=3,
+        only=("backlog",),
+    ),
+    # Inboxes take a new record for a repeat of the lost one that had its offset.
+    Mutation(
+        name="reused-offsets-are-repeats",
+        module="headwater.log.progress",
+        replace={"return self.topic_id + seen": "return self.topic_id"},
+        seeds=20,
+        only=("backlog", "tails"),
+    ),
+)
