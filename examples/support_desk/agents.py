@@ -46,6 +46,7 @@ class Ticket(HostedAgent):
 
     types = (Question,)
     deadline = timedelta(minutes=5)
+    max_running_per_label = {"customer": 3}  # noqa: RUF012
     sources = (
         Source(
             "tickets",

@@ -1,9 +1,10 @@
-"""The example support desk: in memory, and on nodes through a kill and a rolling deploy."""
+"""The example support desk: in memory, and on nodes through a kill, a deploy and a restore."""
 
 import json
 import os
 import threading
 import time
+from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -27,7 +28,7 @@ from headwater.upgrade.topic_set import TopicSet
 from tests.support.clusters import fresh_config, ours
 from tests.support.fleet import await_compacted
 from tests.support.processes import eventually, programs
-from tests.support.restoring import hashes, once
+from tests.support.restoring import hashes, once, restored
 from tests.support.stored import command
 
 AGENTS = "examples.support_desk.agents"
@@ -43,6 +44,11 @@ EARLY_REFUNDS = REFUNDS[: len(REFUNDS) // 2]
 CANCELLED = EARLY_REFUNDS[::2]
 FOLLOWED_UP = NUMBERS[: TICKETS // 2 : 10]
 WITHDRAWN = "The ticket was withdrawn."
+PLACES, INBOX, PER_CUSTOMER = 40, 20, 3
+SPAM = range(10_000, 10_000 + max(2 * PLACES, TICKETS // 4))
+URGENT, LATE = range(20_000, 20_005), range(30_000, 30_000 + 2 * PLACES)
+DISPUTED, REMINDERS = 40_000, range(INBOX + 5)
+"""A ticket that waits for its approval, and has more follow-ups than its inbox holds."""
 
 
 def question(number, text="Help.", refund=0, customer="ann"):
@@ -146,10 +152,31 @@ class Results:
         self.consumer.close()
 
 
-def submit(numbers, text="Help"):
+class HeldModel(FiveAtOnce):
+    """Counts its calls. Those about spam and late tickets hang until ``released``."""
+
+    def __init__(self, work):
+        super().__init__(work)
+        self.calls, self.released = [], threading.Event()
+
+    def __call__(self, messages):
+        text = messages[-1]["content"]
+        if text.startswith(("Spam", "Late")) and not self.released.is_set():
+            self.calls.append(text)
+            self.released.wait(3 * PATIENCE_S)
+            return None
+        if (answer := super().__call__(messages)) is not None:
+            self.calls.append(text)
+        return answer
+
+    def about(self, word):
+        return [int(each.split()[1]) for each in self.calls if each.startswith(word)]
+
+
+def submit(numbers, text="Help", customer=None):
     def record(number):
-        customer = "eve" if number in CANCELLED else "ann"
-        return question(number, f"{text} {number}", number * (number in REFUNDS), customer)
+        name = customer or ("eve" if number in CANCELLED else f"customer-{number % 7}")
+        return question(number, f"{text} {number}", number * (number in REFUNDS), name)
 
     topics.submit(*((number, json.dumps(record(number))) for number in numbers))
 
@@ -183,27 +210,110 @@ def check_results(found):
         assert found[number, 2]["answer"] == f"About: Thanks {number}"
 
 
+def await_backlog(hw, model, word, numbers):
+    def is_queued():
+        queued = list(hw.agents(labels={"customer": word}, status="waiting"))
+        return (len(queued), len(model.about(word))) == (len(numbers) - PER_CUSTOMER, PER_CUSTOMER)
+
+    submit(numbers, word, customer=word)
+    eventually(is_queued, PATIENCE_S, f"the backlog of {word} waits", 0.5)
+
+
+def dispute(hw):
+    """Its last records wait in the topic, so the group's offset stays before all later ones."""
+    questions = [
+        question(DISPUTED, refund=9),
+        *(question(DISPUTED, f"Well {n}") for n in REMINDERS),
+    ]
+    topics.submit(*((DISPUTED, json.dumps(each)) for each in questions))
+    await_asking(hw, DISPUTED)
+
+
+def cancel_a_backlog(hw, model, results):
+    await_backlog(hw, model, "Spam", SPAM)
+    submit(URGENT, "Urgent")
+    results.wait_for(URGENT)
+    cancelled = hw.cancel(labels={"customer": "Spam"}, timeout=PATIENCE_S)
+    assert sorted(cancelled) == [f"ticket-{number}" for number in SPAM]
+    results.wait_for(model.about("Spam"))
+
+
+def expire_finished_tickets(hw, run):
+    def is_one_left():
+        return list(hw.agents(kind="Ticket")) == [f"ticket-{DISPUTED}"]
+
+    retention = run.start("retention", "headwater", ["retain"], HEADWATER_FINISHED_KEEP="2s")
+    eventually(is_one_left, PATIENCE_S, "the finished tickets have expired", 1)
+    retention.end(PATIENCE_S)
+
+
+def back_up_a_backlog(hw, model, directory):
+    """Its last ten tickets are delivered after the backup, so a restore needs them again."""
+    await_backlog(hw, model, "Late", LATE[:-10])
+    once(hw.config, str(directory / "backup"))
+    submit(LATE[-10:], "Late", customer="Late")
+    eventually(lambda: f"ticket-{LATE[-1]}" in hw.agents(), PATIENCE_S, "the last ticket", 0.5)
+
+
+def finish_after_a_restore(config, directory, results, variables):
+    def are_done():
+        return sorted(hw.agents(kind="Ticket", status="done")) == names
+
+    names = [f"ticket-{number}" for number in (*LATE, DISPUTED)]
+    restored(config, str(directory / "backup"))
+    with programs(config, directory) as run, headwater.connect(config) as hw:
+        run.start("compactor", "headwater", ["services", "compactor"])
+        start_node(run, "d", SECOND_RELEASE, "--max-agents", str(PLACES), **variables)
+        results.wait_for(LATE)
+        hw.send(f"ticket-{DISPUTED}", True, topic="approval-1")
+        results.wait_for([DISPUTED], question=1 + len(REMINDERS))
+        eventually(are_done, PATIENCE_S, "all tickets are done", 0.5)
+        assert sorted(hw.agents(kind="Ticket")) == names
+        assert [each for each in verify(hw._recovery) if not each.ok] == []
+
+
+def check_backlog(found, model, interrupted):
+    """Each question has one result and one call. Only the interrupted calls were made again."""
+    spam = model.about("Spam")
+    assert len(spam) == len(interrupted) == PER_CUSTOMER
+    asked = {(number, 1): f"Urgent {number}" for number in URGENT}
+    asked |= {(number, 1): f"Late {number}" for number in LATE}
+    asked |= {(DISPUTED, 2 + number): f"Well {number}" for number in REMINDERS}
+    unanswered = [*(f"Spam {n}" for n in spam), *(f"Late {n}" for n in interrupted)]
+    checks = [f"Check the {each} for a refund of 9." for each in ("order", "policy")]
+    calls = [*asked.values(), *unanswered, *checks, "Refund approved."]
+    assert Counter(model.calls) == Counter(calls)
+    assert found.pop((DISPUTED, 1))["refund"] == 9
+    answers = {key: f"About: {text}" for key, text in asked.items()}
+    answers |= {(number, 1): WITHDRAWN for number in spam}
+    assert {key: each["answer"] for key, each in found.items() if key[0] >= TICKETS} == answers
+
+
 @pytest.mark.kafka
 @pytest.mark.fault
 @pytest.mark.long
 @pytest.mark.timeout(3 * PATIENCE_S)
-def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypatch):
+def test_through_a_kill_a_deploy_a_backlog_and_a_restore(headwater_kafka, tmp_path, monkeypatch):
     def have_all_ended():
         return len(list(hw.agents(kind="Ticket", status=["done", "cancelled"]))) == TICKETS
 
     kafka = ours(headwater_kafka)  # the example's topics have no prefix
     config = fresh_config(kafka, partitions=2, profile="default", lease="60s")
+    config = config.with_(max_inbox_messages=INBOX)
     monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
     topics.create_topics()
     answering = threading.Event()
-    model = FiveAtOnce(lambda: (answering.wait(PATIENCE_S), time.sleep(0.02)))
+    model = HeldModel(lambda: (answering.wait(PATIENCE_S), time.sleep(0.02)))
     with (
         mock_server(model) as variables,
         programs(config, tmp_path) as run,
         headwater.connect(config) as hw,
         closing(Results()) as results,
+        ExitStack() as stack,
     ):
-        run.start("services", "headwater", ["services", "compactor", "detector", "strategies"])
+        stack.callback(model.released.set)
+        words = ["services", "compactor", "detector", "strategies"]
+        services = run.start("services", "headwater", words)
         submit(QUARTERS[0])
         doomed = start_node(run, "a", FIRST_RELEASE, HEADWATER_LEASE="10s", **variables)
         eventually(lambda: model.running == 5, PATIENCE_S, "node a has all permits")
@@ -217,7 +327,9 @@ def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypa
         for number in EARLY_REFUNDS:
             await_asking(hw, number)
 
-        start_node(run, "c", SECOND_RELEASE, **variables)
+        # The permits of cancelled calls, and restored agents, wait for this lease.
+        small = variables | {"HEADWATER_LEASE": "20s", "HEADWATER_MAX_INBOX_MESSAGES": str(INBOX)}
+        new = start_node(run, "c", SECOND_RELEASE, "--max-agents", str(PLACES), **small)
         submit(QUARTERS[2])
         assert len(hw.cancel(labels={"customer": "eve"}, timeout=PATIENCE_S)) == len(CANCELLED)
         results.wait_for(QUARTERS[2][:1])
@@ -231,7 +343,20 @@ def test_through_a_kill_and_a_rolling_deploy(headwater_kafka, tmp_path, monkeypa
         results.wait_for(FOLLOWED_UP, question=2)
         eventually(have_all_ended, PATIENCE_S, "all tickets have ended", 0.5)
         check_results(results.read_to_the_end())
-    assert model.refused == refused_in_the_kill
+        assert model.refused == refused_in_the_kill
+
+        model.calls.clear()
+        dispute(hw)
+        cancel_a_backlog(hw, model, results)
+        expire_finished_tickets(hw, run)
+        back_up_a_backlog(hw, model, tmp_path)
+        new.kill()
+        services.kill()
+        interrupted = model.about("Late")
+        model.released.set()
+        elsewhere = config.with_(prefix=f"restored-{config.prefix}")
+        finish_after_a_restore(elsewhere, tmp_path, results, small)
+        check_backlog(results.read_to_the_end(), model, interrupted)
 
 
 @pytest.mark.kafka
