@@ -204,6 +204,21 @@ def test_a_step_cancels_its_own_agent_and_its_unknown_effect_does_not_stop_the_c
         assert (harness.status("a"), calls) == ("cancelled", {"charge": 1, "refund": 1})
 
 
+@pytest.mark.parametrize("crash_at", range(0, 12, 2))
+def test_a_step_cancels_a_backlog_whenever_its_process_dies(crash_at):
+    class Job(HostedAgent):
+        max_running = 1
+
+        def step(self, agent):
+            calls.update([agent.agent_id])
+            self.hw.cancel(labels={"batch": "b"})
+
+    with Harness(Job, crash_at=crash_at) as harness:
+        for name in "abcde":
+            harness.start(name, kind=Job, labels={"batch": "b"}, run=name == "e")
+        assert (set(statuses(harness).values()), calls) == ({"cancelled"}, {"a": 1})
+
+
 def test_a_note_names_a_life_and_only_its_own_end_settles_it():
     head = replace(genesis("a"), sequence=9, version=7)
 
