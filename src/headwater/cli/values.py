@@ -20,6 +20,12 @@ _BOM = "\ufeff"
 _RAW_BYTE = re.compile("[\udc80-\udcff]")
 _LIKE_JSON = re.compile(r"[\s\u200b\u2060\ufeff]*[{\[]")
 _IN_QUOTES = re.compile(r"""['"\u2018\u201c](\{.*\}|\[.*\])['"\u2019\u201d]""", re.DOTALL)
+_COMMENTS = re.compile(
+    r"(?:[\s\u200b\u2060\ufeff]|(?:#|//|--)[^\r\n]*|/\*.*?\*/|<!--.*?-->)*+", re.DOTALL
+)
+_FENCE = re.compile(r"(?:`+|~{3,})[ \t]*\w*")
+_INTRODUCTION = re.compile(r"(?:[^\r\n`~]*[\r\n]\s*+(?=```|~~~))?")
+_JSON_START = re.compile(r'(?:\[\s*)?\{\s*(?:"[^"\n]*"\s*:|//|/\*)')
 _BAD_VALUE = (ValueError, ArithmeticError, RecursionError, HeadwaterError)
 
 tagged_option = click.option(
@@ -45,6 +51,11 @@ def parse_value(text: str, name: str, *, tagged: bool, for_text: str | None = No
     except (ValueError, RecursionError) as error:
         quoted = _IN_QUOTES.fullmatch(text.strip())
         if for_text and not (quoted or _LIKE_JSON.match(text)):
+            if wrapper := _around_json(text):
+                say(
+                    f"warning: {name} looks like JSON behind {wrapper}, and is taken as text; "
+                    f"for JSON, remove that; for text without this warning, {for_text}"
+                )
             return text
         cause = "the shell has left quotes around it" if quoted else _cause(text, error)
         advice = f"; for text, {for_text}" if for_text else ""
@@ -83,6 +94,21 @@ def parse_task(text: str | None, tagged: bool) -> Any:
     if text is None:
         return None
     return parse_value(text, "--task", tagged=tagged, for_text="write it as a JSON string")
+
+
+def _around_json(text: str) -> str | None:
+    """What precedes a JSON object or array in text that was pasted from a file or a chat."""
+    wrapper, start = "a comment", 0
+    for pattern in (_COMMENTS, _INTRODUCTION, _FENCE, _COMMENTS):
+        if found := pattern.match(text, start):
+            start = found.end()
+            wrapper = "a Markdown fence" if pattern is _FENCE else wrapper
+    with suppress(ValueError, RecursionError):
+        value, end = json.JSONDecoder().raw_decode(text, start)
+        is_whole = _COMMENTS.fullmatch(text, end) or _FENCE.match(text[end:].lstrip())
+        if is_whole and isinstance(value, dict | list):
+            return wrapper
+    return wrapper if _JSON_START.match(text, start) else None
 
 
 def _cause(text: str, error: Exception) -> str:

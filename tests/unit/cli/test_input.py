@@ -139,3 +139,23 @@ def test_no_message_puts_a_value_into_a_command_unquoted():
         if unquoted.search(ast.unparse(node))
     ]
     assert found == []
+
+
+@pytest.mark.parametrize(
+    ("text", "wrapper"),
+    [
+        ('// order\r\n# 7\n{"a": 1}', "a comment"),
+        ("/* a\nb */ [1] // end", "a comment"),
+        ('<!-- x -->\n{"a": 1,}', "a comment"),
+        ('```json\n{"a": 1}\n```', "a Markdown fence"),
+        ("Here it is:\n\n~~~\n// x\n[1]\n~~~", "a Markdown fence"),
+        ('`{"a": 1}`', "a Markdown fence"),
+        ("# Sources\n[1] is a book", None),
+        ("```python\nprint({})\n```", None),
+        ("# Count\n7", None),
+    ],
+)
+def test_wrapped_json_stays_text_with_a_warning(text, wrapper, capsys):
+    assert parse_task(text, False) == text
+    shown = capsys.readouterr().err
+    assert f"JSON behind {wrapper}" in shown if wrapper else not shown
