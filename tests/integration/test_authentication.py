@@ -2,6 +2,9 @@
 
 import asyncio
 import re
+import shutil
+import subprocess
+import sys
 import threading
 import tomllib
 import traceback
@@ -232,3 +235,38 @@ def test_insights_outlasts_its_tokens(secured, tmp_path):
 def test_the_main_job_with_expiring_tokens(secured, tmp_path):
     config = secured.config(OIDC | {ENDPOINT: "https://PROVIDER/token/20"}, prefix="job.")
     run_main_job(config, tmp_path, **variables(config))
+
+
+@pytest.mark.long
+@pytest.mark.faust
+@pytest.mark.skipif(not all(map(shutil.which, ["keytool", "openssl"])), reason="needs both tools")
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_javas_properties_with_pkcs12_stores(secured, tmp_path, is_legacy):
+    trust, keys, file = (tmp_path / each for each in ("trust.jks", "keys", "client.properties"))
+    keytool = f"keytool -importcert -noprompt -keystore {trust} -storepass {PASSWORD}"
+    keytool += " -J-Dkeystore.pkcs12.legacy" * is_legacy
+    for command in (
+        *(f"{keytool} -alias {name} -file {name}.pem" for name in ("other-ca", "ca")),
+        f"openssl pkcs12 -export -in both.pem -certfile ca.pem -out {keys} -passout pass:{PASSWORD}"
+        + " -legacy" * is_legacy,
+    ):
+        subprocess.run(command.split(), cwd=secured.folder, check=True)
+    file.write_text(
+        f"bootstrap.servers={secured.config(TLS).bootstrap_servers}\nsecurity.protocol=SSL\n"
+        f"ssl.truststore.location={trust}\nssl.truststore.password={PASSWORD}\n"
+        f"ssl.keystore.location={keys}\nssl.keystore.password={PASSWORD}\n"
+        f"ssl.key.password={PASSWORD}\nssl.keystore.type=JKS\nconnections.max.idle.ms=-1\n"
+        "ssl.cipher.suites=TLS_AES_256_GCM_SHA384, TLS_CHACHA20_POLY1305_SHA256\n"
+    )
+    named = {"HEADWATER_CONFIG": str(file)}
+    config = headwater.Config.load(named)
+    assert len(asyncio.run(brokers_for_insights(config))) == 1
+    child = subprocess.run(
+        [sys.executable, "-m", "headwater", "-vv", "agents"],
+        env=environment(config) | named,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert child.returncode == 0, child.stderr
+    assert PASSWORD not in child.stderr and "PRIVATE KEY" not in child.stderr

@@ -1,10 +1,17 @@
 """A Kafka client's .properties file as the configuration."""
 
+import re
+import shutil
+import subprocess
+import sys
 import traceback
 
 import pytest
 
 from headwater import Config, ConfigError
+from headwater.config.key_stores import identity_pem
+from headwater.kafka.login.tls import tls_context
+from tests.support.certificates import PASSWORD, write_certificates
 
 JAAS = "sasl.jaas.config=org.apache.kafka.common.security."
 PLAIN = f"{JAAS}plain.PlainLoginModule required "
@@ -87,6 +94,16 @@ def test_variables_override_it_and_toml_stays_toml(load):
             "ssl.truststore.certificates=-----BEGIN X----- \\\n QUJD \\\n RA== \\\n-----END X-----",
             {"ssl.ca.pem": "\n-----BEGIN X-----\nQUJDRA==\n-----END X-----\n"},
         ),
+        (
+            "exclude.internal.topics=true\nmetadata.max.idle.ms=1\nspecific.avro.reader=true\n"
+            "socket.connection.setup.timeout.max.ms=1\nssl.trustmanager.algorithm=PKIX\n"
+            "connections.max.idle.ms=-1\nexclude.internal.topic=misspelled",
+            {"connections.max.idle.ms": "0", "exclude.internal.topic": "misspelled"},
+        ),
+        (
+            "ssl.cipher.suites=TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+            {"ssl.cipher.suites": "ECDHE-RSA-AES256-GCM-SHA384"},
+        ),
         ("sasl.username=a\nsasl.password=b  ", {"sasl.username": "a", "sasl.password": "b"}),
     ],
 )
@@ -106,6 +123,7 @@ def test_translations(load, text, meant):
         ('sasl.jaas.config=a.Krb5LoginModule required keyTab="hunter2";', "are translated"),
         ("ssl.truststore.location=/t.jks\nssl.truststore.password=hunter2", "keytool -list"),
         ("ssl.keystore.location=/k.jks\nssl.keystore.password=hunter2", "keytool -import"),
+        ("ssl.trustmanager.algorithm=hunter2", "works only in Java"),
         ("interceptor.classes=hunter2", "interceptor.classes works only in Java"),
         ('sasl.username="hunter2"', "line 2: remove the quotes"),
         ("ssl.enabled.protocols=TLSv1.3", "cannot exclude"),
@@ -116,3 +134,45 @@ def test_errors_name_the_cause_and_no_secret(load, text, cause):
     with pytest.raises(ConfigError, match=cause) as raised:
         load(f"bootstrap.servers=a:1\n{text}")
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
+def store(kind, path, password=PASSWORD):
+    return f"bootstrap.servers=a:1\nssl.{kind}.location={path}\nssl.{kind}.password={password}"
+
+
+def test_stores_are_recognised_by_content(load, tmp_path, monkeypatch):
+    write_certificates(tmp_path)
+    path, ca = (tmp_path / "keystore.p12").rename(tmp_path / "a.jks"), tmp_path / "ca.pem"
+    assert ca.read_text() in load(store("truststore", path)).kafka["ssl.ca.pem"]
+    assert load(store("truststore", ca)).kafka == {"ssl.ca.location": str(ca)}
+    config = load(store("keystore", path, ""), HEADWATER_KAFKA_SSL_KEYSTORE_PASSWORD=PASSWORD)
+    assert tls_context(config.kafka)
+    wrong = store("truststore", path, "hunter2")
+    with pytest.raises(ConfigError, match="password is wrong") as raised:
+        load(wrong)
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+    monkeypatch.setitem(sys.modules, "cryptography.exceptions", None)
+    with pytest.raises(ConfigError, match="pip install cryptography"):
+        load(store("truststore", path))
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("keytool"), reason="needs keytool")
+def test_the_printed_commands_convert_jks(load, tmp_path):
+    def run(command, *typed):
+        subprocess.run(["sh", "-c", command], input="\n".join([*typed, ""]), text=True, check=True)
+
+    def convert(kind, *typed):
+        with pytest.raises(ConfigError) as raised:
+            load(store(kind, path))
+        run(re.search("`(.*)`", str(raised.value))[1], *typed)
+
+    path = tmp_path / "my store"
+    run(
+        f"keytool -genkeypair -keyalg EC -dname CN=a -storetype JKS -keystore '{path}' "
+        "-storepass of-store -keypass of-key"
+    )
+    convert("truststore", "of-store")
+    assert tls_context(load(store("truststore", f"{path}.pem")).kafka).cert_store_stats()["x509"]
+    convert("keystore", "of-key", "of-key", "of-store", "of-key")
+    assert "PRIVATE KEY" in identity_pem(f"{path}.p12", "of-key")[1]

@@ -1,6 +1,6 @@
 """A Kafka client's ``.properties`` file, with Java's settings translated into librdkafka's.
 
-Errors name properties and lines, never values.
+Errors name properties and lines, and no value but a store's path.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 import textwrap
 from collections.abc import Iterator
 
+from headwater.config.key_stores import KEY_STORE, TRUST_STORE, is_pem, trusted_pem
 from headwater.errors import ConfigError
 
 log = logging.getLogger("headwater.config")
@@ -50,9 +51,56 @@ _IGNORED = (
     *("buffer.memory", "max.block.ms", "max.poll.records", "max.request.size", "fetch.max.wait.ms"),
     *("default.api.timeout.ms", "send.buffer.bytes", "receive.buffer.bytes", "ssl.protocol"),
     *("sasl.login.connect.", "sasl.login.read.", "sasl.login.refresh.", "sasl.login.retry."),
+    *("zookeeper.", "confluent.monitoring.interceptor.", "metrics.context.", "metrics.jmx."),
+    *("spring.json.", "spring.deserializer.", "apicurio.registry.", "bearer.auth."),
 )
+# Whole names, so that a misspelled one is still refused.
+_HARMLESS = re.compile(
+    r"""exclude\.internal\.topics | metadata\.max\.idle\.ms | share\.acquire\.mode
+    | socket\.connection\.setup\.timeout\.max\.ms | compression\.(gzip|lz4|zstd)\.level
+    | internal\.(leave\.group\.on\.close|throw\.on\.fetch\.stable\.offset\.unsupported)
+    | metrics\.(num\.samples|recording\.level|sample\.window\.ms) | metric\.reporters
+    | auto\.include\.jmx\.reporter | share\.acknowledgement\.mode
+    | partitioner\.(adaptive\.partitioning\.enable|availability\.timeout\.ms|ignore\.keys)
+    | sasl\.kerberos\.ticket\.renew\.(jitter|window\.factor) | ssl\.secure\.random\.implementation
+    # Only brokers use these.
+    | sasl\.oauthbearer\.(clock\.skew\.seconds|expected\.(audience|issuer)|scope\.claim\.name)
+    | sasl\.oauthbearer\.jwks\.endpoint\.(url|refresh\.ms|retry\.backoff(\.max)?\.ms)
+    # Former clients.
+    | block\.on\.buffer\.full | (metadata\.fetch\.|consumer\.)?timeout\.ms | producer\.type
+    | serializer\.(class|encoding) | deserializer\.encoding
+    # The serializers of a schema registry.
+    | auto\.register\.schemas | normalize\.schemas | use\.(latest\.version|schema\.id)
+    | (latest|id)\.compatibility\.strict | (key|value)\.subject\.name\.strategy
+    | specific\.avro\.reader | (specific\.(avro|protobuf)|json)\.(key|value)\.type
+    | avro\.(use\.logical\.type\.converters|remove\.java\.properties) | schema\.reflection
+    | json\.fail\.(invalid\.schema|unknown\.properties) | max\.schemas\.per\.subject""",
+    re.VERBOSE,
+)
+_HARMLESS_VALUES = {
+    "bootstrap.controllers": "",
+    "interceptor.classes": r"(io\.confluent\.monitoring\.clients\.interceptor\.\w++[, ]*)+",
+    "partition.assignment.strategy": r".*\..*",
+    "partitioner.class": r"org\.apache\.kafka\.[\w.]+",
+    f"{_OAUTH}assertion.template.file": "",
+    f"{_OAUTH}header.urlencode": "false",
+    f"{_OAUTH}jwt.retriever.class": r"org\.apache\..*\.(Default|ClientCredentials)JwtRetriever",
+    f"{_OAUTH}jwt.validator.class": r"org\.apache\..*\.(Default|Client)JwtValidator",
+    "ssl.keymanager.algorithm": "(New)?SunX509|IbmX509|PKIX",
+    "ssl.keystore.location": "",
+    "ssl.provider": "SunJSSE",
+    "ssl.trustmanager.algorithm": "SunX509|IbmX509|PKIX",
+    "transaction.two.phase.commit.enable": "false",
+}
+"""Properties that are ignored if they are empty or have such a value."""
+_TLS_13_CIPHERS = {
+    "TLS_AES_128_GCM_SHA256": "ECDHE+AES128+AESGCM",
+    "TLS_AES_256_GCM_SHA384": "ECDHE+AES256+AESGCM",
+    "TLS_CHACHA20_POLY1305_SHA256": "ECDHE+CHACHA20",
+}
+"""With their equivalents in TLS 1.2, the only version whose ciphers librdkafka can choose."""
 _JAVA_ONLY = re.compile(
-    r".*\.class(es)?|config\.providers.*|metric\.reporters|security\.providers|ssl\.provider"
+    r".*\.class(es)?|config\.providers.*|security\.providers|ssl\.provider"
     r"|ssl\.(key|trust)manager\..*|ssl\.truststore\..*"
 )
 
@@ -60,15 +108,23 @@ _JAVA_ONLY = re.compile(
 def client_settings(text: str) -> dict[str, str]:
     """The librdkafka properties that such a file stands for. Raises :class:`ConfigError`."""
     found = dict(_entries(text))
-    if ignored := [name for name in found if name.startswith(_IGNORED)]:
+    if ignored := [name for name in found if _is_harmless(name, found[name])]:
         log.info("ignoring properties of Java's client: %s", ", ".join(ignored))
     found = {name: value for name, value in found.items() if name not in ignored}
+    if re.fullmatch(r"-\d+", found.get("connections.max.idle.ms", "")):
+        found["connections.max.idle.ms"] = "0"  # never
     _translate_login(found)
     _translate_tls(found)
     for name in filter(_JAVA_ONLY.fullmatch, found):
         if found[name]:
             raise ConfigError(f"{name} works only in Java's client; leave it out")
     return {name: value for name, value in found.items() if not _JAVA_ONLY.fullmatch(name)}
+
+
+def _is_harmless(name: str, value: str) -> bool:
+    if name in _HARMLESS_VALUES:
+        return not value or bool(re.fullmatch(_HARMLESS_VALUES[name], value, re.IGNORECASE))
+    return name.startswith(_IGNORED) or bool(_HARMLESS.fullmatch(name))
 
 
 def _entries(text: str) -> Iterator[tuple[str, str]]:
@@ -179,26 +235,32 @@ def _translate_tls(found: dict[str, str]) -> None:
     for java, own in _INLINE_PEM.items():
         if pem := found.pop(java, ""):
             found[own] = _PEM.sub(_in_lines, pem)
-    is_pem = found.pop("ssl.truststore.type", "").upper() == "PEM"
-    found.pop("ssl.truststore.password", None)
-    if location := found.pop("ssl.truststore.location", ""):
-        if not is_pem:
-            raise ConfigError(
-                "ssl.truststore.location: only ssl.truststore.type=PEM works outside of Java; "
-                "convert the store with `keytool -list -rfc -keystore STORE > ca.pem`"
-            )
-        found["ssl.ca.location"] = location
-    kind, location = found.pop("ssl.keystore.type", ""), found.get("ssl.keystore.location", "")
-    kind = kind.upper() or ("JKS" if location.lower().endswith(".jks") else "PKCS12")
-    if location and kind == "PEM":
-        del found["ssl.keystore.location"]
+    if ciphers := found.pop("ssl.cipher.suites", ""):
+        found["ssl.cipher.suites"] = _openssl_ciphers(ciphers)
+    kind, password = (found.pop(f"{TRUST_STORE}.{each}", "") for each in ("type", "password"))
+    if location := found.pop(f"{TRUST_STORE}.location", ""):
+        if is_pem(TRUST_STORE, location, kind):
+            found["ssl.ca.location"] = location
+        else:
+            found["ssl.ca.pem"] = trusted_pem(location, password)
+    # A PKCS #12 key store is opened later: its password may come from a variable.
+    kind, location = found.pop(f"{KEY_STORE}.type", ""), found.get(f"{KEY_STORE}.location", "")
+    if location and is_pem(KEY_STORE, location, kind):
+        del found[f"{KEY_STORE}.location"]
         found["ssl.certificate.location"] = found["ssl.key.location"] = location
-    elif location and kind != "PKCS12":
-        raise ConfigError(
-            "ssl.keystore.location: only ssl.keystore.type=PKCS12 or PEM works outside of Java; "
-            "convert the store with `keytool -importkeystore -srckeystore STORE "
-            "-destkeystore client.p12 -deststoretype PKCS12`"
-        )
+
+
+def _openssl_ciphers(ciphers: str) -> str:
+    """Java uses IANA's names, which OpenSSL's older releases do not know."""
+
+    def renamed(found: re.Match[str]) -> str:
+        cipher = re.sub(r"(?<=AES)_|_CBC|(?<=POLY1305)_SHA256", "", found[2])
+        return f"{found[1]}_{cipher}".removeprefix("RSA_").replace("_", "-")
+
+    names = re.findall(r"[^\s,:]+", ciphers)
+    if all(name in _TLS_13_CIPHERS for name in names):
+        return ":".join(_TLS_13_CIPHERS[name] for name in names)
+    return re.sub(r"\bTLS_(\w+)_WITH_((?:AES|CHACHA)\w+)", renamed, ciphers)
 
 
 def _in_lines(block: re.Match[str]) -> str:

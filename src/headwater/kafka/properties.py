@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from importlib.util import find_spec
 from typing import Any, Literal
 
 from headwater.config import Config
@@ -92,10 +93,20 @@ def client_properties(config: Config, kind: ClientKind, own: dict[str, Any]) -> 
         merged[_ASSIGNOR] = own[_ASSIGNOR]
     for name in _NOT_IN_PROTOCOL.get(str(merged.get("group.protocol", "classic")).lower(), ()):
         merged.pop(name, None)
+    if merged.get("ssl.keystore.location") and find_spec("cryptography"):
+        _open_key_store(merged)
     _fit_back_offs(merged, given)
     if "transactional.id" in merged:
         _fit_into_transaction(merged)
     return merged
+
+
+def _open_key_store(merged: dict[str, Any]) -> None:
+    """Unlike librdkafka, ``cryptography`` also reads the ciphers of Java 8 and OpenSSL 1."""
+    from headwater.config.key_stores import identity_pem
+
+    given = (str(merged.pop(f"ssl.keystore.{each}", "")) for each in ("location", "password"))
+    merged["ssl.certificate.pem"], merged["ssl.key.pem"] = identity_pem(*given)
 
 
 def _fit_back_offs(merged: dict[str, Any], given: Mapping[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import ssl
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -9,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from headwater.config.key_stores import identity_pem
 from headwater.errors import ConfigError
 
 
@@ -52,7 +54,9 @@ def _load_identity(context: ssl.SSLContext, properties: Mapping[str, Any]) -> No
     # Without a password, even an empty one, OpenSSL would prompt for it.
     password = str(properties.get("ssl.key.password", ""))
     if keystore := properties.get("ssl.keystore.location"):
-        pem = _keystore_pem(Path(keystore), str(properties.get("ssl.keystore.password", "")))
+        password = secrets.token_hex()  # a kill may leave the file below on disk
+        store_password = str(properties.get("ssl.keystore.password", ""))
+        pem = "".join(identity_pem(str(keystore), store_password, password)).encode()
     elif properties.get("ssl.certificate.pem") or properties.get("ssl.key.pem"):
         pem = _pem(properties, "certificate") + b"\n" + _pem(properties, "key")
     else:
@@ -70,20 +74,6 @@ def _pem(properties: Mapping[str, Any], part: str) -> bytes:
         return str(text).encode()
     location = properties.get(f"ssl.{part}.location")
     return Path(location).read_bytes() if location else b""
-
-
-def _keystore_pem(path: Path, password: str) -> bytes:
-    try:
-        from cryptography.hazmat.primitives import serialization
-        from cryptography.hazmat.primitives.serialization import pkcs12
-    except ImportError as error:
-        raise ConfigError("to read ssl.keystore.location: pip install cryptography") from error
-    key, certificate, chain = pkcs12.load_key_and_certificates(path.read_bytes(), password.encode())
-    if key is None or certificate is None:
-        raise ConfigError(f"the keystore {path} has no key with a certificate")
-    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    certificates = b"".join(each.public_bytes(pem) for each in (certificate, *chain))
-    return certificates + key.private_bytes(pem, form, serialization.NoEncryption())
 
 
 @contextmanager
