@@ -299,3 +299,14 @@ def test_bad_input_is_refused_and_stores_nothing(harness, given, message):
 def test_the_machines_own_zone_is_not_offered_under_another_name(monkeypatch):
     monkeypatch.setattr("zoneinfo.available_timezones", lambda: {"build/etc/localtime", "UTC"})
     assert _zone_names.__wrapped__() == {"utc": "UTC"}
+
+
+def test_a_schedule_keeps_its_spelling_until_an_earlier_release_changes_it(harness, caplog):
+    assert harness.hw.schedule("job", kind=Quick, cron="0 22-2 ? * monday")
+    harness.advance("4h")
+    assert not harness.hw.schedule("job", kind=Quick, cron="0 22-2 ? * monday")
+    assert (hours(harness), harness.hw.schedules()[0].cron) == ([1, 2], "0 22-2 ? * monday")
+    harness._fleet.node.life.context.inboxes.send(AGENT, {"cron": "@daily"}, topic="changes")
+    assert harness.hw.schedules()[0].cron == "@daily"
+    harness.hw.schedule("job", kind=Quick, cron="30 2 * * * 0")
+    assert "the first is the second" in caplog.text

@@ -12,6 +12,7 @@ from headwater.cli.life import label_option
 from headwater.cli.options import change_options, json_option
 from headwater.cli.output import confirm, emit_columns, emit_json, record_json, say, utc
 from headwater.cli.values import parse_task, tagged_option
+from headwater.clock import wall_ms
 from headwater.errors import AgentNotFound
 
 if TYPE_CHECKING:
@@ -68,6 +69,13 @@ def list_(as_json: bool) -> None:
 @change_options
 def set_(name: str, task: str | None, **options: Any) -> None:
     """Create a schedule, or replace its whole definition."""
+    from headwater.config.cron import Cron
+
+    now_s = wall_ms() // 1000
+    times = Cron.checked(options["cron"], options["zone"], now_s)
+    say(f"runs {times.in_words()}; next at {_time(times.local(times.next_after(now_s)))}")
+    if options["dry_run"] and (warning := times.warning()):  # otherwise the client logs it
+        say(f"warning: {warning}")
     given = {key: options[key] for key in ("kind", "cron", "zone", "labels", "missed", "overlap")}
     value = parse_task(task, options.pop("tagged"))
     _change("set", (name,), lambda hw, each: hw.schedule(each, task=value, **given), options)

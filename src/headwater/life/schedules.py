@@ -6,6 +6,7 @@ A schedule is a hosted agent of a built-in kind (`headwater.node.schedules`), wh
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from headwater.agent.context import Context
 from headwater.agent.inboxes import limits_for, new_message
 from headwater.agent.owning import releasing
 from headwater.config.convert import as_choice
-from headwater.config.cron import Cron
+from headwater.config.cron import Cron, portable
 from headwater.errors import AgentNotFound, ConfigError
 from headwater.fleet.status import LifeStatus
 from headwater.life.arguments import CLAIM_TIMEOUT
@@ -39,8 +40,10 @@ from headwater.state.life import (
     state_version_of,
 )
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime import NEXT, runtime_of
 from headwater.state.values import unpack
+
+log = logging.getLogger("headwater.client")
 
 MissedPolicy = Literal["latest", "all", "skip"]
 OverlapPolicy = Literal["allow", "skip", "wait"]
@@ -50,6 +53,8 @@ CHANGES = "changes"
 MISSED_AFTER_S = 60
 """A due time is missed once it is so late. A takeover takes less, and so loses no run."""
 
+_CLOCK_SKEW_S = 300
+"""Clocks that differ by less only delay runs."""
 _PREFIX = f"{SCHEDULE_KIND}:"
 _LONGEST_NAME_BYTES = 400
 
@@ -96,6 +101,10 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     last_s: int | None = None
     is_starting: bool = False
     """The run of ``last_s`` is decided, and may not have been started yet."""
+    written_cron: str | None = None
+    """The user's spelling, if ``cron`` is a translation of it."""
+    rewound_s: int | None = None
+    """Replaces ``after_s`` while that is in the future, where a wrong clock has put it."""
 
     @classmethod
     def of(cls, document: Document) -> Self:
@@ -117,19 +126,34 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
         for message in messages:
             before, plan = plan, plan.with_(message.payload)
             if (before.times, before.paused) != (plan.times, plan.paused):
-                plan = plan.with_({"after_s": max(plan.after_s, int(message.sent_at.timestamp()))})
+                after_s = max(plan.after_s, int(message.sent_at.timestamp()))
+                plan = plan.with_({"after_s": after_s, "rewound_s": None})
         return plan
+
+    def rewound_at(self, now_s: int) -> int | None:
+        """What ``rewound_s`` should be. ``after_s`` is kept, because the wrong clock may be this
+        one: the years since its time must not count as missed once it is corrected.
+        """
+        if now_s > self.after_s:
+            return None
+        position_s = self.after_s if self.rewound_s is None else self.rewound_s
+        return now_s if position_s > now_s + _CLOCK_SKEW_S else self.rewound_s
+
+    def passing(self, due_s: int) -> dict[str, int]:
+        """The fields that record that a due time has been dealt with."""
+        return {"after_s" if due_s > self.after_s else "rewound_s": due_s}
 
     def next_due(self, now_s: int) -> int:
         """The next due time that the ``missed`` policy does not skip."""
         times, missed_s = self.times, now_s - MISSED_AFTER_S
-        first_s = times.next_after(self.after_s)
+        after_s = self.rewound_at(now_s) or self.after_s
+        first_s = times.next_after(after_s)
         if first_s > missed_s or self.missed == "all":
             return first_s
         timely_s = times.next_after(missed_s)
         if timely_s <= now_s or self.missed == "skip":
             return timely_s
-        return times.last_in(self.after_s, missed_s)
+        return times.last_in(after_s, missed_s)
 
 
 def name_of(agent_id: str) -> str:
@@ -181,9 +205,14 @@ class Schedules:
         """See ``Client.schedule``."""
         context, agent_id, now_s = self._context, agent_of(name), self._context.now_ms() // 1000
         times, version = Cron.checked(cron, zone, now_s), state_version_of(kind)
+        log.info("schedule %r runs %s", name_of(agent_id), times.in_words())
+        if warning := times.warning():
+            log.warning("schedule %r: %s", name_of(agent_id), warning)
+        written = " ".join(str(cron).split())
         definition = {
             "kind": kind_name(kind),
             "cron": times.expression,
+            "written_cron": None if written == times.expression else written,
             "zone": times.zone,
             "task": context.recovery.types.store(task, ("task",))[1],
             "state_version": version or context.state_version or version,
@@ -197,8 +226,10 @@ class Schedules:
         first = definition | {"after_s": now_s}
         while not self._life.lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):
             with suppress(AgentNotFound):
-                plan = self._read(agent_id)
-                if differs := plan.with_(definition) != plan:
+                plan, waits_since_s = self._read_with_time(agent_id)
+                differs = plan.with_(definition) != plan
+                # The message also wakes a schedule that fell asleep under a wrong clock.
+                if differs or waits_since_s > now_s + _CLOCK_SKEW_S:
                     context.inboxes.send(agent_id, definition, topic=CHANGES)
                 return differs
             document = context.recovery.look(agent_id).agent.document
@@ -235,10 +266,11 @@ class Schedules:
     def _describe(self, agent_id: str) -> Schedule:
         plan, name = self._read(agent_id), name_of(agent_id)
         times, last_s, now_s = plan.times, plan.last_s, self._context.now_ms() // 1000
+        written = plan.written_cron or ""  # an earlier release changes only `cron`
         return Schedule(
             name=name,
             kind=plan.kind,
-            cron=plan.cron,
+            cron=written if portable(written) == plan.cron else plan.cron,
             zone=plan.zone,
             task=self._context.recovery.types.load(unpack(plan.task)),
             labels={key: value for key, value in plan.labels.items() if key != SCHEDULE_KIND},
@@ -252,14 +284,19 @@ class Schedules:
         )
 
     def _read(self, agent_id: str) -> SchedulePlan:
-        """The inbox first: a message that has left it since is in the state."""
+        return self._read_with_time(agent_id)[0]
+
+    def _read_with_time(self, agent_id: str) -> tuple[SchedulePlan, int]:
+        """The plan, and when the agent's wait began."""
+        # The inbox first: a message that has left it since is in the state.
         recovery, stored = self._context.recovery, messages_of(inbox_of(self._context, agent_id))
         document = recovery.look(agent_id).agent.document
         if not _has_plan(document):
             raise _not_found(agent_id)
         cursor = InboxCursor.of(runtime_of(document))
         unread = (each for each in stored if each.topic == CHANGES and cursor.is_unread(each.id))
-        return SchedulePlan.of(document).changed_by(cursor.load(m, recovery.types) for m in unread)
+        plan = SchedulePlan.of(document).changed_by(cursor.load(m, recovery.types) for m in unread)
+        return plan, runtime_of(document).get(NEXT, {}).get("at", 0) // 1000
 
     def _delete(self, agent_id: str) -> None:
         self._check()
