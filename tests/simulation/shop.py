@@ -100,7 +100,8 @@ class PlainMail(ShopAgent):
 
     def step(self, agent):
         self.world.begin(self.hw, agent, "a step")
-        time.sleep(FOREVER.total_seconds())
+        while not agent.ended:  # an interrupted call keeps its place until it returns
+            time.sleep(1)
 
 
 class LabelledMail(ShopAgent):
