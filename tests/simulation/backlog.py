@@ -19,6 +19,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import headwater
+import headwater.life.holding
 import headwater.node.node
 from consumers.retention.finished import _Expirer
 from headwater.backup import Archive
@@ -81,6 +82,8 @@ class BacklogWorld(LivesWorld):
         self._mail_kind = self.sim.rng.choice(shop.MAIL_KINDS).__name__
         self._forgets_group = False
         shop.ShopAgent.world = self
+        if scenario.seed % 4:  # a real backlog is cancelled in several batches
+            headwater.life.holding._BATCH = scenario.seed % 4
         headwater.node.node.exit_after = self._exit_after
 
     def _populate(self):

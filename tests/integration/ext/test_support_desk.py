@@ -286,7 +286,9 @@ def check_backlog(found, model, interrupted):
     assert found.pop((DISPUTED, 1))["refund"] == 9
     answers = {key: f"About: {text}" for key, text in asked.items()}
     answers |= {(number, 1): WITHDRAWN for number in spam}
-    assert {key: each["answer"] for key, each in found.items() if key[0] >= TICKETS} == answers
+    # The mock appends the notes of a ticket's checks to each later answer.
+    given = {key: each["answer"].partition(" About: Check")[0] for key, each in found.items()}
+    assert {key: text for key, text in given.items() if key[0] >= TICKETS} == answers
 
 
 @pytest.mark.kafka
