@@ -20,6 +20,7 @@ from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.records import parse
 from headwater.state.belongings import attached_to
 from headwater.state.life import children_of, parent_of, start_of
+from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.keys import decrypted
 from tests.simulation.ledger import BrokenPromise
@@ -135,6 +136,7 @@ class Biographies:
         self.read(cuts)
         self._topic, self._positions = topic, [0] * self._partitions
 
+    @kernel.atomically()
     def read(self, cuts=None):
         for number, log in enumerate(brokers.cluster.topics.get(self._topic, ())):
             end = cuts[number].end if cuts else log.last_stable_offset

@@ -13,7 +13,8 @@ import itertools
 import random
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from math import log
 from typing import Any, Protocol
 
@@ -400,6 +401,17 @@ def __step__() -> None:  # noqa: N807
             _left = NEVER
         else:
             sim.preempt()
+
+
+@contextmanager
+def atomically() -> Iterator[None]:
+    """No preemption within the block, for a model that calls the project's code."""
+    global _left
+    left, _left = _left, NEVER
+    try:
+        yield
+    finally:
+        _left = left
 
 
 def _no_loop() -> Any:
