@@ -20,6 +20,7 @@ from headwater.crash import crash_point
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed
 from headwater.log.lives import SleepNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
+from headwater.state.ids import SCHEDULE_KIND
 from headwater.state.inbox import WakeRequest, as_topics
 from headwater.state.life import (
     BLOCKS,
@@ -49,6 +50,8 @@ _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST = timedelta(days=365_000)
 _UNSTORED = timedelta(seconds=1)
 """A pause up to this is not worth a change: a takeover takes about as long."""
+_WRONG_CLOCK_MS = 300_000
+"""A schedule computes its wait again if that was stored so far in the future."""
 _TIMESTAMP_S = 1e9
 """A number from this on, 31 years, was meant as a time since 1970."""
 
@@ -187,7 +190,12 @@ class StepCycle:
             return 0.0
         if wait.due_at is None:
             return math.inf
-        return max(0.0, (wait.due_at - self._session._now_ms()) / 1000)
+        session, now_ms = self._session, self._session._now_ms()
+        if session.agent_id.startswith(f"{SCHEDULE_KIND}:"):
+            stored_ms = runtime_of(session._document).get(NEXT, {}).get("at", 0)
+            if stored_ms > now_ms + _WRONG_CLOCK_MS:
+                return 0.0
+        return max(0.0, (wait.due_at - now_ms) / 1000)
 
     def _unread(self) -> object:
         if self._wait is None or self._wait.topics == ():
