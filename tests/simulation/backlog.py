@@ -391,6 +391,8 @@ class BacklogWorld(LivesWorld):
             self._produce("latecomer", "dan")
             is_calm = not (self.faults.count or self.scenario.delays)
             self._expect(hw, self._unserved, PROMPT_S if is_calm else None)
+            for proc in self.sim.processes:  # a status is right only if the skew is below a lease
+                proc.wall_error_s = 0.0
             self._expect(hw, partial(self._misqueued, hw))
             if not self._under_way() or self.sim.rnd() < 0.3:
                 self._persist(self._cancel, hw, "customer")
