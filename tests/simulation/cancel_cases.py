@@ -165,9 +165,15 @@ def no_member_gets_what_another_frees(hw):
 
 def nodes_that_read_routes_late_are_awaited(hw):
     names, take = backlog(hw, "lagging", Permitted), Routes._take
+    nodes = [each for each in kernel.sim.processes if each.name.startswith("node-")]
+    for node in nodes:
+        node.wall_error_s = -10.0
+    pause()
     with patch.object(Routes, "_take", lambda *arguments: pause() or take(*arguments)):
         at("life.after_cancel", lambda: answered.update(begun), pause)
         hw.cancel("lagging")
+    for node in nodes:
+        node.wall_error_s = 0.0
     assert len(begun) == 2, begun
     assert are_cancelled(hw, names)
 
@@ -244,6 +250,15 @@ def the_compactor_completes_a_list(hw):
         cancel_and_die(point, names := backlog(hw, point, Placed))
         until(partial(are_cancelled, hw, names))
         assert len(begun) == 2, begun
+
+
+def the_compactor_takes_a_large_list_from_a_stalled_caller(hw):
+    with patch.object(cancelling, "_MANY", 3):
+        cancel_and_die("life.after_note", names := backlog(hw, "large", Placed))
+        kernel.sim.sleep(5)
+        assert read_routes(hw.config).holds
+        assert not are_cancelled(hw, names)
+        until(partial(are_cancelled, hw, names))
 
 
 def a_list_without_its_first_part_is_void(hw):

@@ -8,6 +8,7 @@ that change it spawns no more, and its state lists all of its children.
 from __future__ import annotations
 
 import secrets
+import time
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
@@ -22,7 +23,7 @@ from headwater.agent.owning import releasing, undo_claim
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.clock import wall_ms
-from headwater.config.levels import EVENTUAL
+from headwater.config.levels import WEAK
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed
 from headwater.fleet.commands import EPOCHS
@@ -37,13 +38,21 @@ from headwater.log.lives import CancelNote, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
-from headwater.state.life import cancel_reason, children_of, outcome_of, set_cancelled, start_of
+from headwater.state.life import (
+    cancel_reason,
+    children_of,
+    outcome_of,
+    set_cancelled,
+    start_of,
+)
 from headwater.state.model import Document
 from headwater.state.spawns import spawns_of
 from headwater.threads import detached
-from headwater.waves import Staged, apart, shared
+from headwater.waves import Staged, apart, in_wave, shared
 
 _COMPLETION_S = 10.0
+_MANY, _STALLED_S = 100, 8.0
+"""So many members are left to their caller, until it has cancelled none for so long."""
 _RECORDING_MS = 3_600_000
 """For so long, the later parts of a list wait for its first."""
 
@@ -150,9 +159,12 @@ class Cancellation:
         while level:
             survey.add([each for each in level if each.agent_id not in survey.heads])
             self._hold.extend(survey)
-            # Running steps first. The reconciler begins at the other end, in case the caller lives.
+            if self._is_resumed and not visited and self._is_done_by_caller():
+                self._hold.end()
+                return
+            # Running steps first.
             level.sort(key=lambda each: not ((h := survey.heads.get(each.agent_id)) and h.owned))
-            for batch in batches(level[::-1] if self._is_resumed else level):
+            for batch in batches(level):
                 self._cancel(batch)
             gone = (each for each in level if not (each.parent or each.agent_id in self._children))
             unread |= {each.agent_id: _not_found(each.agent_id) for each in gone}
@@ -168,6 +180,20 @@ class Cancellation:
         for name in self._noted:
             self._write_end(name)
         self._hold.end()
+
+    def _is_done_by_caller(self) -> bool:
+        """Wait while the caller makes progress: two processes would contend for every claim and for
+        the parents' inboxes. Returns whether the request is over.
+        """
+        names, before = [self._noted[0], *self._survey.held()], -1
+        while len(names) > _MANY and self._context.waves.has_threads:
+            request, *members = lives_of(self._context.recovery, names)
+            count = sum(each.is_cancelled for each in members)
+            if request.cancel is None or count <= before:
+                return request.cancel is None
+            before = count
+            time.sleep(_STALLED_S)
+        return False
 
     def _cancel(self, batch: Sequence[SelectedLife]) -> None:
         """Cancel those of some agents that have not finished."""
@@ -251,6 +277,7 @@ class Cancellation:
         with releasing(session):
             decided = yield from shared(self._decide_all, item=(session, seen))
             if (route := decided.result()) is not None:
+                yield from self._reporting(session)
                 yield from shared(self._derive_all, item=route)
             yield from session._releasing()
         if spawns_of(session._document):
@@ -258,35 +285,42 @@ class Cancellation:
         self._settle(name, session.version, session._document)
 
     def _decide_all(self, claimed: Sequence[tuple[Session, int]]) -> list[Future[Route | None]]:
-        """Their changes share requests, and so do their reports to one parent."""
+        """One read checks all their lives, and their changes share requests."""
         names = [session.agent_id for session, _ in claimed]
         lives = lives_of(self._context.recovery, names + self._noted[: self._is_resumed])
         # Then its caller has done everything, and a finished agent may have been reopened since.
         is_over = self._is_resumed and lives.pop().cancel is None
         calls = (
-            partial(_give_up, session)
+            beside(partial(_give_up, session))
             if is_over or life.born_version > seen
-            else partial(self._decide, session, life)
+            else self._deciding(session, life)
             for (session, seen), life in zip(claimed, lives, strict=True)
         )
-        return self._context.waves.together(map(beside, calls))
+        return self._context.waves.together(calls)
 
-    def _decide(self, session: Session, life: LifeEntry) -> Route | None:
+    def _deciding(self, session: Session, life: LifeEntry) -> Staged[Route | None]:
         """Returns the route of an agent that has ended."""
         if outcome_of(session._document) is not None:
+            yield from apart()
             complete_step(session)
             reopen_if_asked(session)  # or a message that came first would let it run again
         elif self._has_returned_done(session.recovered):
             return None
-        with session.change(level=EVENTUAL) as state:
+        with session.change(level=WEAK) as state:
             set_cancelled(state._recorder, self._note.reason, cleans_up=self._note.cleans_up)
+        yield from in_wave()
+        session.flush()
         crash_point("life.after_cancel")
         if _is_cleaning(session._document):
+            yield from apart()
             self._route(session.recovered, life, is_free=True)
             return None
-        complete_step(session)
         kind, why = self._kind_of(session.recovered), why_done(session._document)
         return route_without_node(session.agent_id, kind, RouteStatus.DONE, session.epoch, *why)
+
+    def _reporting(self, session: Session) -> Staged[None]:
+        call = beside(partial(complete_step, session))
+        (yield from shared(self._context.waves.together, item=call)).result()
 
     def _derive_all(self, routes: Sequence[Route]) -> Sequence[Route]:
         self._context.directory.derive({each.agent_id: each for each in routes})

@@ -14,12 +14,13 @@ from typing import NamedTuple, TypeVar
 
 from headwater.agent.claim import CLAIM_TRIPS
 from headwater.agent.context import Context
+from headwater.clock import suspended_clock
 from headwater.crash import crash_point
 from headwater.errors import AgentOwned, AuthenticationFailed, HeadwaterError, TerminalError
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import partitions_of
 from headwater.fleet.holds import end_epoch, hold_records
-from headwater.fleet.records import HOLDS, CommandKind, ProcessRole
+from headwater.fleet.nodes import FleetNode
+from headwater.fleet.records import HOLDS, CommandKind, NodeMode
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lives import AgentLives
 from headwater.life.status import StatusReader
@@ -215,13 +216,19 @@ class FamilyHold:
         return [each.node_id for each in left]
 
     def _nodes(self, kinds: Collection[str]) -> set[str]:
-        """The live nodes that may run one of the kinds."""
+        """The live nodes that may run one of the kinds. Silence counts from when a heartbeat was
+        read, since a node's clock may be behind.
+        """
+        now_s, nodes = suspended_clock(), list[FleetNode]()
+        for partition, copy in enumerate(self._statuses._copies):
+            self._statuses._live(partition)
+            nodes += (FleetNode.of(each, now_s) for each in list(copy.table.latest.values()))
         return {
             each.node_id
-            for partition in range(partitions_of("heartbeats"))
-            for each in self._statuses._live(partition).values()
-            if each.beat.role is ProcessRole.NODE
-            and ("" in kinds or not each.kinds or not each.kinds.keys().isdisjoint(kinds))
+            for each in nodes
+            if each.alive
+            and each.mode is not NodeMode.STOPPED
+            and ("" in kinds or not each.kinds or not each.kinds.isdisjoint(kinds))
         }
 
 
