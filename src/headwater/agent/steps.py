@@ -232,6 +232,8 @@ class StepCycle:
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
             self._woken_by = self._unread()
             session._ended_wait = runtime_of(session._document).get(NEXT)
+            # Last: after a stall or a release in doubt, the agent may be cancelled by now.
+            session._check_blocked()
         return self._called
 
     def may_step(self) -> bool:

@@ -83,7 +83,7 @@ class CommandExecutor:
         self._preceded_crash = preceded_crash
         self._wake = wake
         self._end = end
-        self.read_holds: Callable[[], None] = lambda: None
+        self.read_holds: Callable[[dict[int, int]], None] = lambda _: None
 
     def __call__(self, command: Command, reply: ReplyStream) -> None:
         """Execute a command, and add the result for each agent to ``reply``."""
@@ -386,7 +386,7 @@ class CommandExecutor:
         slots = self._host.slots
         named = [each.agent_id for each in command.agents]
         if named == [HOLDS]:
-            self.read_holds()
+            self.read_holds(dict(command.arguments.get("ends", ())))
             reply.add(AgentResult(agent_id=HOLDS, ok=True))
             return
         wanted = named or [*slots, *(a for a in self._replicas.agent_ids() if a not in slots)]

@@ -129,12 +129,14 @@ class NodeHolds:
         has_calls = is_in_step or host.async_steps.threads.has_calls(call.run)
         return has_calls and host.clock() < call.deadline_s
 
-    def catch_up(self) -> None:
-        """Return when the node has read all holds. Raises :class:`Unavailable`."""
+    def catch_up(self, ends: Mapping[int, int]) -> None:
+        """Return when the node has read all holds, and at least to ``ends``, since a deposed leader
+        reports an old end. Raises :class:`Unavailable`.
+        """
         recovery, clock = self._host.life.recovery, self._host.clock
         deadline_s = clock() + recovery.config.read_timeout.total_seconds()
         for partition in range(partitions_of("routes")):
-            end = recovery.scans.topic("routes").end(partition)
+            end = max(recovery.scans.topic("routes").end(partition), ends.get(partition, 0))
             while not self._has_read(partition, end):
                 if clock() > deadline_s:
                     raise Unavailable("the node has not read the newest routes yet")
@@ -161,7 +163,7 @@ class NodeHolds:
             self._tasks.submit(self.review)
 
     def _return(self) -> None:
-        self.catch_up()
+        self.catch_up({})
         self._behind_until_s = -math.inf
         self._wake()
 
