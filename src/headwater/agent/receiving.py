@@ -62,6 +62,19 @@ class InboxStore(Protocol):
     def open(self, agent_id: str, offset: int, notify: Notify) -> InboxFeed:
         """Follow an inbox, with at least the records below ``offset``. Does no I/O."""
 
+    def sending(
+        self,
+        agent_id: str,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: str | None = None,
+        sender: str = "",
+        unlimited: bool = False,
+        life: int | None = None,
+    ) -> Staged[int]:
+        """:meth:`send` as a call of a wave."""
+
     def send(
         self,
         agent_id: str,

@@ -33,12 +33,15 @@ from headwater.fleet.sizes import pieces
 from headwater.life.holding import FamilyHold, FamilySurvey, SelectedLife, batches, beside, lives_of
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.lives import patience_s, why_done
+from headwater.life.reporting import Report
 from headwater.log.fold import Head
 from headwater.log.lives import CancelNote, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.state.life import (
+    REPORTED,
+    SPAWNED,
     cancel_reason,
     children_of,
     outcome_of,
@@ -46,6 +49,8 @@ from headwater.state.life import (
     start_of,
 )
 from headwater.state.model import Document
+from headwater.state.reports import own_round
+from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import spawns_of
 from headwater.threads import detached
 from headwater.waves import Staged, apart, in_wave, shared
@@ -319,8 +324,18 @@ class Cancellation:
         return route_without_node(session.agent_id, kind, RouteStatus.DONE, session.epoch, *why)
 
     def _reporting(self, session: Session) -> Staged[None]:
-        call = beside(partial(complete_step, session))
-        (yield from shared(self._context.waves.together, item=call)).result()
+        """`complete_step`, with one record for the reports of a wave to one parent."""
+        document, runtime = session._document, runtime_of(session._document)
+        start, outcome = start_of(document), outcome_of(document)
+        if start and start.parent and outcome and SPAWNED in runtime and REPORTED not in runtime:
+            report = Report(session.agent_id, start.parent, start.topic, outcome)
+            sending = report.sending(self._context, own_round(document), runtime[SPAWNED])
+            # In an inner wave, so that a report which leaves that stays in this one.
+            if (yield from shared(self._context.waves.together, item=sending)).result():
+                with session.change(level=WEAK) as state:
+                    set_runtime(state._recorder, REPORTED, True)
+                yield from in_wave()
+        complete_step(session)
 
     def _derive_all(self, routes: Sequence[Route]) -> Sequence[Route]:
         self._context.directory.derive({each.agent_id: each for each in routes})

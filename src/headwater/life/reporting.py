@@ -23,6 +23,7 @@ from headwater.state.reports import FORMER, TOPICS, USUAL_TOPIC, owed_reports, o
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import report_key
 from headwater.state.types import Stored
+from headwater.waves import Staged, alone
 
 log = logging.getLogger("headwater.client")
 
@@ -56,19 +57,23 @@ class Report(NamedTuple):
 
     def send(self, context: Context, round_: int, parent_version: int | None) -> bool:
         """False if the life that had ``parent_version`` has ended."""
+        return alone(self.sending(context, round_, parent_version))
 
-        def deliver(value: object, error: str | None) -> None:
+    def sending(self, context: Context, round_: int, parent_version: int | None) -> Staged[bool]:
+        """:meth:`send` as a call of a wave."""
+
+        def deliver(value: object, error: str | None) -> Staged[int]:
             payload = Stored({"agent_id": self.child, "value": value, "error": error})
-            context.inboxes.send(
+            return context.inboxes.sending(
                 self.parent, payload, topic=self.topic, key=report_key(self.child, round_),
                 sender=self.child, unlimited=True, life=parent_version,
             )  # fmt: skip
 
         with suppress(AgentNotFound):
             try:
-                deliver(self.outcome.value, self.outcome.error)
+                yield from deliver(self.outcome.value, self.outcome.error)
             except TooLarge as problem:
-                deliver(None, f"its result was not sent: {problem}")
+                yield from deliver(None, f"its result was not sent: {problem}")
             return True
         return False
 
