@@ -259,9 +259,12 @@ class AgentDirectory:
             if route is not None and not route.node_id:
                 raise
 
-    def write(self, agent_id: str, records: Mapping[str, Route | None], *notes: LifeNote) -> None:
+    def write(
+        self, agent_id: str, records: Mapping[str, Route | None], *notes: LifeNote
+    ) -> dict[int, int]:
         """Write notes, and then the records of ``routes`` that repeat them. Without notes, the
-        records are derived from what the log has already.
+        records are derived from what the log has already. Returns, by partition of ``routes``, the
+        offset after the last record that was reported with one.
         """
         if records and not self._has_topic():
             connect_fleet(self._config)
@@ -281,14 +284,15 @@ class AgentDirectory:
                 partial(send, key, each, at=0 if each else at) for key, each in records.items()
             ]
             try:
-                self._store(sender, _TOPIC, [(each, None) for each in sends])
+                return self._store(sender, _TOPIC, [(each, None) for each in sends])
             except HeadwaterError:
                 self._topic.doubt()
                 raise
+        return {}
 
-    def derive(self, records: Mapping[str, Route | None]) -> None:
+    def derive(self, records: Mapping[str, Route | None]) -> dict[int, int]:
         """:meth:`write` without notes, for any agents."""
-        self.write("", records)
+        return self.write("", records)
 
     def command(self, command: Command) -> None:
         """Send a command to a node, and wait until it is stored."""
@@ -301,14 +305,14 @@ class AgentDirectory:
         if self._sender is not None:
             self._sender.disconnect()
 
-    def _store(self, sender: Sender, topic: str, writes: Sequence[_Write]) -> None:
+    def _store(self, sender: Sender, topic: str, writes: Sequence[_Write]) -> dict[int, int]:
         """Send records, and wait until they are stored. One that is reported without an offset is
         looked up, and sent again only if its key has had no record since: that may be newer.
         """
         reports = [send() for send, _ in writes]
         with suppress(UnprovenDelivery):
             sender.settle(*reports)
-            return
+            return _ends(reports)
         for (send, note), sent in zip(writes, reports, strict=True):
             try:
                 sender.settle(sent)
@@ -318,6 +322,7 @@ class AgentDirectory:
                     sender.settle(send())
                 elif not any(_is_copy(each, sent.message, note) for each in found):
                     raise
+        return _ends(reports)
 
     def _records_since(self, name: str, sent: Message) -> list[Message]:
         """The records of its key from its time on, also those behind an open transaction."""
@@ -356,6 +361,11 @@ class AgentDirectory:
                     copy.read_s = now_s
                     break
         return copy
+
+
+def _ends(reports: Sequence[DeliveryReport]) -> dict[int, int]:
+    stored = ((r.message, r.offset) for r in reports if r.message is not None and r.offset >= 0)
+    return dict(sorted((message.partition() or 0, offset + 1) for message, offset in stored))
 
 
 def _is_copy(found: Message, sent: Message, note: bytes | None) -> bool:

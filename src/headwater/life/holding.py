@@ -168,6 +168,7 @@ class FamilyHold:
         self._root, self._act_id, self._timeout_s = root, act_id, timeout_s
         self._held: set[str] = set()
         self._keys: list[str] = []
+        self._ends: dict[int, int] = {}
         self._silent: set[str] = set()
 
     def extend(self, survey: FamilySurvey) -> None:
@@ -178,7 +179,7 @@ class FamilyHold:
             records = hold_records(self._root, self._act_id, new)
             self._held.update(new)
             self._keys += records
-            self._context.directory.derive(records)
+            self._ends |= self._context.directory.derive(records)
             crash_point("cancel.after_hold")
             # The node of a Harness shares the caller's table of routes.
             if len(self._held) > 1 and self._context.waves.has_threads:
@@ -204,7 +205,8 @@ class FamilyHold:
     def _ask(self, control: CommandClient, nodes: list[str], kinds: Collection[str]) -> list[str]:
         """Returns the live nodes that have not answered. They must not prevent the act."""
         now_s, trips = self._context.monotonic, round_trips_of(self._context.config)
-        left = [control.command(node, CommandKind.VERIFY, [(HOLDS, "")]) for node in nodes]
+        ends = {"ends": sorted(self._ends.items())}
+        left = [control.command(node, CommandKind.VERIFY, [(HOLDS, "")], ends) for node in nodes]
         control.send(*left)
         deadline_s = now_s() + max(self._timeout_s, trips.patience_s(_CONFIRM_S, CLAIM_TRIPS))
         while left and now_s() < deadline_s:
