@@ -310,3 +310,26 @@ def test_a_schedule_keeps_its_spelling_until_an_earlier_release_changes_it(harne
     assert harness.hw.schedules()[0].cron == "@daily"
     harness.hw.schedule("job", kind=Quick, cron="30 2 * * * 0")
     assert "the first is the second" in caplog.text
+
+
+def set_back(harness, **duration):
+    harness._cluster.now_ms -= timedelta(**duration) // timedelta(milliseconds=1)
+    outage(harness)  # a Harness's timers, unlike a node's, go by the same clock
+
+
+def test_a_clock_that_was_ahead_silences_nothing_and_repeats_no_run(harness):
+    harness.hw.schedule("job", kind=Quick, cron="@hourly")
+    outage(harness, hours=4)
+    harness.hw.delete("job@2027-01-04T04:00:00Z")
+    set_back(harness, hours=4)
+    assert not harness.hw.schedule("job", kind=Quick, cron="@hourly")
+    harness.advance("6h")
+    assert hours(harness) == [1, 2, 3, 5, 6]
+
+
+def test_a_clock_that_was_behind_leaves_no_missed_runs(harness):
+    harness.hw.schedule("job", kind=Quick, cron="@hourly", missed="all")
+    set_back(harness, days=2)
+    assert harness._cluster.agents[AGENT].document["task"]["rewound_s"]
+    outage(harness, days=2, hours=1)
+    assert hours(harness) == [1]

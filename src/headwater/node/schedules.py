@@ -67,17 +67,22 @@ class ScheduleAgent(HostedAgent):
 
     def _decide(self, agent: Session, plan: SchedulePlan, name: str) -> Wait | None:
         now_s = int(agent.now().timestamp())
+        if (rewound_s := plan.rewound_at(now_s)) != plan.rewound_s:
+            if rewound_s is not None:
+                log.warning("schedule %r is ahead of this node's clock; continuing from now", name)
+            _store(agent, rewound_s=rewound_s)
+            return None
         due_s = plan.next_due(now_s)
         if due_s > now_s:
             return _wait_until(due_s)
         before = "" if plan.last_s is None or plan.overlap == "allow" else run_id(name, plan.last_s)
         if not (before and _is_unfinished(lifecycle_of(self.hw).recovery.look(before))):
-            _store(agent, after_s=due_s, last_s=due_s, is_starting=True)
+            _store(agent, **plan.passing(due_s), last_s=due_s, is_starting=True)
         elif plan.overlap == "skip":
             log.info("run %s is skipped: %s has not finished", run_id(name, due_s), before)
-            _store(agent, after_s=due_s)
+            _store(agent, **plan.passing(due_s))
         else:
-            late_s = now_s - plan.times.next_after(plan.after_s)
+            late_s = now_s - plan.times.next_after(plan.rewound_s or plan.after_s)
             return _wait_until(now_s + min(max(late_s // 10, _CHECKS_S[0]), _CHECKS_S[1]))
         return None
 
