@@ -98,6 +98,7 @@ from headwater.recovery.rehearse import Function, Rehearsed, rehearse
 from headwater.recovery.travel import Moment, at, travel
 from headwater.shared import LAST_WRITER_WINS, Custom, Resolution, SharedState, SharedStates
 from headwater.state.compare import Difference, compare
+from headwater.state.ids import check_not_own
 from headwater.state.inbox import Message
 from headwater.state.life import (
     KindLike,
@@ -385,7 +386,7 @@ class Client:
         self, agent_id: IdLike, first: FirstStart | None, payload: Any, **options: Any
     ) -> Staged[int]:
         self._check()
-        agent_id = check_agent_id(agent_id)
+        agent_id = check_not_own(agent_id)
         if first is not None:
             return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
         return (yield from self._inboxes.sending(agent_id, payload, **options))

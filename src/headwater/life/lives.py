@@ -53,6 +53,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.state.draft import StateView
+from headwater.state.ids import check_first_start
 from headwater.state.inbox import has_set_aside
 from headwater.state.life import (
     FRESH,
@@ -184,6 +185,7 @@ class AgentLives:
         is_taken = head.exists and not is_blank and start.parent
         if is_taken or start_of(document) or self.is_routed(found, route):
             return False, document
+        check_first_start(found.agent_id, start.kind, start.labels)
         if is_blank:
             delete_inherited_inbox(self._context(), found)
         spawned = parent_version(found) if parent_version else None
