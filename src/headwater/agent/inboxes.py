@@ -37,6 +37,7 @@ from headwater.log.records import IdLike, as_id
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
+from headwater.state.ids import check_id_of_record
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.state.types import Types
 from headwater.tracing import current_traceparent
@@ -102,9 +103,12 @@ class RepeatedLetters(Exception):
 
 def refuse_repeats(context: Context, letters: Sequence[Letter], found: Recovered) -> None:
     """Before a start that extends ``found``: raise :class:`RepeatedLetters` if it would get none of
-    these letters. Reads nothing for a new id.
+    these letters. Reads nothing for a new id. Also refuses an id that no record may start.
     """
-    if not found.version or letters[0][1] is None:
+    if letters[0][1] is None:
+        return
+    check_id_of_record(found.agent_id)
+    if not found.version:
         return
     name = inbox_id(found.agent_id, context.recovery.partitions)
     inbox = context.recovery.look(name, until=found.next_offset).agent

@@ -29,7 +29,7 @@ from headwater.recovery.checkpoints import (
     list_checkpoints,
 )
 from headwater.recovery.travel import Moment, last_state, travel
-from headwater.state.ids import check_new_id
+from headwater.state.ids import check_not_own
 from headwater.state.ledger import LedgerEntries, restore_ledger
 from headwater.state.life import cancel_reason, outcome_of, start_of
 from headwater.state.model import Document, check_structure
@@ -57,7 +57,7 @@ class AgentHistories:
         later_effects: bool = False,
     ) -> Recovered:
         """Begin an agent with a past state of another."""
-        check_new_id(new_id, agent_id)
+        check_not_own(new_id)
         trip = travel(self._recovery, agent_id, at)
         trip.check_usable()
         document = self._forked(trip.recovered)
@@ -137,7 +137,7 @@ class AgentHistories:
         from headwater.upgrade.exports import read_export  # only imports need former formats
 
         checkpoint, document = read_export(decrypt_export(keyring_of(self._recovery.config), data))
-        check_new_id(new_id, checkpoint.agent_id)
+        check_not_own(new_id)
         check_structure(document, checkpoint.agent_id)
         _continue_last_step(document, None)
         with self._beginning(new_id, session) as opened:

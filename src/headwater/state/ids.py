@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from hashlib import sha256
 from uuid import UUID
 
@@ -17,7 +16,7 @@ SCHEDULE_KIND = "headwater.schedule"
 _OWN_PREFIXES = ("headwater.inbox:", f"{SCHEDULE_KIND}:", "headwater.cancellation:")
 """Limits and the progress of sources have that of inboxes."""
 _ADAPTER_PREFIXES = ("langgraph/", "langgraph-page/", "openai-agents/", "pydantic-ai/")
-"""Earlier releases let programs start agents with such ids, and those keep working."""
+"""A program may start an agent with such an id, but a source's record may not."""
 
 IdLike = str | UUID
 """The id of an agent, a session or a request; a UUID stands for its text."""
@@ -58,23 +57,19 @@ class _ReservedId(ConfigError, AgentExists):
 
 
 def check_not_own(agent_id: IdLike) -> str:
-    """:func:`check_agent_id` for the receiver of a message, or for a child."""
+    """:func:`check_agent_id` for a new agent, or the receiver of a message."""
     return _without_prefix(check_agent_id(agent_id), _OWN_PREFIXES)
 
 
-def check_new_id(agent_id: str, origin: str = "") -> None:
-    """Refuse the ids of Headwater's own states for a new agent. The copy of an adapter's state,
-    ``origin``, may have that adapter's prefix.
-    """
-    others = (each for each in _ADAPTER_PREFIXES if not origin.startswith(each))
-    _without_prefix(agent_id, (*_OWN_PREFIXES, *others))
+def check_id_of_record(agent_id: str) -> None:
+    """Before a source's record starts an agent: refuse the ids of the adapters' states."""
+    _without_prefix(agent_id, _ADAPTER_PREFIXES)
 
 
-def check_first_start(agent_id: str, kind: str, labels: Mapping[str, str]) -> None:
-    """:func:`check_new_id`, except for a schedule and for the runs that have its name."""
-    is_run = SCHEDULE_KIND in labels and agent_id.startswith(f"{labels[SCHEDULE_KIND]}@")
-    if not (is_run or (kind == SCHEDULE_KIND and is_built_in(agent_id))):
-        check_new_id(agent_id)
+def check_first_start(agent_id: str, kind: str, _labels: object = None) -> None:
+    """:func:`check_not_own`, except for a schedule."""
+    if not (kind == SCHEDULE_KIND and is_built_in(agent_id)):
+        _without_prefix(agent_id, _OWN_PREFIXES)
 
 
 def _without_prefix(agent_id: str, prefixes: tuple[str, ...]) -> str:

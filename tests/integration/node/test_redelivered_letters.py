@@ -179,13 +179,13 @@ def test_an_erasure_reaches_the_letters_that_its_agent_was_given(hw, desk, monke
 
 
 @pytest.mark.long
-def test_only_the_state_of_an_adapter_is_imported_under_its_prefix(hw):
+def test_no_state_is_imported_under_a_reserved_id(hw):
     with hw.agent("openai-agents/a") as agent, agent.change() as state:
         state.messages.append(1)
     data = hw.export_checkpoint(agent.agent_id, hw.checkpoint(agent.agent_id).checkpoint_id)
-    assert hw.import_checkpoint(data, "openai-agents/b").state.messages == [1]
+    assert hw.import_checkpoint(data, "langgraph/b").state.messages == [1]
     with pytest.raises(ConfigError, match="are reserved"):
-        hw.import_checkpoint(data, "langgraph/b")
+        hw.import_checkpoint(data, "headwater.inbox:b")
 
 
 @pytest.mark.long

@@ -97,7 +97,7 @@ class Parent(HostedAgent):
         return Done(str(reports[0].payload)) if reports else Wait("*")
 
 
-@pytest.mark.parametrize("name", OWN + OF_ADAPTERS)
+@pytest.mark.parametrize("name", OWN)
 def test_no_agent_gets_the_id_of_an_own_state(name):
     with Harness(desk(), Parent) as harness:
         harness.feed("tickets", 1, key="a")
@@ -107,7 +107,7 @@ def test_no_agent_gets_the_id_of_an_own_state(name):
             lambda: harness.start(name, kind="Desk"),
             lambda: harness.send(name, 3, start="Desk"),
             lambda: harness.hw.fork("a", 1, name),
-            *[lambda: harness.send(name, 3)] * (name in OWN),
+            lambda: harness.send(name, 3),
         ):
             with pytest.raises(ConfigError, match="are reserved"):
                 call()
@@ -115,15 +115,13 @@ def test_no_agent_gets_the_id_of_an_own_state(name):
 
 
 def test_no_child_gets_the_id_of_an_own_state():
-    with Harness(desk(), Parent) as harness:
-        harness.start("p", kind=Parent, task=OF_ADAPTERS[0])
-        assert "are reserved" in harness.result("p")
-        with (
-            harness.hw.agent("q") as agent,
-            agent.change() as state,
-            pytest.raises(ConfigError, match="are reserved"),
-        ):
-            state.spawn(OWN[1], kind="Desk")
+    with (
+        Harness(desk()) as harness,
+        harness.hw.agent("q") as agent,
+        agent.change() as state,
+        pytest.raises(ConfigError, match="are reserved"),
+    ):
+        state.spawn(OWN[1], kind="Desk")
 
 
 def test_a_drill_takes_no_hosted_agent_for_its_shadow():
@@ -133,13 +131,19 @@ def test_a_drill_takes_no_hosted_agent_for_its_shadow():
         assert abandoned_shadows(harness.hw, observer) == []
 
 
-def test_a_stored_agent_keeps_the_prefix_of_an_adapter(monkeypatch):
-    with Harness(desk(then=Done(None))) as harness:
-        with monkeypatch.context() as earlier_release:
-            earlier_release.setattr("headwater.state.ids._ADAPTER_PREFIXES", ())
-            harness.start("langgraph/job", kind="Desk")
-        assert not harness.start("langgraph/job", kind="Desk")
-        harness.send("langgraph/job", 1)
-        harness.feed("tickets", 2, key="langgraph/job")
-        assert harness.state("langgraph/job").messages == [1, 2]
-        assert harness.start("headwater.example", kind="Desk")
+@pytest.mark.parametrize("name", OF_ADAPTERS)
+def test_only_a_program_starts_an_agent_with_the_prefix_of_an_adapter(name):
+    with Harness(desk(then=Done(None)), Parent) as harness:
+        with harness.hw.agent(f"{name}-state") as agent, agent.change() as state:
+            state.messages.append("private")
+        for key in (name, agent.agent_id):
+            harness.feed("tickets", 0, key=key)
+        assert ["are reserved" in each for each in reasons(harness)] == [True, True]
+        assert harness.start(name, kind="Desk")
+        harness.send(name, 1)
+        harness.feed("tickets", 2, key=name)
+        assert harness.state(name).messages == [1, 2]
+        harness.send(f"{name}-sent", 3, start="Desk")
+        harness.start("p", kind=Parent, task=f"{name}-child")
+        harness.hw.fork("p", 1, f"{name}-fork")
+        assert {f"{name}-{how}" for how in ("sent", "child", "fork")} <= set(harness.agents())
