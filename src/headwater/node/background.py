@@ -110,15 +110,19 @@ class DueTasks:
                     self._call_thread()  # this one may have been woken for a task
                     return None
                 now_s = suspended_clock()
-                if self._due and self._due[0][0] <= now_s:
-                    if (task := self._tasks.pop(heapq.heappop(self._due)[1], None)) is None:
-                        continue
+                if (task := self._pop_due(now_s)) is not None:
                     self._call_thread()  # also for a later task: this one may take longer
                     return task
                 self._idle += 1
                 self.lock.wait(self._due[0][0] - now_s if self._due else None)
                 self._idle -= 1
             return None
+
+    def _pop_due(self, now_s: float) -> Callable[[], bool] | None:
+        while self._due and self._due[0][0] <= now_s:
+            if (task := self._tasks.pop(heapq.heappop(self._due)[1], None)) is not None:
+                return task
+        return None
 
 
 class TaskPool(DueTasks):

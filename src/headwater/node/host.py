@@ -127,7 +127,8 @@ class AgentHost:
         self.async_steps, self.thread_steps = self._new_drivers(threads)
 
     def _new_drivers(self, threads: int) -> tuple[AsyncStepDriver, ThreadStepDriver]:
-        return AsyncStepDriver(self._on_step_end), ThreadStepDriver(self._on_step_end, threads)
+        on_end = self._on_step_end
+        return AsyncStepDriver(on_end), ThreadStepDriver(on_end, threads, self.kinds.values())
 
     @property
     def read_only(self) -> bool:

@@ -35,7 +35,7 @@ MOST_LABELLED = 100_000
 _CHECK_S, _HELD_BACK_S = 0.25, 0.1
 _BATCH = 500
 _RESERVED_SHARE = 0.1
-"""Of a node's places, so many are not for kinds whose steps wait for permits."""
+"""Of a node's places, so many are not for kinds whose steps wait for permits or threads."""
 _CLAIM_S = 0.5
 _RETRY_S, _LONGEST_BACK_OFF_S = 2.0, 10.0
 _UNCLAIMED_S = 5.0
@@ -190,14 +190,18 @@ class PendingStarts:
         return 0 if room <= 0 or kind.name in self._congested_kinds() else room
 
     def _congested_kinds(self) -> set[str]:
-        """The kinds with a step that waits for a permit, or that is too new to tell."""
+        """The kinds with a step that waits for a permit or a thread, or that is too new to tell."""
         (found_s, kinds), now_s = self._congested, suspended_clock()
         if now_s >= found_s + _HELD_BACK_S:
             kinds = {
                 slot.kind.name
                 for slot in list(self._host.slots.values())
                 if not slot.waiting
-                and (slot.awaits_limit or (not slot.steps and now_s < slot.active_s + _CHECK_S))
+                and (
+                    slot.awaits_limit
+                    or slot.missed_start(now_s)
+                    or (not slot.steps and now_s < slot.active_s + _CHECK_S)
+                )
             }
             self._congested = now_s, kinds
         return kinds

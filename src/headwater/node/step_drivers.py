@@ -11,12 +11,13 @@ import logging
 import os
 import sys
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from heapq import heappop
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -24,6 +25,7 @@ from headwater.agent.receiving import on_node_loop
 from headwater.clock import suspended_clock
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot
 from headwater.node.background import DueTasks
+from headwater.node.hosted import AgentKind
 from headwater.node.observing import ObservedStep
 from headwater.process.program import end_forked_process
 from headwater.threads import ElasticThreads, complete
@@ -306,16 +308,74 @@ def call_in(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args:
         loop.call_soon_threadsafe(call, *args)
 
 
+class StepThreads(DueTasks):
+    """A free thread goes to the kind with the fewest steps in progress. Among several plain
+    ``kinds``, one whose queue could take all threads leaves the last one to the others.
+    """
+
+    def __init__(
+        self, limit: int, name: str, lock: threading.RLock, kinds: Iterable[AgentKind] = ()
+    ) -> None:
+        super().__init__(limit, name, lock)
+        plain = [each for each in kinds if not each.is_async]
+        queued = (each for each in plain if each.max_running or each.max_running_per_label)
+        large = {each.name for each in queued if (each.max_running or NEVER) > limit}
+        self._leaving_one = large if len(plain) > 1 and limit > 2 else set()
+        self.kind_of: dict[int, str] = {}
+        """Of each task that has not begun."""
+        self.busy: dict[threading.Thread, str] = {}
+        """The kind that each thread works for, unless its step hangs or waits for a permit."""
+        self._ready: defaultdict[str, OrderedDict[int, None]] = defaultdict(OrderedDict)
+        """The kind that was served last comes last."""
+
+    def cancel(self, number: int) -> None:
+        """See `DueTasks`."""
+        with self.lock:
+            super().cancel(number)
+            if (kind := self.kind_of.pop(number, None)) is not None:
+                self._ready[kind].pop(number, None)
+
+    @contextlib.contextmanager
+    def spare_thread(self) -> Iterator[None]:
+        """See `DueTasks`."""
+        kind = self.busy.pop(threading.current_thread(), None)
+        with super().spare_thread():
+            yield
+        if kind is not None:
+            self.busy[threading.current_thread()] = kind
+
+    def _run_next(self) -> bool:
+        continues = super()._run_next()
+        self.busy.pop(threading.current_thread(), None)
+        return continues
+
+    def _pop_due(self, now_s: float) -> Callable[[], bool] | None:
+        while self._due and self._due[0][0] <= now_s:
+            if (number := heappop(self._due)[1]) in self.kind_of:
+                self._ready[self.kind_of[number]][number] = None
+        busy = list(self.busy.values())
+        counts = {kind: busy.count(kind) for kind, due in self._ready.items() if due}
+        if self._room + self._idle <= 0:
+            counts = {k: n for k, n in counts.items() if not (n and k in self._leaving_one)}
+        if not counts:
+            return None
+        kind = min(counts, key=counts.__getitem__)
+        self._ready[kind] = due = self._ready.pop(kind)
+        number, _ = due.popitem(last=False)
+        self.busy[threading.current_thread()] = self.kind_of.pop(number)
+        return self._tasks.pop(number)
+
+
 class ThreadStepDriver:
     """Runs plain steps on up to ``limit`` threads, which are created as needed. Headwater's own
     steps have other threads, and so never wait for those of users.
     """
 
-    def __init__(self, on_end: OnStepEnd, limit: int) -> None:
+    def __init__(self, on_end: OnStepEnd, limit: int, kinds: Iterable[AgentKind] = ()) -> None:
         self._on_end = on_end
         self._lock = threading.RLock()
-        self._pool = DueTasks(limit, "headwater-step", self._lock)
-        self._own_pool = DueTasks(_OWN_THREADS, "headwater-own-step", self._lock)
+        self._pool = StepThreads(limit, "headwater-step", self._lock, kinds)
+        self._own_pool = StepThreads(_OWN_THREADS, "headwater-own-step", self._lock)
         self._stuck: set[AgentRun] = set()
         self._pid = os.getpid()
 
@@ -334,6 +394,7 @@ class ThreadStepDriver:
             for run in runs:
                 if run.task is not None:  # else its step has just ended
                     self._stuck.add(run)
+                    self._pool_of(run).busy.pop(run.task, None)
                     self._pool_of(run).replace_thread()
 
     def forget(self, *runs: AgentRun) -> None:
@@ -351,7 +412,7 @@ class ThreadStepDriver:
         self._pool.stop()
         self._own_pool.stop()
 
-    def _pool_of(self, run: AgentRun) -> DueTasks:
+    def _pool_of(self, run: AgentRun) -> StepThreads:
         return self._own_pool if run.is_built_in else self._pool
 
     def _schedule(self, due_s: float, slot: AgentSlot, run: AgentRun) -> None:
@@ -359,6 +420,7 @@ class ThreadStepDriver:
             pool = self._pool_of(run)
             pool.cancel(run.timer)  # of several entries for a run, only the last one counts
             run.timer = pool.schedule(due_s, partial(self._step, slot, run))
+            pool.kind_of[run.timer] = slot.kind.name
 
     def _step(self, slot: AgentSlot, run: AgentRun) -> bool:
         """Run a step if one is due; False if its thread was replaced meanwhile."""
