@@ -79,6 +79,16 @@ class Slow(HostedAgent):
         time.sleep(50)
 
 
+class SlowBatch(Slow):
+    max_running = 100
+
+
+class Import(HostedAgent):
+    def step(self, agent):
+        time.sleep(4)
+        return Done()
+
+
 def case(*kinds, needs_nodes=False, nodes=None, sleep_after_s=None, **settings):
     def register(run):
         own = {name: (each, None) for name, each in (nodes or {}).items()}
@@ -243,6 +253,32 @@ def a_schedule_needs_no_thread_of_users(stage):
     stage.hw.schedule("tick", kind=Caller, cron="*/2 * * * * *")
     stage.advance(7)
     assert len(list(stage.hw.agents(kind=Caller, status="done"))) >= 3
+
+
+@case(SlowBatch, Chat, nodes={"node-a": (SlowBatch, Chat)}, threads=3, max_agents=10)
+def a_queue_leaves_a_thread_and_a_place_to_another_kind(stage):
+    start(stage, SlowBatch, "abcdefghijkl")
+    stage.advance(2)
+    finish(stage, start(stage, Chat, "xyz"), 2)
+
+
+@case(Import, Chat, nodes={"node-a": (Import, Chat)}, threads=2, max_agents=20)
+def a_free_thread_goes_to_the_kind_with_the_fewest(stage):
+    names = start(stage, Import, "abcdefgh")
+    start(stage, Chat, "vwxyz")
+    finish(stage, "z", 5)
+    finish(stage, names)
+
+
+@case(Job, Order, needs_nodes=True)
+def a_new_agent_is_waiting_before_a_heartbeat_says_so(stage):
+    for kind, (first, second) in ((Job, "ab"), (Order, "xy")):
+        start(stage, kind, first, 1000, customer="big")
+        stage.advance(3)
+        start(stage, kind, second, customer="big")
+        stage.advance(0.05)
+        assert stage.status(second) == "waiting"
+    assert_queued(stage, "by")
 
 
 @case(Fed, needs_nodes=True)

@@ -8,7 +8,7 @@ from tests.rules import queues
 from tests.rules.stages import Script, on_harness
 from tests.rules.test_rules import on_nodes
 
-QUICK = ("a_ticket_that", "woken_agents", "a_schedule")
+QUICK = ("a_ticket_that", "woken_agents", "a_schedule", "a_queue_leaves")
 
 
 @pytest.mark.parametrize("name", [each for each in queues.CASES if each not in queues.NEED_NODES])

@@ -239,8 +239,10 @@ def _send_to_owners(
         from headwater.fleet.status import is_queued
 
         running = [each.process for each in read_processes(config) if each.process and each.is_live]
-        asleep += [route for route in routes.values() if is_queued(route, running)]
-        unplaced = [agent_id for agent_id in unplaced if not is_queued(routes[agent_id], running)]
+        # Any of a limited kind: it may have been queued since the last heartbeat.
+        queued = {name: r for name, r in routes.items() if is_queued(r, running, lambda _: True)}
+        asleep += queued.values()
+        unplaced = [agent_id for agent_id in unplaced if agent_id not in queued]
     if asleep and not (unplaced or options["dry_run"]):
         from headwater.fleet.following import place_sleepers
 

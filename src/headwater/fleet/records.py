@@ -274,7 +274,8 @@ class LatencyBucket(_Part, frozen=True, kw_only=True):
 
 class KindReport(_Part, frozen=True, kw_only=True):
     """A kind of agent, with the counts and durations of its steps since the process started.
-    ``queued`` counts the agents that wait for a place, on this node or on none.
+    ``queued`` counts the agents that wait for a place, on this node or on none; None for a kind
+    without limits.
     """
 
     kind: str

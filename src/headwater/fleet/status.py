@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
@@ -123,12 +123,21 @@ def _by_owner(agent_id: str, owner: NodeProcess | None) -> Situation:
     return Situation.LIMITED if is_cause(report.cause, QUEUED) else Situation[report.state.name]
 
 
-def is_queued(route: Route | None, live: Iterable[NodeProcess]) -> bool:
-    """Whether an agent without a node waits for a place, by its route or by a live node."""
+def is_queued(
+    route: Route | None,
+    live: Iterable[NodeProcess],
+    lacks_place: Callable[[Route], bool] = lambda _: False,
+) -> bool:
+    """Whether an agent without a node waits for a place, by its route or by a live node.
+    ``lacks_place`` decides for a limited kind of which no heartbeat has reported a queue yet.
+    """
     if route is None or not route.pending or route.needed_version:
         return False
+    if is_cause(route.cause, QUEUED):
+        return True
     reports = (process.kinds.get(route.kind) for process in live)
-    return is_cause(route.cause, QUEUED) or any(each and each.queued for each in reports)
+    counts = [each.queued for each in reports if each and each.queued is not None]
+    return any(counts) or (bool(counts) and lacks_place(route))
 
 
 def stages_of(statuses: Iterable[LifeStatus]) -> set[LifeStage]:

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from headwater.agent.lease import heartbeat_partition
 from headwater.clock import suspended_clock, wall_ms
-from headwater.errors import RetryableError, Unprovable
+from headwater.errors import RetryableError, TerminalError, Unprovable
 from headwater.fleet.deriving import resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.feed import partitions_of
@@ -28,6 +28,7 @@ from headwater.fleet.status import (
 )
 from headwater.life.selecting import FIRST_BATCH, AgentFinder, directory_of, in_batches, resting
 from headwater.log.fold import Head
+from headwater.log.limits import PermitQueue, PermitStage, QueueEntry, agent_share, kind_address
 from headwater.log.lives import LifeEntry
 from headwater.log.rules import Situation
 from headwater.log.snapshots import IndexEntry
@@ -92,20 +93,32 @@ class StatusReader:
         live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
         owner = live.get(head.incarnation)
         report = None if owner is None else owner.agents.get(head.agent_id)
-        return self._or_queued(self._situation(head, life, route, owner), route, self._live), report
+        found = self._situation(head, life, route, owner)
+        return self._or_queued(found, route, self._live, self._places), report
 
     def _or_queued(
-        self, found: Situation, route: Route | None, live: Callable[[int], dict[bytes, NodeProcess]]
+        self,
+        found: Situation,
+        route: Route | None,
+        live: Callable[[int], dict[bytes, NodeProcess]],
+        places: Callable[[str], list[QueueEntry]],
     ) -> Situation:
         """Only the nodes know whether a kind is limited. A restored agent keeps its dead owner
         until it has a place.
         """
+        if found not in (Situation.PENDING, Situation.DOWN):
+            return found
         processes = (each for number in range(len(self._copies)) for each in live(number).values())
-        return (
-            Situation.QUEUED
-            if found in (Situation.PENDING, Situation.DOWN) and is_queued(route, processes)
-            else found
-        )
+        waits = is_queued(route, processes, lambda r: _lacks_place(r.agent_id, places(r.kind)))
+        return Situation.QUEUED if waits else found
+
+    def _places(self, kind: str) -> list[QueueEntry]:
+        state_id, key = kind_address(kind)
+        try:
+            queues = self._recovery.look(state_id).agent.document.get("data", {})
+        except TerminalError:  # a status needs neither a key nor a sound state
+            return []
+        return list(PermitQueue(queues.get(key), 0).entries.values())
 
     def _situation(
         self, head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
@@ -145,13 +158,13 @@ class StatusReader:
                 if needs_state(life, routes.get(entry.head.agent_id))
             ]
             proved, live = lives_from_states(self._recovery, doubted), cache(self._live)
-            rows = []
+            rows, places = [], cache(self._places)
             for entry, life in found:  # not lazily: the heartbeats must be as old as the heads
                 head, name = entry.head, entry.head.agent_id
                 owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
                 owner = owners.get(head.incarnation)
                 situation = self._situation(head, proved.get(name, life), routes.get(name), owner)
-                situation = self._or_queued(situation, routes.get(name), live)
+                situation = self._or_queued(situation, routes.get(name), live, places)
                 status, is_gone = STATUSES[situation], head.owned and owner is None
                 labels = recorded.get(name) or life.labels
                 rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))
@@ -182,6 +195,17 @@ class StatusReader:
             copy.position, copy.read_s = end, now_s
             views = process_views(copy.table, now_ms)
             return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
+
+
+def _lacks_place(agent_id: str, entries: list[QueueEntry]) -> bool:
+    """By its own entries in its kind's queue; until it has one, by those of the others."""
+    share = agent_share(agent_id)
+    if own := [each for each in entries if share in each.shares]:
+        return all(each.stage is PermitStage.WAITING for each in own)
+    return any(
+        each.stage is PermitStage.WAITING or each.allowance.concurrency <= len(entries)
+        for each in entries
+    )
 
 
 def lives_from_states(recovery: Recovery, agent_ids: Iterable[str]) -> dict[str, LifeEntry]:

@@ -103,7 +103,7 @@ class HeartbeatReporter:
             self._count_changes(slot)
         agents = Counter(slot.kind.name for slot in slots if slot.was_claimed)
         failing = Counter(slot.kind.name for slot in awake if slot.restarts)
-        queued = {name: each.queued or None for name, each in self._host.places.queues.items()}
+        queued = {name: each.queued for name, each in self._host.places.queues.items()}
         # Former names and built-in kinds are listed so that their agents are placed here.
         return [
             kind_report(kind, agents[name], failing[name], queued.get(name))
