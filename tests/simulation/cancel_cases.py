@@ -20,10 +20,11 @@ from functools import partial
 from unittest.mock import patch
 
 import headwater
-from headwater.errors import AgentOwned
+from headwater.errors import AgentOwned, Unavailable
 from headwater.fleet.routes import Routes, read_routes
 from headwater.fleet.sizes import pieces
 from headwater.life import cancelling
+from headwater.node.commands import CommandExecutor
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
 from tests.simulation.world import World
@@ -77,6 +78,11 @@ class Threaded(Plain):
         return headwater.Done()
 
 
+class SlowToMake(Plain):
+    def __init__(self):
+        call("constructor")
+
+
 class Parent(headwater.HostedAgent):
     def step(self, agent):
         if (name := agent.agent_id).startswith("late"):
@@ -98,6 +104,7 @@ class AsyncCloser(headwater.HostedAgent):
 
 
 KINDS = Unlimited, Placed, Shared, Permitted, Plain, Threaded, Parent, Closer, AsyncCloser
+KINDS += (SlowToMake,)
 run_node = partial(family.run_home, kinds={each.__name__: kind_of(each) for each in KINDS})
 
 
@@ -176,6 +183,34 @@ def nodes_that_read_routes_late_are_awaited(hw):
         node.wall_error_s = 0.0
     assert len(begun) == 2, begun
     assert are_cancelled(hw, names)
+
+
+def a_live_node_that_does_not_confirm_is_not_passed_over(hw):
+    names, verify = backlog(hw, "unconfirmed", Placed), CommandExecutor._verify
+    recovers_s = kernel.sim.now + 10
+
+    def verify_later(*arguments):
+        if kernel.sim.now < recovers_s:
+            raise Unavailable("the node has not read the newest routes yet")
+        verify(*arguments)
+
+    with patch.object(CommandExecutor, "_verify", verify_later):
+        with pytest.raises(AgentOwned, match="node 'node-a' may still run"):
+            hw.cancel("unconfirmed", timeout=1)
+        assert not are_cancelled(hw, names)
+        hw.cancel("unconfirmed")
+    assert len(begun) == 2, begun
+    assert are_cancelled(hw, names)
+
+
+def a_step_is_not_called_if_its_constructor_outlasts_the_cancellation(hw):
+    begun.clear()
+    hw.start("unmade", kind=SlowToMake)
+    until(lambda: begun)
+    hw.cancel("unmade")
+    answered.add("constructor")
+    pause()
+    assert begun == ["constructor"]
 
 
 def children_that_are_spawned_meanwhile_never_begin(hw):

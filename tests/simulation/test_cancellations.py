@@ -9,6 +9,8 @@ import pytest
 QUEUED_WORK = (
     "no_member_gets_what_another_frees",
     "nodes_that_read_routes_late_are_awaited",
+    "a_live_node_that_does_not_confirm_is_not_passed_over",
+    "a_step_is_not_called_if_its_constructor_outlasts_the_cancellation",
     "children_that_are_spawned_meanwhile_never_begin",
     "a_step_that_cancels_itself_needs_no_compactor",
     "a_place_is_kept_until_its_call_returns_or_is_overdue",

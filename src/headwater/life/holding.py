@@ -5,8 +5,8 @@ Otherwise each member would hand its place or permit to the next one (docs/decis
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from functools import partial
@@ -20,7 +20,7 @@ from headwater.errors import AgentOwned, AuthenticationFailed, HeadwaterError, T
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.holds import end_epoch, hold_records
 from headwater.fleet.nodes import FleetNode
-from headwater.fleet.records import HOLDS, CommandKind, NodeMode
+from headwater.fleet.records import HOLDS, Command, CommandKind, NodeMode
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lives import AgentLives
 from headwater.life.status import StatusReader
@@ -32,8 +32,6 @@ from headwater.state.life import children_of, outcome_of, start_of
 from headwater.state.spawns import spawns_of
 from headwater.threads import check_cancelled
 from headwater.waves import Staged, apart
-
-log = logging.getLogger("headwater.client")
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -169,10 +167,11 @@ class FamilyHold:
         self._held: set[str] = set()
         self._keys: list[str] = []
         self._ends: dict[int, int] = {}
-        self._silent: set[str] = set()
 
     def extend(self, survey: FamilySurvey) -> None:
-        """Return when no busy member of a survey can begin a step."""
+        """Return when no busy member of a survey can begin a step. Raises :class:`AgentOwned` if a
+        live node does not confirm that.
+        """
         for _ in range(_ROUNDS):
             if not (new := {n: e for n, e in survey.held().items() if n not in self._held}):
                 return
@@ -191,42 +190,56 @@ class FamilyHold:
         self._context.directory.derive(dict.fromkeys(self._keys))
 
     def _await_nodes(self, kinds: Collection[str]) -> None:
-        if not (nodes := sorted(self._nodes(kinds) - self._silent)):
+        if not (nodes := self._nodes(kinds)):
             return
         config = self._context.config
         try:
             with closing(CommandClient(config, f"node:{config.node_id}")) as control:
-                self._silent.update(silent := self._ask(control, nodes, kinds))
+                silent = self._ask(control, nodes, kinds)
         except AuthenticationFailed:
             return  # without commands, it takes no agent from a node, and so frees no place
         if silent:
-            log.warning("these nodes have not confirmed a hold in time: %s", ", ".join(silent))
+            raise AgentOwned(
+                f"node {silent[0]!r} may still run a selected agent: it sends heartbeats, but has "
+                "not confirmed the hold. Restart it if this lasts"
+            )
 
-    def _ask(self, control: CommandClient, nodes: list[str], kinds: Collection[str]) -> list[str]:
-        """Returns the live nodes that have not answered. They must not prevent the act."""
+    def _ask(
+        self, control: CommandClient, nodes: Mapping[str, float], kinds: Collection[str]
+    ) -> list[str]:
+        """Returns the live nodes that have not confirmed. It waits for a lease at least, since only
+        that tells a dead node from a slow one.
+        """
         now_s, trips = self._context.monotonic, round_trips_of(self._context.config)
         ends = {"ends": sorted(self._ends.items())}
-        left = [control.command(node, CommandKind.VERIFY, [(HOLDS, "")], ends) for node in nodes]
-        control.send(*left)
-        deadline_s = now_s() + max(self._timeout_s, trips.patience_s(_CONFIRM_S, CLAIM_TRIPS))
-        while left and now_s() < deadline_s:
+        left: dict[str, Command] = {}
+        least_s = max(nodes.values()) + trips.patience_s(_CONFIRM_S, CLAIM_TRIPS)
+        deadline_s, names = now_s() + max(self._timeout_s, least_s), sorted(nodes)
+        while names and now_s() < deadline_s:
             check_cancelled()
-            replies = control.wait(left, _POLL_S)
-            if left := [each for each in left if not replies[each.command_id]]:
-                live = self._nodes(kinds)
-                left = [each for each in left if each.node_id in live]
-        return [each.node_id for each in left]
+            unasked = (name for name in names if name not in left)
+            new = {n: control.command(n, CommandKind.VERIFY, [(HOLDS, "")], ends) for n in unasked}
+            control.send(*new.values())
+            left |= new
+            replies = control.wait([left[name] for name in names], _POLL_S)
+            answers = {name: replies[left[name].command_id] for name in names}
+            # A node that could not read the routes replies without a result, and is asked again.
+            left = {name: left[name] for name in names if not answers[name]}
+            if names := [name for name in names if not any(r.results for r in answers[name])]:
+                time.sleep(0.0 if left else _POLL_S)
+                names = sorted(self._nodes(kinds).keys() & names)
+        return names
 
-    def _nodes(self, kinds: Collection[str]) -> set[str]:
-        """The live nodes that may run one of the kinds. Silence counts from when a heartbeat was
-        read, since a node's clock may be behind.
+    def _nodes(self, kinds: Collection[str]) -> dict[str, float]:
+        """The lease of each live node that may run one of the kinds. Silence counts from when a
+        heartbeat was read, since a node's clock may be behind.
         """
         now_s, nodes = suspended_clock(), list[FleetNode]()
         for partition, copy in enumerate(self._statuses._copies):
             self._statuses._live(partition)
             nodes += (FleetNode.of(each, now_s) for each in list(copy.table.latest.values()))
         return {
-            each.node_id
+            each.node_id: each.lease_s
             for each in nodes
             if each.alive
             and each.mode is not NodeMode.STOPPED

@@ -63,8 +63,8 @@ class AgentRun:
     """
 
     __slots__ = (
-        "_agent", "_make", "control", "cycle", "handle", "interrupted", "is_built_in", "place",
-        "session", "task", "timer",
+        "_agent", "_make", "check", "control", "cycle", "handle", "interrupted", "is_built_in",
+        "place", "session", "task", "timer",
     )  # fmt: skip
 
     def __init__(
@@ -80,6 +80,8 @@ class AgentRun:
         self.handle = handle
         self.interrupted = self.is_built_in = False
         self.place: RunningPlace | None = None
+        self.check: Callable[[AgentRun], None] | None = None
+        """Raises if the step that has begun may no longer be called."""
         self.task: Any = None
         self.timer: Any = None
         self._make = make
@@ -123,6 +125,8 @@ class AgentRun:
         return self._call(self._agent)
 
     def _call(self, agent: HostedAgent) -> Any:
+        if self.check is not None:
+            self.check(self)
         if not self.cycle.is_cancelled:
             return agent.step(self.handle)
         result = agent.on_cancel(self.handle)
@@ -383,11 +387,23 @@ class AgentSlot:
                 return NEVER
             if not (self.is_admitted or self.admit(self)):
                 return NEVER
-            self.is_admitted = False
+            self.is_admitted, run.check = False, self._check_step
             self.step_started_s = now_s
             self.step_started_at = wall_ms()
             self.stepping = True  # last: other threads read it without the lock
             return 0.0
+
+    def _check_step(self, run: AgentRun) -> None:
+        """A stall, the agent's constructor or ``decide_effects`` may have taken any time since
+        :meth:`begin_step`, and a cancellation may have come meanwhile.
+        """
+        run.check = None  # or the slot and the state would be a reference cycle
+        if self.bars_step(self, run) or not self.lease_holds() or run is not self.run:
+            error = SessionClosed(f"agent {self.agent_id!r} was stopped before its step")
+            with self._lock:
+                if self.abandon(run):
+                    run.control.invalidate(error)
+            raise error
 
     def end_step(self, run: AgentRun, pause_s: float | None) -> float | None:
         """End a successful step; the next is due after ``pause_s``, or never if that is None.
