@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from headwater.threads import (
@@ -28,6 +29,8 @@ U = TypeVar("U")
 
 WAVE_SIZE = 256
 _THREADS = 32
+_LEAST_SIZE, _WAVE_S = 16, 2.0
+"""On a slow machine waves shrink to take so long, or the reconciler would join in their work."""
 _GATHER_S = 0.02
 """While a wave is under way, the next one begins so long after it."""
 
@@ -128,13 +131,16 @@ class Waves:
         self._changed = threading.Condition()
         self._waiting: list[_Member] = []
         self._running, self._next_s = 0, 0.0
+        self.size = WAVE_SIZE
+        """The most calls of the next wave."""
 
     def together(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
         """Make calls in waves on this thread; their outcomes, when all have ended."""
         members, left = [_Member(call) for call in calls], list[_SideWork]()
         try:
-            for first in range(0, len(members), WAVE_SIZE):
-                self._run(members[first : first + WAVE_SIZE], left)
+            waiting = iter(members)
+            while wave := list(islice(waiting, self.size)):
+                self._run(wave, left)
             for work in left:
                 _awaited(*work).result()
         finally:
@@ -166,7 +172,8 @@ class Waves:
     def _lead(self) -> None:
         with self._changed:
             self._changed.wait_for(lambda: not self._running, self._next_s - time.monotonic())
-            members, self._waiting = self._waiting[:WAVE_SIZE], self._waiting[WAVE_SIZE:]
+            members = self._waiting[: self.size]
+            del self._waiting[: len(members)]
             self._running, self._next_s = self._running + 1, time.monotonic() + _GATHER_S
             if self._waiting:
                 self._leaders.submit(self._lead)
@@ -183,15 +190,21 @@ class Waves:
         try:
             if len(active) == 1:
                 active.popitem()[0].finish_alone()
+            busy_s = 0.0
             while active:
-                self._round(active, left)
+                busy_s += self._round(active, left)
+            if self.has_threads and len(members) >= _LEAST_SIZE:
+                fitting = int(len(members) * _WAVE_S / busy_s) if busy_s else WAVE_SIZE
+                self.size = max(_LEAST_SIZE, min(fitting, WAVE_SIZE))
         except BaseException as error:
             for member in (each for each in active if not each.outcome.done()):
                 member.context.run(member.call.close)
                 member.outcome.set_exception(error)
             raise
 
-    def _round(self, active: dict[_Member, None], left: list[_SideWork]) -> None:
+    def _round(self, active: dict[_Member, None], left: list[_SideWork]) -> float:
+        """Returns the time of the calls' own work: a smaller wave would wait no less."""
+        began_s = time.monotonic()
         groups: dict[tuple[Any, ...], dict[_Member, object]] = {}
         for member in list(active):
             asked = member.advance()
@@ -203,6 +216,7 @@ class Waves:
                 left.append(self._begin(member.finish_alone))
             elif member.outcome.done():
                 del active[member]
+        busy_s = time.monotonic() - began_s
         calls = [
             partial(call[0], *call[1:], list(items.values())) for call, items in groups.items()
         ]
@@ -214,6 +228,7 @@ class Waves:
             except Exception as error:  # noqa: BLE001 - raised in each call
                 for member in members:
                     member.error = error
+        return busy_s
 
     def _begin(self, call: Callable[[], Any], *, is_own: bool = False) -> _SideWork:
         return self._beside.submit(call) if self.has_threads and not is_own else Future(), call

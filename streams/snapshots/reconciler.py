@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from itertools import groupby, islice
 from operator import itemgetter
 
@@ -78,6 +79,12 @@ class _Suspect:
     until: int | None = None
     attempts: int = 0
     error: str = ""
+    spawns: int = 0
+
+    def is_left_to_owner(self, now_s: float, owner_s: float, spawns: int) -> bool:
+        """Whether its outbox, which has so many ``spawns``, is new or has shrunk lately."""
+        self.since_s, self.spawns = now_s if spawns < self.spawns else self.since_s, spawns
+        return now_s < self.since_s + owner_s
 
 
 class Reconciler:
@@ -366,8 +373,8 @@ class Reconciler:
         self._used_s = now_s
         # An owner with many children takes a while; a dead one's lease has ended by then.
         owner_s = self._config.timing.lease_ms / 1000 + self._grace_s - GRACE_S
-        is_early = now_s < self._suspects[agent_id].since_s + owner_s
-        patient = is_early and life.owed == (Duty.SPAWN,)
+        owner_s = owner_s if life.owed == (Duty.SPAWN,) else 0.0
+        patient = partial(self._suspects[agent_id].is_left_to_owner, now_s, owner_s)
         job = (
             lifecycle_of(self._client),
             agent_id,
@@ -385,7 +392,7 @@ class Reconciler:
         ledger: Ledger,
         life: LifeEntry,
         recorded: RecordedRoutes,
-        patient: bool,
+        patient: Callable[[int], bool],
     ) -> None:
         def propose(after: LifeEntry, offset: int) -> None:
             ledger.lives.propose(agent_id.encode(), life, after, offset)

@@ -20,6 +20,7 @@ from headwater.node import starting
 from headwater.node.hosted import kind_of
 from headwater.node.places import Places
 from headwater.recovery import index
+from headwater.waves import Waves, apart
 from streams.snapshots.reconciler import Reconciler
 from tests.unit.node.test_agent_slot import ManualClock, Worker
 from tests.unit.strategies.test_runs import FAILURE, first_result, shared_with
@@ -142,15 +143,18 @@ def test_a_strategy_waits_while_a_node_replies_for_further_agents(answering, ans
 def test_other_calls_of_an_async_client_do_not_wait_behind_its_starts():
     order, may_end = [], threading.Semaphore(0)
 
-    def start(agent_id, **_):
+    def start(agent_id, *_):
+        yield from apart()
         order.append(agent_id)
         may_end.acquire()
 
     async def main():
-        hw = SimpleNamespace(_client=SimpleNamespace(start=start, status=order.append))
+        context = SimpleNamespace(waves=Waves())
+        client = SimpleNamespace(_starting=start, status=order.append, _context=context)
+        hw = SimpleNamespace(_client=client)
         starts = [asyncio.create_task(AsyncClient.start(hw, n, kind="K")) for n in range(200)]
         status = asyncio.create_task(AsyncClient.status(hw, "status"))
-        await asyncio.sleep(0)
+        await status
         may_end.release(len(starts))
         await asyncio.gather(status, *starts)
 

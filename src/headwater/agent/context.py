@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -30,9 +29,6 @@ from headwater.waves import Waves
 
 class Lives(Protocol):
     """What a session does to other agents."""
-
-    while_spawning: Callable[[Any], AbstractContextManager[object]]
-    """Surrounds the time in which a session starts children. A node stops its step's deadline."""
 
     def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
         """Start the children that a parent's outbox had at ``version``, unless that was done."""

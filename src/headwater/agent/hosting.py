@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from headwater.agent.notes import new_note
+from headwater.agent.owning import releasing_in_wave
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
 from headwater.clock import wall_ms
@@ -46,7 +47,7 @@ class SessionControl:
 
     def releasing(self) -> Staged[None]:
         """Release the agent, as a call of a wave."""
-        return self._session._releasing()
+        return releasing_in_wave(self._session)
 
     def release_unread(self) -> None:
         """Release an agent whose state cannot be read."""

@@ -14,6 +14,7 @@ from typing import Any, Self
 
 from headwater.agent.current import current_agent
 from headwater.agent.retry_after import LONGEST_RETRY_AFTER_S, retry_after_s
+from headwater.agent.session import Session
 from headwater.agent.tickets import PermitStore, Ticket
 from headwater.config.convert import as_count
 from headwater.config.durations import parse_duration
@@ -170,12 +171,14 @@ class Limit:
 
 
 @asynccontextmanager
-async def timeout_besides_waits(ends_s: float | None) -> AsyncIterator[None]:
+async def timeout_besides_waits(
+    ends_s: float | None, session: Session | None = None
+) -> AsyncIterator[asyncio.Timeout]:
     """``asyncio.timeout_at`` in a step, later by the time that the step waits for permits."""
-    session, loop = current_agent(), asyncio.get_running_loop()
+    session, loop = session or current_agent(), asyncio.get_running_loop()
     if ends_s is None or session is None:
-        async with asyncio.timeout_at(ends_s):
-            yield
+        async with asyncio.timeout_at(ends_s) as timeout:
+            yield timeout
         return
 
     timer: asyncio.TimerHandle
@@ -191,7 +194,7 @@ async def timeout_besides_waits(ends_s: float | None) -> AsyncIterator[None]:
     async with asyncio.timeout(None) as timeout:
         timer = loop.call_at(ends_s, check)
         try:
-            yield
+            yield timeout
         finally:
             timer.cancel()
 

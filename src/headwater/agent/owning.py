@@ -10,9 +10,12 @@ from typing import TypeVar
 from headwater.agent.claim import Claimant, ClaimPolicy, owned_by
 from headwater.agent.context import Context
 from headwater.agent.session import Session
+from headwater.agent.staging import awaiting_report
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.errors import AgentNotFound, HeadwaterError
 from headwater.log.fold import Head
+from headwater.threads import current_caller
+from headwater.waves import Staged, apart, in_wave
 
 log = logging.getLogger("headwater.session")
 
@@ -97,3 +100,37 @@ def releasing(session: AnySession) -> Iterator[AnySession]:
         session.release()
     finally:
         session.release_soon()  # where an exception, as from a signal, ended the release early
+
+
+def releasing_in_wave(session: Session) -> Staged[None]:
+    """:meth:`Session.release` as a staged call."""
+    place = session._turn()
+    try:
+        if (
+            (yield from in_wave())
+            and session._turn.ask(place, current_caller())
+            and _is_idle(session)
+        ):
+            report = session._flush(last=True)
+            try:
+                sent = session._dispatch("RELEASE", b"", block=True)
+                yield from awaiting_report(session._context, sent)
+                if not sent.settled:
+                    yield from apart()
+                session._finish("RELEASE", sent=sent)
+            finally:
+                session.release_soon()
+            session._deliver(report)
+            return
+    finally:
+        session._turn.give_back(place)
+    yield from apart()
+    session.release()
+
+
+def _is_idle(session: Session) -> bool:
+    """Whether nothing has to be written, or waited for, before a release."""
+    if session._is_stopped() or session._has_follow_up or any(session._pauses_before_release()):
+        return False
+    has_outcomes = session._context.outcomes.of_agent(session.agent_id)
+    return session._flight.calm() and not (has_outcomes or session._ledger_writer().lacks_notes())

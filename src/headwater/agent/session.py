@@ -26,7 +26,6 @@ from headwater.agent.ownlog import HeadFollower
 from headwater.agent.pending import Flight, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.agent.restored import Restored as Restored
-from headwater.agent.staging import awaiting_report
 from headwater.agent.unreported import OutcomeReport
 from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
@@ -59,7 +58,6 @@ from headwater.state.model import AgentState, Document, state_hash
 from headwater.state.patch import whole_patch
 from headwater.state.runtime import restore_runtime
 from headwater.threads import Caller, current_caller, in_session_thread
-from headwater.waves import Staged, apart, in_wave
 
 log = logging.getLogger("headwater.session")
 
@@ -607,38 +605,6 @@ class Session(WritingSession):
         finally:
             self._finish("RELEASE")
         self._deliver(report)
-
-    def _releasing(self) -> Staged[None]:
-        """:meth:`release` as a staged call."""
-        place = self._turn()
-        try:
-            if (
-                (yield from in_wave())
-                and self._turn.ask(place, current_caller())
-                and self._is_idle()
-            ):
-                report = self._flush(last=True)
-                try:
-                    sent = self._dispatch("RELEASE", b"", block=True)
-                    yield from awaiting_report(self._context, sent)
-                    if not sent.settled:
-                        yield from apart()
-                    self._finish("RELEASE", sent=sent)
-                finally:
-                    self.release_soon()
-                self._deliver(report)
-                return
-        finally:
-            self._turn.give_back(place)
-        yield from apart()
-        self.release()
-
-    def _is_idle(self) -> bool:
-        """Whether nothing has to be written, or waited for, before a release."""
-        if self._is_stopped() or self._has_follow_up or any(self._pauses_before_release()):
-            return False
-        has_outcomes = self._context.outcomes.of_agent(self.agent_id)
-        return self._flight.calm() and not (has_outcomes or self._ledger_writer().lacks_notes())
 
     def release_soon(self) -> None:
         """Release the agent in the background, if it is not released, without waiting."""

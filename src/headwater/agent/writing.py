@@ -12,6 +12,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
@@ -23,12 +24,14 @@ from headwater.agent.context import Context
 from headwater.agent.notes import Metadata
 from headwater.agent.pending import Pending, Settled
 from headwater.agent.retry_after import retry_after_s
+from headwater.agent.tickets import Ticket
 from headwater.agent.unreported import OutcomeReport, UnreportedOutcomes
 from headwater.config.convert import DurationLike, LevelLike, as_count, as_duration
 from headwater.config.levels import EVENTUAL, WEAK, Level
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.log.checkpoints import Checkpoint
+from headwater.log.limits import Allowance, QueueAddress
 from headwater.recovery import Recovered
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
@@ -41,7 +44,6 @@ from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
 from headwater.state.values import pack
 from headwater.threads import Caller, current_caller, in_session_thread
 from headwater.tracing import is_tracing, span
-from headwater.waves import WAVE_SIZE
 
 log = logging.getLogger("headwater.session")
 
@@ -257,12 +259,18 @@ class WritingSession(SessionBase, ABC):
         """
         version, outbox = self._in_turn(self._settled_outbox)
         lives, left = self._context.lives, iter(outbox.items())
-        while spawns := dict(islice(left, WAVE_SIZE)):
-            with lives.while_spawning(self):
+        while spawns := dict(islice(left, self._context.waves.size)):
+            with self._outside_deadline():
+                self._check_blocked()
                 crash_point("spawn.before_start")
                 lives.start_children(self.agent_id, version, spawns)
                 crash_point("spawn.after_start")
                 self._in_turn(self._cross_off, spawns)
+
+    def _outside_deadline(self) -> AbstractContextManager[object]:
+        """A node stops the step's deadline as for a permit. The ticket is in no queue."""
+        ticket = Ticket(QueueAddress("", ""), Allowance(), bool, self, is_ended=True)
+        return self._context.permits.waiting(ticket)
 
     def _cross_off(self, spawns: Mapping[str, Spawn]) -> None:
         """Not by :meth:`change`, whose end would start the other children."""

@@ -156,7 +156,8 @@ class Scanner:
         try:
             yield
         finally:
-            self._consumer.unassign()
+            if self._positions:
+                self._consumer.unassign()
 
     def _read(
         self,
@@ -218,10 +219,14 @@ class Scanner:
             raise Unavailable(f"{where}: the connection was lost, and is made anew; try again")
 
     def _leave(self, topic: str, partition: int, left: dict[int, int | None], where: str) -> None:
-        del left[partition], self._positions[partition]
-        if left:  # it would go on being fetched, again and again, while others are waited for
-            with mapped(where):
+        """Or it would be fetched again and again, while the caller works or waits for others."""
+        del left[partition]
+        with mapped(where):
+            if left:
                 self._consumer.incremental_unassign([TopicPartition(topic, partition)])
+            else:
+                self._consumer.unassign()
+        del self._positions[partition]
 
     def get(self, topic: str, partition: int, offset: int) -> Message | None:
         """The record at ``offset``, or None where there is none (compacted, deleted, or past the

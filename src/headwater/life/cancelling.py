@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from headwater.agent.claim import Taken, release_command, same_session
 from headwater.agent.current import current_agent
-from headwater.agent.owning import releasing, undo_claim
+from headwater.agent.owning import releasing, releasing_in_wave, undo_claim
 from headwater.agent.session import Session
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.clock import wall_ms
@@ -284,7 +284,7 @@ class Cancellation:
             if (route := decided.result()) is not None:
                 yield from self._reporting(session)
                 yield from shared(self._derive_all, item=route)
-            yield from session._releasing()
+            yield from releasing_in_wave(session)
         if spawns_of(session._document):
             yield from apart()
         self._settle(name, session.version, session._document)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -86,7 +86,6 @@ class AgentLives:
         self._context = context
         self.state_versions: dict[str, int | None] = {}
         """Of the kinds that this process runs."""
-        self.while_spawning: Callable[[Any], AbstractContextManager[object]] = nullcontext
         self.children = Children(context, self.starting, self.retry, self.is_under_way)
 
     def start(self, agent_id: str, start: StartRecord, *args: Any, **options: Any) -> bool:

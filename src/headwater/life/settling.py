@@ -28,6 +28,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.state.runtime import runtime_of
+from headwater.state.spawns import OUTBOX
 
 
 def settle_life(
@@ -37,12 +38,13 @@ def settle_life(
     recorded: RecordedRoutes,
     propose: Callable[[LifeEntry, int], None],
     *,
-    leave_to_owner: bool = False,
+    leave_to_owner: Callable[[int], bool] = lambda _: False,
 ) -> None:
     """Take the next steps towards an entry that owes nothing and agrees with ``recorded``.
 
     The entry may lack what a compactor of format 3 has passed over, so it is checked against the
     state. ``propose`` gets the new one, and the offset below which it has seen the log.
+    ``leave_to_owner`` gets the number of children that an owner has yet to start.
     """
     recovery, directory = lifecycle.recovery, lifecycle.directory
     try:
@@ -59,7 +61,7 @@ def settle_life(
         propose(life, found.next_offset)
         directory.write(agent_id, {}, *notes)
         return
-    life = with_runtime(life, runtime_of(found.agent.document))
+    life = with_runtime(life, runtime := runtime_of(found.agent.document))
     life = life if head.owned else after_release(life)
     if Duty.UNDO in life.owed and life.undo is not None:
         if found.version > life.undo.version:
@@ -73,7 +75,7 @@ def settle_life(
         return
     if life.cancel is not None:
         complete_cancellation(lifecycle, found, life.cancel)
-    elif not (leave_to_owner and head.owned):
+    elif not (head.owned and leave_to_owner(len(runtime.get(OUTBOX, ())))):
         _do_duties(lifecycle, found, life, last)
         propose(life.without(*Duty), found.next_offset)
 

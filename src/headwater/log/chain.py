@@ -49,13 +49,19 @@ def partition_of(key: bytes, partitions: int) -> int:
 
 def _murmur2(data: bytes) -> int:
     m, mask = 0x5BD1E995, 0xFFFFFFFF
-    h = (0x9747B28C ^ len(data)) & mask
     whole = len(data) & ~3
-    for word in unpack_from(f"<{whole >> 2}I", data):
-        k = word * m & mask
-        h = (h * m ^ (k ^ (k >> 24)) * m) & mask
-    rest = data[whole:]
+    h, rest = _mix_words(data[:whole], len(data)), data[whole:]
     if rest:
         h = (h ^ int.from_bytes(rest, "little")) * m & mask
     h = (h ^ (h >> 13)) * m & mask
     return h ^ (h >> 15)
+
+
+@lru_cache(16)  # the search for an inbox's id tries keys that differ only at the end
+def _mix_words(words: bytes, length: int) -> int:
+    m, mask = 0x5BD1E995, 0xFFFFFFFF
+    h = (0x9747B28C ^ length) & mask
+    for word in unpack_from(f"<{len(words) >> 2}I", words):
+        k = word * m & mask
+        h = (h * m ^ (k ^ (k >> 24)) * m) & mask
+    return h

@@ -19,6 +19,7 @@ from headwater.log.causes import ERROR, Cause
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
+from headwater.waves import Staged
 
 log = logging.getLogger("headwater.node")
 
@@ -163,19 +164,20 @@ class Handover:
     def _release(self, slots: list[AgentSlot], transfer: _Transfer) -> list[AgentSlot]:
         released: list[AgentSlot] = []
 
-        def release(slot: AgentSlot) -> None:
+        def releasing(slot: AgentSlot) -> Staged[None]:
             try:
                 if not slot.gone:
-                    self._host.release(slot, transfer.grace_s, None, "")
+                    yield from self._host.releasing(slot, transfer.grace_s, None, "")
             except HeadwaterError as error:
                 transfer.failed[slot.agent_id] = str(error)
             else:
                 released.append(slot)
 
-        self._tasks.run_all(
-            [lambda s=slot: release(s) for slot in slots],  # type: ignore[misc]
-            min(transfer.grace_s + _REPLY_S, transfer.remaining_s),
-        )
+        def release_all() -> None:
+            for outcome in self._host.life.context.waves.together(map(releasing, slots)):
+                outcome.result()
+
+        self._tasks.run_all([release_all], min(transfer.grace_s + _REPLY_S, transfer.remaining_s))
         in_time = list(released)
         transfer.released |= {slot.agent_id: slot for slot in in_time}
         return in_time

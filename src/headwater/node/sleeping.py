@@ -6,7 +6,6 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Iterable
-from functools import partial
 
 from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import suspended_clock
@@ -16,7 +15,6 @@ from headwater.fleet.records import AgentMode, NodeMode, ProcessRole
 from headwater.kafka.round_trips import round_trips_of
 from headwater.log.lives import WAKE_AHEAD_MS
 from headwater.node.agent_slot import AgentRun, AgentSlot
-from headwater.node.background import TaskPool
 from headwater.node.commands import MOST_AGENTS
 from headwater.node.host import AgentHost
 from headwater.waves import Staged
@@ -35,7 +33,6 @@ _SPARE_SHARE = 0.1
 """Of its places, a node keeps so many free for new and woken agents."""
 _SHORTEST_S = 2 * WAKE_AHEAD_MS / 1000
 _AT_ONCE = 1000
-_LONGEST_S = 120.0
 
 
 class Sleepers:
@@ -48,7 +45,6 @@ class Sleepers:
         self._room = room
         self._spare = math.ceil((host.max_agents or MOST_AGENTS) * _SPARE_SHARE)
         self._after_s = after_s
-        self._tasks = TaskPool(16)
 
     def run(self, stop: threading.Event) -> None:
         """Check the agents until the event is set."""
@@ -56,21 +52,17 @@ class Sleepers:
             stop.wait()
             return
         look_s = 0.0
-        try:
-            while not stop.wait(_CHECK_S):
-                now_s, lacking = suspended_clock(), self._spare - self._room()
-                if self._host.mode is not NodeMode.RUNNING or (lacking <= 0 and now_s < look_s):
-                    continue
-                # Twice as many, so that a node that fills up does this rarely.
-                chosen = self._choose(now_s - after_s, lacking + self._spare if lacking > 0 else 0)
-                look_s = now_s + (0.0 if len(chosen) == _AT_ONCE else min(_LOOK_S, after_s))
-                if chosen and self._has_waker():
-                    sleep = partial(put_to_sleep, self._host)
-                    self._tasks.run_all([partial(sleep, s) for s in chosen], _LONGEST_S)
-                elif chosen:
-                    stop.wait(_NO_WAKER_S)
-        finally:
-            self._tasks.stop()
+        while not stop.wait(_CHECK_S):
+            now_s, lacking = suspended_clock(), self._spare - self._room()
+            if self._host.mode is not NodeMode.RUNNING or (lacking <= 0 and now_s < look_s):
+                continue
+            # Twice as many, so that a node that fills up does this rarely.
+            chosen = self._choose(now_s - after_s, lacking + self._spare if lacking > 0 else 0)
+            look_s = now_s + (0.0 if len(chosen) == _AT_ONCE else min(_LOOK_S, after_s))
+            if chosen and self._has_waker():
+                put_to_sleep(self._host, *chosen)
+            elif chosen:
+                stop.wait(_NO_WAKER_S)
 
     def _choose(self, before_s: float, needed: int) -> list[AgentSlot]:
         """The agents that have waited since ``before_s``, and the longest waiting ``needed``."""
@@ -143,8 +135,14 @@ def _releasing(run: AgentRun) -> Staged[None]:
         log.warning("queued agent %s is released later: %s", run.session.agent_id, error)
 
 
-def put_to_sleep(host: AgentHost, slot: AgentSlot) -> None:
-    """If the note is lost or void, the reconciler routes the agent again."""
+def put_to_sleep(host: AgentHost, *slots: AgentSlot) -> None:
+    """If a note is lost or void, the reconciler routes the agent again."""
+    for outcome in host.life.context.waves.together(_sleeping(host, slot) for slot in slots):
+        if (error := outcome.exception()) is not None:
+            log.error("an agent was not put to sleep", exc_info=error)
+
+
+def _sleeping(host: AgentHost, slot: AgentSlot) -> Staged[None]:
     with host.hold(slot, 0.0) as is_idle:
         run = slot.run
         if not is_idle or run is None or slot.held > 1 or slot.mode is not AgentMode.WAITING:
@@ -153,7 +151,7 @@ def put_to_sleep(host: AgentHost, slot: AgentSlot) -> None:
         if note is None or host.outbox.is_writing(slot.agent_id):
             return
         try:
-            host.release(slot, 0.0, None, "it sleeps")
+            yield from host.releasing(slot, 0.0, None, "it sleeps")
         except HeadwaterError as error:
             log.warning("agent %s stays awake: %s", slot.agent_id, error)
             return

@@ -268,6 +268,8 @@ class PendingStarts:
 
     def _start(self, chosen: list[_PendingStart]) -> None:
         host = self._host
+        # A wave starts agents partition by partition. In that order their steps share requests.
+        chosen.sort(key=lambda each: each.route.updated_at)
         kinds = {each.route.agent_id: each.kind for each in chosen}
         for agent_id in kinds.keys() & host.slots.keys():
             host.publish_route(agent_id)

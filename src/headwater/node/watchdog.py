@@ -101,7 +101,8 @@ class NodeWatchdog:
         try:
             ticket.notify = partial(self._host.places.proceed, slot, ticket.notify)
             slot.begin_wait(run, ticket)
-            with nullcontext() if slot.kind.is_async else self._host.thread_steps.spare_thread():
+            is_busy = slot.kind.is_async or ticket.is_ended
+            with nullcontext() if is_busy else self._host.thread_steps.spare_thread():
                 yield
         finally:
             slot.end_wait(ticket)

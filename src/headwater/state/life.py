@@ -35,7 +35,15 @@ from headwater.state.ids import IdLike, as_id, check_not_own
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
-from headwater.state.reports import FORMER, RETRY, await_report, may_retry, put_entry
+from headwater.state.reports import (
+    AWAITED,
+    FORMER,
+    RETRY,
+    USUAL_TOPIC,
+    await_report,
+    may_retry,
+    put_entry,
+)
 from headwater.state.runtime import CANCELLED as CANCELLED
 from headwater.state.runtime import (
     NEXT,
@@ -283,6 +291,7 @@ def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, n
     entry = runtime_of(draft.document)[NEXT]
     is_early = origin is not None and origin.is_early
     if "at" not in entry:
+        _check_awaits_child(runtime_of(draft.document))
         marks = {"at": now_ms, "number": (ended_wait or {}).get("number", 0) + 1}
         if origin is not None and "topics" in entry:
             marks |= {"since": origin.version, "woken": origin.woken}
@@ -291,6 +300,15 @@ def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, n
         _entries(draft)[NEXT].update(marks)
     elif entry == ended_wait and not is_early:
         set_runtime(draft, NEXT, None)
+
+
+def _check_awaits_child(runtime: Mapping[str, Any]) -> None:
+    is_for_children = runtime[NEXT] == {"topics": [USUAL_TOPIC]}
+    if is_for_children and REOPENED in runtime and runtime.get(AWAITED) == {}:
+        raise ChangeRejected(
+            "this wait would never end: the reopened agent has taken the reports of all its "
+            "children, and spawning an id again does nothing; give each run's children new ids"
+        )
 
 
 def add_child(

@@ -16,6 +16,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from headwater.agent.limit import timeout_besides_waits
 from headwater.errors import ConfigError, HeadwaterError
 from headwater.fleet.commands import new_command
 from headwater.fleet.following import call_to_node
@@ -25,7 +26,7 @@ from headwater.fleet.status import STATUSES
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind
-from headwater.node.limited import deferral_s
+from headwater.node.limited import PermitWaits, deferral_s
 from headwater.node.observing import ObservedStep
 from headwater.state.life import as_reason, outcome_of
 from headwater.testing.cluster import MemoryCluster
@@ -243,7 +244,9 @@ class MemoryFleet:
             )
 
         async def step_async() -> Any:
-            async with asyncio.timeout(slot.kind.deadline_s) as deadline:
+            self.cluster.permits.spawning = PermitWaits()
+            ends_s = self._loop.time() + slot.kind.deadline_s
+            async with timeout_besides_waits(ends_s, run.session) as deadline:
                 deadlines.append(deadline)
                 return await run.step()
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
 from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
+from headwater.node.limited import PermitWaits
 
 _HOLDER = PermitHolder(bytes(16), 1, "harness", 0)
 
@@ -28,6 +31,20 @@ class MemoryPermits(PermitStore):
         self._tickets: list[Ticket] = []
         self._followers: dict[QueueAddress, Callable[[], object]] = {}
         self._asked = 0
+        self.spawning = PermitWaits()
+        """The real time in which the present step has started children."""
+        self.waiting = self._timing
+        self.waited_s = lambda _: self.spawning.waited_s(time.monotonic())
+
+    @contextmanager
+    def _timing(self, ticket: Ticket) -> Iterator[None]:
+        """A wait for a permit is not excused: no other step runs that could release one."""
+        waits = self.spawning if ticket.is_ended else PermitWaits()
+        waits.begin(ticket, time.monotonic())
+        try:
+            yield
+        finally:
+            waits.end(ticket, time.monotonic())
 
     def now_ms(self) -> int:
         """The harness's time."""
