@@ -117,7 +117,7 @@ def start(
     if not (nodes or node_id or force):
         return _without_nodes(
             f"start {_names(list(kinds))} as soon as a node runs their kind",
-            kinds,
+            ([name] for name in kinds),  # in the order of their queue
             lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
             options,
         )
@@ -231,18 +231,12 @@ def _send_to_owners(
         return _without_nodes(
             f"stop {_names(list(routes))}",
             # Queued ones first, or they would get the places of those that run.
-            sorted(routes, key=lambda name: bool(routes[name].node_id)),
+            [unplaced, [name for name, route in routes.items() if route.node_id]],
             lambda hw, name: hw.stop(name, reason=options["reason"], timeout=options["timeout"]),
             options,
         )
-    if unplaced:
-        from headwater.fleet.status import is_queued
-
-        running = [each.process for each in read_processes(config) if each.process and each.is_live]
-        # Any of a limited kind: it may have been queued since the last heartbeat.
-        queued = {name: r for name, r in routes.items() if is_queued(r, running, lambda _: True)}
-        asleep += queued.values()
-        unplaced = [agent_id for agent_id in unplaced if agent_id not in queued]
+    asleep += (queued := _queued(config, routes)).values()
+    unplaced = [agent_id for agent_id in unplaced if agent_id not in queued]
     if asleep and not (unplaced or options["dry_run"]):
         from headwater.fleet.following import place_sleepers
 
@@ -265,29 +259,46 @@ def _send_to_owners(
     return _send(config, kind, placement, arguments or {}, routes=routes, follows=True, **options)
 
 
+def _queued(config: Config, routes: Mapping[str, Route]) -> dict[str, Route]:
+    """The pending ones of limited kinds: any may have been queued since the last heartbeat."""
+    from headwater.fleet.status import is_queued
+
+    views = read_processes(config) if any(each.pending for each in routes.values()) else []
+    live = [each.process for each in views if each.process and each.is_live]
+    return {name: each for name, each in routes.items() if is_queued(each, live, lambda _: True)}
+
+
 def _without_nodes(
     what: str,
-    agent_ids: Iterable[str],
+    groups: Iterable[list[str]],
     call: Callable[[Client, str], object],
     options: Mapping[str, Any],
 ) -> Exit:
-    """Make a call of the client for each agent, and print the results."""
+    """Make a call of the client for each agent, a group at a time, and print the results."""
     import headwater
     from headwater.fleet.commands import CommandResult
+    from headwater.threads import ElasticThreads
 
     if not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
         return Exit.OK
-    results = []
+
+    def result_of(agent_id: str) -> CommandResult:
+        error = None
+        try:
+            call(client, agent_id)
+        except (AgentExists, AgentOwned) as problem:
+            error = str(problem)
+        else:
+            audit_request(client, what.split(maxsplit=1)[0], agent_id, options["reason"])
+        return CommandResult(agent_id=agent_id, node_id="", ok=not error, error=error)
+
+    threads = ElasticThreads(32, "headwater-call")
     with headwater.connect(load_config(), follow_index=True) as client:
-        for agent_id in agent_ids:
-            error = None
-            try:
-                call(client, agent_id)
-            except (AgentExists, AgentOwned) as problem:
-                error = str(problem)
-            else:
-                audit_request(client, what.split(maxsplit=1)[0], agent_id, options["reason"])
-            results.append(CommandResult(agent_id=agent_id, node_id="", ok=not error, error=error))
+        results = [
+            result
+            for group in groups
+            for result in (threads.map if len(group) > 1 else map)(result_of, group)
+        ]
     return print_results(results, options["as_json"])
 
 
@@ -381,6 +392,9 @@ def _send(
     seconds, routes = timeout.total_seconds(), routes or {}
     with contextlib.closing(CommandClient(config, user(config))) as control:
         commands = _commands(control, kind, placement, arguments, routes, reason, seconds)
+        if kind != "start" and (queued := _queued(config, routes)):  # the node claims them first
+            first = {to: [(name, r.kind) for name, r in queued.items()] for to in placement}
+            control.send(*_commands(control, "start", first, {}, routes, reason, seconds))
         control.send(*commands)
         if follows:
             results = follow(config, control, commands, routes, seconds, partial(_wake, config))
@@ -422,7 +436,8 @@ def _commands(
 
 def _describe(kind: str, placement: Placement, target: str = "") -> str:
     return "; ".join(
-        f"{kind} {_names([agent_id for agent_id, _ in agents])} on node {node_id!r}{target}"
+        f"{kind} {_names([agent_id for agent_id, _ in agents])} "
+        + (f"on node {node_id!r}{target}" if node_id else f"in the queue{target}")
         for node_id, agents in placement.items()
     )
 

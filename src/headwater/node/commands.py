@@ -27,7 +27,7 @@ from headwater.fleet.records import (
 )
 from headwater.log.causes import ERROR, NO_ROOM, PERSON, Cause
 from headwater.log.notes import CheckpointType
-from headwater.node.agent_slot import AgentSlot
+from headwater.node.agent_slot import NEVER, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandRefused, ReplyStream
 from headwater.node.handover import Handover
@@ -313,6 +313,8 @@ class CommandExecutor:
             self._host.step_interval_s = 1 / rate if rate > 0 else 0.0
         for slot in self._slots(command, reply):
             slot.throttle(rate)
+            if command.agents and (run := slot.run) and run.place:  # a release would end it
+                run.place.stays_until_s = NEVER if rate else 0.0
             self._host.schedule(slot)
             reply.add(done(slot))
 

@@ -19,7 +19,9 @@ from headwater.log.limits import kind_address
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.report import agent_record
+from headwater.node.sleeping import stays_for_s
 from headwater.state.model import broken_rule
+from tests.integration.node.test_node_cli import results
 from tests.support.clusters import fresh_config
 from tests.support.limited import Gauge, model_api, queue_of, stored, waiters
 from tests.support.outage import failing_call
@@ -311,3 +313,28 @@ def test_max_running_holds_across_nodes_and_a_parent_leaves_room_for_its_childre
             hw.result(name, timeout=PATIENCE)
         await_true(lambda: not stored(hw, address), "all places are free")
     assert (gauge.most, gauge.entered) == (2, 9)
+
+
+@pytest.mark.long
+def test_commands_reach_queued_agents(config, hw):
+    begun = []
+
+    class Commanded(HostedAgent):
+        max_running, deadline = 1, "10m"
+
+        async def step(self, agent):
+            begun.append(agent.agent_id)
+            await asyncio.sleep(600)
+
+    names = ["q-first", "q-paused", "q-throttled", "q-stopped", "q-last"]
+    with node_of(config, "n1", Commanded) as node:
+        for name in names:
+            hw.start(name, kind=Commanded)
+            await_true(lambda: begun, "the first one runs")
+        results(config, "pause", "q-paused")
+        assert hw.status("q-paused") == "paused"
+        results(config, "node", "command", "n1", "throttle", "q-throttled", "--argument", "rate=1")
+        assert stays_for_s(node.host, node.host.slots["q-throttled"]) == math.inf
+        assert results(config, "stop", *names).keys() == set(names)
+        assert {hw.status(name) for name in names} == {"stopped"}
+    assert begun == ["q-first"]
