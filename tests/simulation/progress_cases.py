@@ -16,13 +16,14 @@ runner.prepare()
 import threading
 from contextlib import closing
 from functools import partial
+from unittest.mock import Mock, patch
 
 from confluent_kafka import Producer, TopicPartition
 
 import headwater
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
-from headwater.kafka import clients
+from headwater.kafka import clients, source_consumer
 from headwater.kafka.access import source_group
 from headwater.kafka.identity import id_by_full_name
 from headwater.node.hosted import kind_of
@@ -268,6 +269,33 @@ def lost_tails(shop, **options):
 
 def lost_tails_with_equal_timestamps(shop):
     lost_tails(shop, timestamp=1000)
+
+
+def tail_that_regrows_to_its_old_end(shop):
+    shop.write("a1", "a2")
+    shop.start()
+    shop.expect("a1", "a2")
+    sim.pause(shop.nodes[0][0], 0.7)
+    with patch.object(type(shop.log), "answer_fetches"):
+        shop.log.lose_tail(1)
+        shop.write("a3", "a4")
+    until(lambda: shop.taken == ["a3", "a4"])
+
+
+def backlog_is_checked_by_its_last_record(shop):
+    check = Mock(wraps=source_consumer.check_unchanged)
+    with patch.multiple(source_consumer, _BATCH=4, _BACKLOG=8, check_unchanged=check):
+        shop.write(*numbered("a", 40))
+        shop.start()
+        until(lambda: len(shop.taken) == 40)
+        assert sum(len(call.args[1].get(0, ())) for call in check.call_args_list) == 4 + 9
+        shop.stop()
+        shop.write(*numbered("a", 40, 80))
+        shop.start()
+        interrupt("source.after_delivery", partial(sim.sleep, 5))
+        shop.log.lose_tail(42)
+        shop.write(*numbered("a", 100, 150))
+        shop.expect(*numbered("a", 44), *numbered("a", 100, 150))
 
 
 def tail_that_is_lost_before_the_progress_is_stored(shop):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -34,7 +35,13 @@ from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.reader import OUT_OF_RANGE, Topic
-from headwater.kafka.source_history import check_unchanged, intact_part, mark_of, skipped_to
+from headwater.kafka.source_history import (
+    check_unchanged,
+    intact_part,
+    last_mark,
+    mark_of,
+    skipped_to,
+)
 from headwater.log.deadletters import Header
 from headwater.log.inboxes import SourcePosition
 from headwater.log.progress import RecordMark, SourceProgress
@@ -42,9 +49,11 @@ from headwater.log.progress import RecordMark, SourceProgress
 log = logging.getLogger("headwater.kafka")
 
 _TUNING = clients.FOLLOWING | {"fetch.message.max.bytes": 256 << 10, "fetch.queue.backoff.ms": 100}
-_BATCH = 500
+_BATCH, _MOST_FETCHED = 500, 5000
+_BACKLOG = 2000
+"""With more unread offsets, an anchor costs less than reading the records again."""
 _HELD_RECORDS, _HELD_BYTES = 200, 1 << 20
-"""A partition is paused with so much that is not finished, and resumed with less than half."""
+"""A partition is full with so much that is not finished, until it has less than half."""
 _IDLE_CHECK_S = 30.0
 _ENDS_S, _ENDS_TIMEOUT_S = 5.0, 1.0
 
@@ -89,15 +98,20 @@ class SourcePartition:
     end: int = -1
     unfinished: dict[int, int] = field(default_factory=dict)
     """The sizes of records by offset, in order. The caller removes each when it is finished."""
+    fetched: deque[Message] = field(default_factory=deque)
+    """Checked records from ``position`` on. The partition is paused while it has any."""
     marks: list[RecordMark] = field(default_factory=list)
     """Those that ``progress`` does not have yet."""
     last: RecordMark | None = None
     """Of the record before ``position``."""
+    anchor: RecordMark | None = None
+    """Of a record ahead, read before those below it were fetched. While it stays, so do they."""
     intact_until: int = -1
     shortfall: tuple[int, str] = 0, ""
     """An alert, if the partition ended before the progress when it was assigned."""
     is_reset: bool = False
     """The group has an offset that a person has set."""
+    is_full: bool = False
     is_paused: bool = False
     is_revoked: bool = False
     has_gap: bool = False
@@ -152,7 +166,7 @@ class SourceConsumer:
         self.partitions: dict[int, SourcePartition] = {}
         self.gaps: list[tuple[RawRecord, int]] = []
         """Ranges that Kafka deleted before they were read: the first record, and the length."""
-        self._checked_s = self._ends_s = time.monotonic()
+        self._checked_s = self._idle_s = self._ends_s = time.monotonic()
         self._member = GroupMember(
             config,
             self._group,
@@ -173,17 +187,46 @@ class SourceConsumer:
         are delivered, so that no inbox has an offset without a mark.
         """
         with mapped(f"reading {self._topic}"):
-            self._pause_and_resume()
-        before = dict(self.partitions)
-        messages = self._member.read(timeout_s, _BATCH)
+            messages = self._fetch(timeout_s)
+            batch = self._next_batch(messages)
+            for each in self.partitions.values():
+                self._set_paused(each, each.is_full or bool(each.fetched))
+            self._check_history(messages)
+            if messages or time.monotonic() - self._checked_s > _IDLE_CHECK_S:
+                self._check_topic()
+            return [found for message in batch if (found := self._take(message))]
+
+    def _fetch(self, timeout_s: float) -> list[Message]:
+        before, most = dict(self.partitions), _BATCH
+        for each in before.values():
+            sizes = each.unfinished.values()
+            share = max(len(sizes) / _HELD_RECORDS, sum(sizes) / _HELD_BYTES)
+            each.is_full = share >= (0.5 if each.is_full else 1)
+            if not (each.is_full or each.fetched):
+                self._set_paused(each, False)
+            elif not (each.is_full and each.is_paused):
+                # A pause may follow, which drops all that the client has fetched.
+                timeout_s, most = 0, _MOST_FETCHED
+        messages = self._member.read(timeout_s, most)
         if any(self.partitions.get(number, old) is not old for number, old in before.items()):
             # Records of the former assignment would overtake earlier ones that are read again.
             raise Unavailable(f"partitions of {self._topic} were revoked and assigned at once")
-        if messages or time.monotonic() - self._checked_s > _IDLE_CHECK_S:
-            self._check_history(messages)
-            self._check_topic()
-        with mapped(f"reading {self._topic}"):
-            return [found for message in messages if (found := self._take(message))]
+        return messages
+
+    def _next_batch(self, messages: Sequence[Message]) -> list[Message]:
+        """Add to what was fetched, and take from the partitions in turn."""
+        batch: list[Message] = []
+        for message in messages:
+            partition = self._partition_of(message)
+            (batch if partition is None else partition.fetched).append(message)
+        for each in [each for each in self.partitions.values() if not each.is_full]:
+            if (count := min(len(each.fetched), _BATCH - len(batch))) > 0:
+                batch += [each.fetched.popleft() for _ in range(count)]
+                self.partitions[each.number] = self.partitions.pop(each.number)
+        return batch
+
+    def _partition_of(self, message: Message) -> SourcePartition | None:
+        return None if (number := message.partition()) is None else self.partitions.get(number)
 
     def commit(self) -> None:
         """Store the progress, and then the group's offsets. Sends nothing if neither has moved."""
@@ -223,14 +266,17 @@ class SourceConsumer:
             self._ends_s = now_s
         for partition in self.partitions.values():
             # Only a fetch updates the client's cache.
-            is_cached = not (is_due and partition.is_paused)
-            with suppress(KafkaException):
-                ends: tuple[int, int] | None = self._consumer.get_watermark_offsets(
-                    TopicPartition(self._topic, partition.number), _ENDS_TIMEOUT_S, is_cached
-                )
-                partition.end = max(partition.end, partition.position, ends[1] if ends else -1)
+            self._known_end(partition, is_cached=not (is_due and partition.is_paused))
         known = (p for p in self.partitions.values() if 0 <= p.next_offset <= p.end)
         return {each.number: each.end - each.next_offset for each in known}
+
+    def _known_end(self, partition: SourcePartition, *, is_cached: bool = True) -> int:
+        with suppress(KafkaException):
+            ends: tuple[int, int] | None = self._consumer.get_watermark_offsets(
+                TopicPartition(self._topic, partition.number), _ENDS_TIMEOUT_S, is_cached
+            )
+            partition.end = max(partition.end, partition.position, ends[1] if ends else -1)
+        return partition.end
 
     def close(self) -> None:
         """Leave the group."""
@@ -251,15 +297,34 @@ class SourceConsumer:
 
     def _check_history(self, messages: Sequence[Message]) -> None:
         """Raise unless the records continue the log that was read before them."""
-        read: dict[int, list[RecordMark]] = {}
+        read: dict[SourcePartition, list[Message]] = {each: [] for each in self._idle()}
         for message in messages:
-            partition = None if message.error() else self.partitions.get(message.partition() or 0)
+            partition = None if message.error() else self._partition_of(message)
             if partition is not None and offset_of(message) >= partition.position:
-                marks = read.setdefault(
-                    partition.number, [partition.last] if partition.last else []
-                )
-                marks.append(mark_of(message))
-        check_unchanged(self._reader, read)
+                read.setdefault(partition, []).append(message)
+        check_unchanged(self._reader, {p.number: self._to_check(p, read[p]) for p in read})
+
+    def _idle(self) -> list[SourcePartition]:
+        """Those that are due for a check: a tail that regrows to its old end yields no record."""
+        if time.monotonic() - self._idle_s < _IDLE_CHECK_S:
+            return []
+        self._idle_s = time.monotonic()
+        if not (idle := [p for p in self.partitions.values() if p.last and not p.is_paused]):
+            return []
+        # One without a leader would hold up the others.
+        found = self._admin.list_topics(self._topic, timeout=self._timeout_s).topics[self._topic]
+        led = {number for number, each in found.partitions.items() if each.leader >= 0}
+        return [each for each in idle if each.number in led]
+
+    def _to_check(self, partition: SourcePartition, read: Sequence[Message]) -> list[RecordMark]:
+        """The marks of the records that have to be read again."""
+        number, position = partition.number, offset_of(read[-1]) + 1 if read else partition.position
+        if partition.anchor and position <= partition.anchor.offset + 1:
+            return [partition.anchor]
+        if read and self._known_end(partition) - position > _BACKLOG:
+            self._set_paused(partition, True)  # drops what was fetched before the anchor
+            partition.anchor = last_mark(self._reader, number, position, self._reader.end(number))
+        return [*filter(None, [partition.last]), *map(mark_of, read)]
 
     def _note_reuse(self, partition: SourcePartition, offset: int) -> None:
         partition.progress = partition.advance().reused_from(offset, wall_ms())
@@ -269,8 +334,7 @@ class SourceConsumer:
             raise Unavailable(f"{self._topic} is read again, where its new records may begin")
 
     def _take(self, message: Message) -> tuple[SourcePartition, RawRecord] | None:
-        number, error = message.partition(), message.error()
-        partition = None if number is None else self.partitions.get(number)
+        partition, error = self._partition_of(message), message.error()
         if error is not None:
             self._take_error(partition, message, error)
             return None
@@ -323,14 +387,11 @@ class SourceConsumer:
             raise Unavailable(f"the offsets of {self._topic}[{number}] are unknown")
         return found
 
-    def _pause_and_resume(self) -> None:
-        for partition in self.partitions.values():
-            sizes = partition.unfinished.values()
-            share = max(len(sizes) / _HELD_RECORDS, sum(sizes) / _HELD_BYTES)
-            if (is_full := share >= (0.5 if partition.is_paused else 1)) != partition.is_paused:
-                switch = self._consumer.pause if is_full else self._consumer.resume
-                switch(self._places([partition.number]))
-                partition.is_paused = is_full
+    def _set_paused(self, partition: SourcePartition, is_paused: bool) -> None:
+        if is_paused != partition.is_paused:
+            switch = self._consumer.pause if is_paused else self._consumer.resume
+            switch(self._places([partition.number]))
+            partition.is_paused = is_paused
 
     def _assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
         numbers = [place.partition for place in places]

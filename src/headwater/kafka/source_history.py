@@ -17,6 +17,8 @@ from headwater.kafka.reader import Topic
 from headwater.log.progress import RecordMark, SourceProgress
 
 _FIRST_LOOK, _FURTHER = 4, 8
+_SAME_AFTER_LOSS = 3
+"""So many marks in a row must match: with equal timestamps, one in 256 does so by chance."""
 
 
 class IntactPart(NamedTuple):
@@ -37,11 +39,24 @@ def mark_of(message: Message) -> RecordMark:
 def intact_part(topic: Topic, number: int, marks: Sequence[RecordMark]) -> IntactPart:
     """Usually by reading one record. A missing one proves no loss: the topic may be compacted."""
     first, end = topic.range(number)
+    same, needed = list[RecordMark](), 1
     for mark in reversed(marks):
         found = topic.get(number, mark.offset) if first <= mark.offset < end else None
-        if found is not None and mark_of(found).fingerprint == mark.fingerprint:
-            return IntactPart(mark, mark.offset + 1, end)
-    return IntactPart(None, first, end)
+        if found is None or mark.fingerprint is None:
+            continue
+        if mark_of(found).fingerprint == mark.fingerprint:
+            same.append(mark)
+        else:
+            same, needed = [], _SAME_AFTER_LOSS
+        if len(same) == needed:
+            break
+    return IntactPart(same[0], same[0].offset + 1, end) if same else IntactPart(None, first, end)
+
+
+def last_mark(topic: Topic, number: int, start: int, end: int) -> RecordMark | None:
+    """That of the last record in a range of offsets."""
+    parts = topic.scan_back(number, start, end, _FIRST_LOOK, _FURTHER)
+    return next((mark_of(found[-1]) for found in map(list, parts) if found), None)
 
 
 def skipped_to(
@@ -51,9 +66,7 @@ def skipped_to(
     if offset <= max(0, progress.position):
         return progress.advanced(offset)
     mark, (first, end) = RecordMark(offset - 1, None, None, now_ms), topic.range(number)
-    parts = topic.scan_back(number, max(first, progress.position), offset, _FIRST_LOOK, _FURTHER)
-    if offset <= end and (found := next(filter(None, map(list, parts)), None)):
-        last = mark_of(found[-1])
+    if offset <= end and (last := last_mark(topic, number, max(first, progress.position), offset)):
         mark = last._replace(earliest_ms=None, latest_ms=max(now_ms, last.latest_ms))
     return progress.advanced(offset, marks=[mark])
 

@@ -127,9 +127,9 @@ class SourceProgress(msgspec.Struct, frozen=True, kw_only=True):
         is_later = record.latest_ms > mark.latest_ms
         if mark.earliest_ms is None:  # a producer's clock may have been ahead
             return record.offset if differs or (is_later and record.offset > intact_until) else None
-        if is_later:
+        if is_later and record.latest_ms > self.marks[-1].latest_ms:
             return record.offset
-        if differs or record.latest_ms < mark.earliest_ms:
+        if differs or is_later or record.latest_ms < mark.earliest_ms:
             # Timestamps do not say where the new records begin, and to repeat is the lesser harm.
             return self.marks[index - 1].offset + 1 if index else -1
         return None
@@ -138,15 +138,17 @@ class SourceProgress(msgspec.Struct, frozen=True, kw_only=True):
         """Without what it knew of the records from an offset on."""
         index = bisect_left(self.marks, offset, key=_offset)
         marks, now_ms = self.marks[:index], max(now_ms, self.alert[0] + 1)
-        if index < len(self.marks) and offset > (marks[-1].offset + 1 if marks else 0):
-            marks += (self.marks[index]._replace(offset=offset - 1, fingerprint=None),)
         what = f"has lost its records at offsets {max(0, offset)} to {self.position - 1}"
+        what += "; new records have these offsets, and are delivered"
+        if index < len(self.marks) and offset > (first := marks[-1].offset + 1 if marks else 0):
+            marks += (self.marks[index]._replace(offset=offset - 1, fingerprint=None),)
+            what += f"; offsets {first} to {offset - 1} count as old by their timestamps alone"
         return replace(
             self,
             position=offset,
             waiting=tuple((at, min(after, offset)) for at, after in self.waiting if at < offset),
             reuses=(*(each for each in self.reuses if each[0] < offset), (offset, now_ms)),
-            alert=(now_ms, f"{what}; new records have these offsets, and are delivered"),
+            alert=(now_ms, what),
             events_id="",
             marks=marks,
         )

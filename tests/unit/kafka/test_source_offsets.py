@@ -1,5 +1,6 @@
 """A source never moves past a record that is not finished, whatever the brokers answer."""
 
+from itertools import islice
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -8,6 +9,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from headwater import Config, Unavailable
 from headwater.kafka import source_consumer
+from headwater.kafka.source_history import intact_part, mark_of
 from headwater.log.progress import SourceProgress
 
 ERROR = KafkaError(KafkaError.COORDINATOR_NOT_AVAILABLE)
@@ -22,6 +24,7 @@ def record(offset, error=None):
 def member(monkeypatch):
     """The group's member, in place of a broker at which offset 5 is committed."""
     member = Mock()
+    member.consumer.get_watermark_offsets.return_value = None
     member.consumer.committed.return_value = [TopicPartition("tickets", 0, 5, "id")]
 
     def join(*_, on_assign, **__):
@@ -40,7 +43,8 @@ def member(monkeypatch):
 def source(member):
     config = Config(bootstrap_servers="127.0.0.1:1")
     stored = SourceProgress(topic_id="id", position=5)
-    topic, store = SimpleNamespace(name="tickets"), Mock(load=lambda *_: {0: stored})
+    topic = SimpleNamespace(name="tickets", range=lambda _: (5, 5))
+    store = Mock(load=lambda *_: {0: stored})
     made = source_consumer.SourceConsumer(config, topic, ["Desk"], 0, store)
     member.assign()
     return made
@@ -55,6 +59,18 @@ def test_the_first_unfinished_offset_is_committed_until_that_succeeds(source, me
     for _ in range(4):
         source.commit()
     assert [call.kwargs["offsets"][0].offset for call in commit.call_args_list] == [6, 6, 6]
+
+
+def test_what_was_fetched_before_a_pause_is_kept_and_checked_once(source, member):
+    queue, offsets, held = iter(map(record, range(5, 1600))), [], source.partitions[0].unfinished
+    member.read.side_effect = lambda _, most: list(islice(queue, most))
+    member.consumer.pause.side_effect = lambda _: list(queue)
+    for _ in range(4):
+        offsets += [each.offset for _, each in source.read(0) + source.read(0)]
+        assert len(held) <= 500
+        held.clear()
+    assert offsets == list(range(5, 1600))
+    assert sum(bool(call.args[1]) for call in source_consumer.check_unchanged.call_args_list) == 2
 
 
 def test_a_replay_delivers_nothing_until_its_reset_is_used_up(source, member):
@@ -93,3 +109,11 @@ def test_an_unreadable_offset_is_not_taken_for_a_new_group(source, member):
     with pytest.raises(KafkaException):
         member.assign()
     assert source.partitions[0].next_offset == 5
+
+
+def test_a_checksum_that_matches_by_chance_hides_no_loss():
+    marks = [mark_of(record(offset)) for offset in range(10)]
+    for offset in (4, 5, 6, 8, 9):
+        marks[offset] = marks[offset]._replace(fingerprint=0)
+    topic = SimpleNamespace(range=lambda _: (0, 10), get=lambda _, offset: record(offset))
+    assert intact_part(topic, 0, marks).next_offset == 4

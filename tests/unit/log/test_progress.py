@@ -48,3 +48,13 @@ def test_later_records_are_found_exactly_and_others_with_few_repeats(progress, l
     for at_ms in (lambda _: 5, lambda n: old(n).latest_ms):
         repeats = END - lost - first_reused(progress, END - lost, at_ms)
         assert 0 <= repeats <= max(0, lost - 64) / 8
+
+
+def test_new_records_with_timestamps_among_the_lost_ones_are_not_missed(progress):
+    for first in range(END - 5000, END - 100, 97):
+        assert first_reused(progress, first, lambda n: old(n).latest_ms + 20) <= first
+
+
+def test_the_alert_names_the_offsets_that_only_timestamps_decided(progress):
+    assert "to 7776 count as old" in progress.reused_from(7777, 1).alert[1]
+    assert "count as old" not in progress.reused_from(END - 9, 1).alert[1]
