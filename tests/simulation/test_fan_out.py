@@ -38,7 +38,6 @@ class Parent(headwater.HostedAgent):
 
 def order(harness, child):
     harness.hw.send("parent", child, topic="orders", start=Parent)
-    harness.run()
     return harness.hw.result("parent")
 
 
