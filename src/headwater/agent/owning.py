@@ -104,13 +104,12 @@ def releasing(session: AnySession) -> Iterator[AnySession]:
 
 def releasing_in_wave(session: Session) -> Staged[None]:
     """:meth:`Session.release` as a staged call."""
+    if not (yield from in_wave()):
+        session.release()
+        return
     place = session._turn()
     try:
-        if (
-            (yield from in_wave())
-            and session._turn.ask(place, current_caller())
-            and _is_idle(session)
-        ):
+        if session._turn.ask(place, current_caller()) and _is_idle(session):
             report = session._flush(last=True)
             try:
                 sent = session._dispatch("RELEASE", b"", block=True)

@@ -66,9 +66,6 @@ class FakeSession:
     def release(self) -> None:
         self.ended = True
 
-    def _releasing(self):
-        yield self.release()
-
     def _release_claims(self) -> None:
         self.given_up.append(self.agent_id)
 
