@@ -14,7 +14,6 @@ from headwater.cli.control import print_results
 from headwater.cli.errors import Exit
 from headwater.cli.nodes import _print_location
 from headwater.fleet.commands import command_results
-from headwater.fleet.processes import ProcessView
 from headwater.fleet.records import (
     AgentResult,
     Command,
@@ -82,7 +81,7 @@ def test_a_missing_reply_or_result_is_a_failure(
 )
 def test_locate_says_what_an_agent_without_a_node_waits_for(capsys, reason, ending):
     route = Route(agent_id="a", kind="K", node_id="", reason=reason)
-    _print_location(route, ProcessView(""), as_json=False)
+    _print_location(route, {}, as_json=False)
     assert f"PENDING: it waits for a node that runs kind {ending}\n" in capsys.readouterr().out
 
 
