@@ -25,6 +25,7 @@ from headwater.fleet.routes import Routes, read_routes
 from headwater.fleet.sizes import pieces
 from headwater.life import cancelling
 from headwater.node.commands import CommandExecutor
+from headwater.node import host
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
 from tests.simulation.world import World
@@ -211,6 +212,17 @@ def a_step_is_not_called_if_its_constructor_outlasts_the_cancellation(hw):
     answered.add("constructor")
     pause()
     assert begun == ["constructor"]
+
+
+def a_release_waits_for_the_claim_of_the_reclaimer(hw):
+    names, claim_many = backlog(hw, "reclaimed", Placed), host.claim_many
+    with (
+        patch.object(host, "apart", lambda: kernel.sim.sleep(0.5) or ()),
+        patch.object(host, "claim_many", lambda *a, **k: pause() or claim_many(*a, **k)),
+    ):
+        hw.cancel(names[0], timeout=3)
+    assert are_cancelled(hw, names[:1])
+    hw.cancel("reclaimed")
 
 
 def children_that_are_spawned_meanwhile_never_begin(hw):

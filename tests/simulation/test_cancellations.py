@@ -11,6 +11,7 @@ QUEUED_WORK = (
     "nodes_that_read_routes_late_are_awaited",
     "a_live_node_that_does_not_confirm_is_not_passed_over",
     "a_step_is_not_called_if_its_constructor_outlasts_the_cancellation",
+    "a_release_waits_for_the_claim_of_the_reclaimer",
     "children_that_are_spawned_meanwhile_never_begin",
     "a_step_that_cancels_itself_needs_no_compactor",
     "a_place_is_kept_until_its_call_returns_or_is_overdue",

@@ -472,6 +472,7 @@ class AgentHost:
                     return
                 if claimed.error:
                     raise Unavailable(f"agent {slot.agent_id!r}: {claimed.error}")
+            slot.await_claim(RECLAIM_TIMEOUT_S)  # the reclaimer may have come first
             run = slot.run
         if run is None:
             raise Unavailable(f"agent {slot.agent_id!r} is being claimed; try again")
