@@ -164,7 +164,8 @@ class InboxWriter(GroupCommit[_Parcel]):
     def _storing(self, parcel: _Parcel, agent_version: int = 0) -> Staged[InboxReceipt]:
         recovery, inbox = self._context.recovery, self._inbox
         found = None
-        if (yield from in_wave()) and not inbox.is_loaded:
+        # Reports have no limits, and come in crowds: only their leader reads the inbox.
+        if (yield from in_wave()) and parcel.limits is not None and not inbox.is_loaded:
             found = yield from glancing(recovery, inbox.head.agent_id, inbox.next_offset)
         if not (yield from in_wave()):
             receipt: InboxReceipt = self._write_all([parcel])[0]

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing
+from contextvars import copy_context
 from functools import partial
 
 from msgspec.structs import replace
@@ -52,7 +53,7 @@ from headwater.state.model import Document
 from headwater.state.reports import own_round
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import spawns_of
-from headwater.threads import detached
+from headwater.threads import ElasticThreads, detached
 from headwater.waves import Staged, apart, in_wave, shared
 
 _COMPLETION_S = 10.0
@@ -227,23 +228,36 @@ class Cancellation:
         """End each agent as soon as it is free. Returns the errors of those that were not."""
         waves, owned = self._context.waves, dict[str, AgentOwned]()
         ending: dict[str, Future[None]] = {}
+        claimed, rounds = deque[tuple[str, Staged[None]]](), list[Future[None]]()
+        # One wave at a time: many small ones would each read the lives and the parents.
+        worker = ElasticThreads(1, "headwater-cancel")
+
+        def end_claimed() -> None:
+            calls = dict(claimed.popleft() for _ in range(len(claimed)))
+            ending.update(zip(calls, waves.together(calls.values()), strict=True))
+
         try:
             with closing(claims := self._claims(members, seen, timeout_s)):
                 for taken in claims:
                     name = taken.who.agent_id
                     if taken.claim is not None:
                         session = Session(self._context, taken.who, taken.claim)
-                        call = self._ending(session, seen[name].version)
-                        is_alone = len(members) == 1 or not waves.has_threads
-                        ending[name] = waves.together([call])[0] if is_alone else waves.submit(call)
+                        claimed.append((name, self._ending(session, seen[name].version)))
+                        if len(members) == 1 or not waves.has_threads:
+                            end_claimed()
+                        else:
+                            rounds.append(worker.submit(copy_context().run, end_claimed))
                     elif isinstance(taken.error, AgentOwned):
                         owned[name] = taken.error
                     elif taken.error is not None:
                         self._survey.fail(name, taken.error)
         finally:
-            errors = {name: error for name, each in ending.items() if (error := each.exception())}
-        for name, error in errors.items():
-            self._survey.fail(name, error)
+            for each in rounds:
+                each.result()
+            worker.retire()
+        for name, each in ending.items():
+            if error := each.exception():
+                self._survey.fail(name, error)
         return owned
 
     def _claims(
