@@ -206,6 +206,23 @@ def member_that_stalls_after_the_start(shop):
     stalled_member(shop, "delivery.before_message")
 
 
+def member_that_is_expelled_during_each_assignment(shop):
+    def stalling(*args, read=source_consumer.intact_part):
+        sim.pause(shop.nodes[0][0], 2)
+        return read(*args)
+
+    shop.config = lambda name, usual=shop.config: usual(name).with_(lease="30s")
+    shop.write("a")
+    shop.start()
+    shop.expect("a")
+    shop.erase("a")
+    shop.stop()
+    shop.commit(0)
+    with patch.object(source_consumer, "intact_part", stalling):
+        shop.start()
+        shop.expect("a")
+
+
 def resets(shop):
     shop.write("a", "b")
     shop.start()

@@ -12,6 +12,7 @@ FURTHER = (
     "resets offsets_of_an_earlier_release renamed_kind_whose_group_is_forgotten",
     "lost_tails_with_equal_timestamps tail_that_is_lost_before_the_progress_is_stored",
     "tail_that_regrows_to_its_old_end backlog_is_checked_by_its_last_record",
+    "member_that_is_expelled_during_each_assignment",
     "restore_while_the_group_is_ahead",
 )
 

@@ -7,6 +7,7 @@ releases, and count only where a person or such a release has moved them.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -55,6 +56,8 @@ _BACKLOG = 2000
 _HELD_RECORDS, _HELD_BYTES = 200, 1 << 20
 """A partition is full with so much that is not finished, until it has less than half."""
 _IDLE_CHECK_S = 30.0
+_FRESH_S = 60.0
+"""For so long an assignment without a record is used again after the group has expelled it."""
 _ENDS_S, _ENDS_TIMEOUT_S = 5.0, 1.0
 
 
@@ -111,6 +114,7 @@ class SourcePartition:
     """An alert, if the partition ended before the progress when it was assigned."""
     is_reset: bool = False
     """The group has an offset that a person has set."""
+    fresh_until_s: float = field(default_factory=lambda: time.monotonic() + _FRESH_S)
     is_full: bool = False
     is_paused: bool = False
     is_revoked: bool = False
@@ -120,6 +124,16 @@ class SourcePartition:
     def next_offset(self) -> int:
         """Where a successor has to begin."""
         return self.progress.next_offset
+
+    @property
+    def is_fresh(self) -> bool:
+        """See `_FRESH_S`."""
+        return time.monotonic() < self.fresh_until_s
+
+    @property
+    def may_read(self) -> bool:
+        """A replay waits for its first commit, or a successor would begin it once more."""
+        return not (self.is_full or self.is_reset)
 
     @property
     def alert(self) -> tuple[int, str]:
@@ -164,6 +178,7 @@ class SourceConsumer:
         self._topic_id = found
         self._events_id = told_ids(ask_ids(self._admin, config, [events]))[events] or ""
         self.partitions: dict[int, SourcePartition] = {}
+        self._lost: dict[int, SourcePartition] = {}
         self.gaps: list[tuple[RawRecord, int]] = []
         """Ranges that Kafka deleted before they were read: the first record, and the length."""
         self._checked_s = self._idle_s = self._ends_s = time.monotonic()
@@ -174,7 +189,7 @@ class SourceConsumer:
             _TUNING,
             on_assign=self._assign,
             on_revoke=self._revoke,
-            on_lost=self._revoke,
+            on_lost=self._lose,
         )
 
     @property
@@ -190,7 +205,7 @@ class SourceConsumer:
             messages = self._fetch(timeout_s)
             batch = self._next_batch(messages)
             for each in self.partitions.values():
-                self._set_paused(each, each.is_full or bool(each.fetched))
+                self._set_paused(each, bool(each.fetched) or each.is_full)
             self._check_history(messages)
             if messages or time.monotonic() - self._checked_s > _IDLE_CHECK_S:
                 self._check_topic()
@@ -204,11 +219,11 @@ class SourceConsumer:
             each.is_full = share >= (0.5 if each.is_full else 1)
             if not (each.is_full or each.fetched):
                 self._set_paused(each, False)
-            elif not (each.is_full and each.is_paused):
+            elif each.may_read or not each.is_paused:
                 # A pause may follow, which drops all that the client has fetched.
                 timeout_s, most = 0, _MOST_FETCHED
         messages = self._member.read(timeout_s, most)
-        if any(self.partitions.get(number, old) is not old for number, old in before.items()):
+        if messages and any(self.partitions.get(n, old) is not old for n, old in before.items()):
             # Records of the former assignment would overtake earlier ones that are read again.
             raise Unavailable(f"partitions of {self._topic} were revoked and assigned at once")
         return messages
@@ -219,9 +234,10 @@ class SourceConsumer:
         for message in messages:
             partition = self._partition_of(message)
             (batch if partition is None else partition.fetched).append(message)
-        for each in [each for each in self.partitions.values() if not each.is_full]:
+        for each in [each for each in self.partitions.values() if each.may_read]:
             if (count := min(len(each.fetched), _BATCH - len(batch))) > 0:
                 batch += [each.fetched.popleft() for _ in range(count)]
+                each.fresh_until_s = -math.inf
                 self.partitions[each.number] = self.partitions.pop(each.number)
         return batch
 
@@ -236,8 +252,7 @@ class SourceConsumer:
                 each.progress = replace(each.progress, events_id=self._events_id)
         self._store.save({each.number: each.advance() for each in partitions})
         self._commit_offsets()
-        if any(each.is_reset and each.committed < 0 for each in partitions):
-            # A successor would begin the replay once more.
+        if any(each.is_reset and not each.is_fresh for each in partitions):
             raise Unavailable(f"group {self._group} was reset, and cannot be committed")
         if any(each.has_gap and not each.unfinished for each in partitions):
             raise Unavailable(f"{self._topic} is read again, after records that were deleted")
@@ -257,7 +272,8 @@ class SourceConsumer:
             return
         failed = {each.partition for each in answers or () if each.error}
         for partition, offset in moved.items():
-            partition.committed = partition.committed if partition.number in failed else offset
+            if partition.number not in failed:
+                partition.committed, partition.is_reset = offset, False
 
     def lags(self) -> dict[int, int]:
         """For each partition, the offsets between its first unfinished record and its end."""
@@ -395,6 +411,17 @@ class SourceConsumer:
 
     def _assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
         numbers = [place.partition for place in places]
+        opened = {n: p for n in numbers if (p := self._lost.pop(n, None)) and p.is_fresh}
+        for each in opened.values():
+            each.is_revoked = False
+        if others := [number for number in numbers if number not in opened]:
+            opened |= self._open_all(consumer, others)
+        starts = {n: OFFSET_BEGINNING if p.position < 0 else p.position for n, p in opened.items()}
+        consumer.incremental_assign([TopicPartition(self._topic, n, starts[n]) for n in numbers])
+        self.partitions |= opened
+        log.info("group %s: has partitions %s", self._group, sorted(self.partitions))
+
+    def _open_all(self, consumer: Consumer, numbers: list[int]) -> dict[int, SourcePartition]:
         # The progress first: a member that stalls in between cannot store an outdated reset.
         stored = self._store.load(self._kinds[0], numbers)
         offsets = self._committed(consumer, numbers)
@@ -403,11 +430,7 @@ class SourceConsumer:
         for n, at in self._first_offsets(consumer, [n for n in numbers if n not in known]).items():
             new = SourceProgress(topic_id=self._topic_id, reading=wall_ms())
             known[n] = skipped_to(self._reader, n, new, at, wall_ms())
-        opened = {n: self._open(n, known[n], stored[n], offsets.get(n)) for n in numbers}
-        starts = {n: OFFSET_BEGINNING if p.position < 0 else p.position for n, p in opened.items()}
-        consumer.incremental_assign([TopicPartition(self._topic, n, starts[n]) for n in numbers])
-        self.partitions |= opened
-        log.info("group %s: has partitions %s", self._group, sorted(self.partitions))
+        return {n: self._open(n, known[n], stored[n], offsets.get(n)) for n in numbers}
 
     def _open(
         self,
@@ -490,10 +513,19 @@ class SourceConsumer:
                 starts[each.partition] = each.offset if each.offset >= 0 else ends[each.partition]
         return starts
 
+    def _lose(self, consumer: Consumer, places: list[TopicPartition]) -> None:
+        """Opening a partition takes many requests, during which a process that stalls often would
+        be expelled each time. An outdated progress is as harmless as that of a stalled member.
+        """
+        self._lost |= {number: each for number, each in self.partitions.items() if each.is_fresh}
+        self._revoke(consumer, places)
+
     def _revoke(self, consumer: Consumer, places: list[TopicPartition]) -> None:
         for place in places:
             if (partition := self.partitions.pop(place.partition, None)) is not None:
                 partition.is_revoked = True
+                partition.fetched.clear()
                 if partition.is_paused:  # the client would remember that
                     consumer.resume([place])
+                    partition.is_paused = False
         consumer.incremental_unassign(places)

@@ -143,13 +143,13 @@ def test_committed_records_arrive_once_and_bad_ones_are_dead_letters(hw, tickets
         until(lambda: metric(running, "source_records") == [3], "the records are counted")
         until(lambda: metric(running, "source_dead_letters") == [1], "the letter is counted")
         until(lambda: "SourceDeadLetters" in tickets.alerts(), "the alert fires")
+        until(lambda: tickets.committed() == 7, "all is committed")
     place, env = f"{tickets.topic}[0]@1", child_environment(hw.config, "cli") | {"COLUMNS": "300"}
     assert place in CliRunner().invoke(cli, ["dead-letters"], env=env).output
     shown = CliRunner().invoke(cli, ["dead-letters", "show", place], env=env)
     assert "it cannot be decoded" in shown.output
     assert CliRunner().invoke(cli, ["dead-letters", "show", "0@1"], env=env).exit_code == 3
 
-    until(lambda: tickets.committed() == 7, "all is committed")
     with tickets.group() as consumer:  # a replay
         consumer.commit(offsets=[TopicPartition(tickets.topic, 0, 0)], asynchronous=False)
     tickets.write("a", 4)

@@ -77,6 +77,10 @@ def test_a_replay_delivers_nothing_until_its_reset_is_used_up(source, member):
     member.consumer.committed.return_value = [TopicPartition("tickets", 0, 2)]
     member.assign()
     member.consumer.commit.side_effect = KafkaException(ERROR)
+    member.read.return_value = [record(2)]
+    source.commit()
+    assert source.read(0) == []
+    source.partitions[0].fresh_until_s = 0
     with pytest.raises(Unavailable, match="was reset"):
         source.commit()
 
