@@ -24,8 +24,8 @@ from headwater.errors import AgentOwned, Unavailable
 from headwater.fleet.routes import Routes, read_routes
 from headwater.fleet.sizes import pieces
 from headwater.life import cancelling
-from headwater.node.commands import CommandExecutor
 from headwater.node import host
+from headwater.node.commands import CommandExecutor
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
 from tests.simulation.world import World

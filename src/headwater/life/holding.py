@@ -223,9 +223,9 @@ class FamilyHold:
             left |= new
             replies = control.wait([left[name] for name in names], _POLL_S)
             answers = {name: replies[left[name].command_id] for name in names}
-            # A node that could not read the routes replies without a result, and is asked again.
+            # A node that could not read the routes replies with an error, and is asked again.
             left = {name: left[name] for name in names if not answers[name]}
-            if names := [name for name in names if not any(r.results for r in answers[name])]:
+            if names := [name for name in names if all(r.error for r in answers[name])]:
                 time.sleep(0.0 if left else _POLL_S)
                 names = sorted(self._nodes(kinds).keys() & names)
         return names
