@@ -364,6 +364,17 @@ class FollowedInbox:
         """See :class:`InboxFeed`."""
         return self.copy.version if self.is_ready() and self._broken is None else None
 
+    def run_requests(self, until: int) -> Sequence[StoredMessage] | None:
+        """See :class:`InboxFeed`."""
+        if self._lock.acquire(blocking=False):
+            try:
+                with suppress(HeadwaterError):
+                    if self.copy.read_arrived() and self.copy.has_read(until):
+                        return run_requests(self.copy.agent.document)
+            finally:
+                self._lock.release()
+        return None
+
     def wake_request(self) -> WakeRequest:
         """See :class:`InboxFeed`."""
         self.arrived()

@@ -41,6 +41,9 @@ class InboxFeed(Protocol):
     def version(self) -> int | None:
         """The inbox's version, whose messages later calls include; None until it is loaded."""
 
+    def run_requests(self, until: int) -> Sequence[StoredMessage] | None:
+        """As that of :class:`InboxStore`, if those records have arrived. Never blocks."""
+
     def wake_request(self) -> WakeRequest:
         """The newest that has arrived. Does not block."""
 

@@ -263,9 +263,19 @@ class StepCycle:
         if following is not None or self._has_leftovers():
             async with self._session.change(level=EVENTUAL) as state:
                 self._store(state, following)
-        if self._look():
+        if self._look() and not self._has_only_to_leave():
             await in_thread(self._catch_up)
         return DONE if outcome_of(self._session._document) else pause
+
+    def _has_only_to_leave(self) -> bool:
+        """Whether it has finished, and :meth:`_catch_up` is known to have nothing to do. No I/O."""
+        session, document = self._session, self._session._document
+        if not outcome_of(document) or parent_of(document) or runtime_of(document).get(OUTBOX):
+            return False
+        if session._turn.first() or session._needs_settling or not session._flight.calm():
+            return False
+        requests = session._inbox.feed.run_requests(_last_offset(session))
+        return requests is not None and not reopening_message(document, requests)
 
     def _interpret(self, result: Any) -> tuple[NextStep | None, timedelta | DoneType]:
         """What to store, and what the caller is left to do."""
@@ -372,10 +382,15 @@ def reopen_if_asked(session: Session) -> bool:
     """
     if outcome_of(session._document) is None:
         return False
-    context = session._context
-    until = max(0, context.causality.past.offsets.get(session._partition, 0) - 1)
+    context, until = session._context, _last_offset(session)
     if message_id := is_asked_again(context, session.agent_id, session._document, until):
         crash_point("reopen.before_change")
         with session.change(level=EVENTUAL) as state:
             reopen(state._recorder, message_id)
     return bool(message_id)
+
+
+def _last_offset(session: Session) -> int:
+    """That of the session's last record, or a later one."""
+    seen = session._context.causality.past.offsets.get(session._partition, 0)
+    return max(1, seen, session._flight.next_offset) - 1
