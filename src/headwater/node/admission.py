@@ -31,6 +31,7 @@ _LONGEST_TURN_S = 30.0
 """A node with many agents has a higher lowest limit, so that no step waits for longer."""
 _BEHIND_S = 1.0
 _STARTS_WHILE_BEHIND = 5.0
+_FEW, _BUSY_S, _YIELD_S = 8, 0.03, 2.0
 _STEP_BURST_S, _BURST_S = 0.1, 1.0
 _WARN_EVERY_S = 60.0
 
@@ -76,7 +77,7 @@ class Admission:
         self._round_trips: deque[float] = deque(maxlen=_USUAL_BEATS)
         self._since_s, self._begun, self._late_s = self._clock(), 0, 0.0
         """Since the rate was last set: the steps that began, and the longest delay."""
-        self._calm = 0
+        self._calm, self._delivered_s = 0, -math.inf
         self._resume_rate, self._is_fenced = _FIRST_RATE, False
         self._warnings = Throttle(_WARN_EVERY_S)
 
@@ -99,7 +100,13 @@ class Admission:
         return self._take(self._claims, wanted, self.rate)
 
     def deliveries(self, wanted: int) -> int:
-        """To how many agents the node may deliver records of its sources now."""
+        """To how many agents the node may deliver records of its sources now. A backlog lets
+        begun work go first for a while: side by side, both would send smaller requests.
+        """
+        if wanted > _FEW:
+            if self._backlog_s() > _BUSY_S and self._clock() < self._delivered_s + _YIELD_S:
+                return 0
+            self._delivered_s = self._clock()
         return self._take(self._deliveries, wanted, self.rate)
 
     def starts(self, wanted: int) -> int:

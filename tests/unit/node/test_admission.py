@@ -173,6 +173,14 @@ def test_steps_that_wait_come_before_new_agents():
     assert stage.admission.deliveries(1000) == 10
 
 
+def test_a_backlog_of_records_lets_begun_work_go_first_but_a_lone_one_does_not_wait():
+    stage = Stage(0)
+    admission = Admission(stage.host, stage.lease, lambda: 0.5)
+    assert [admission.deliveries(each) for each in (200, 200, 1)] == [200, 0, 1]
+    stage.run(3)
+    assert admission.deliveries(200) == 200
+
+
 def test_a_task_that_waits_for_a_thread_is_a_backlog():
     pool, begun, end = TaskPool(1), threading.Event(), threading.Event()
     pool.submit(lambda: (begun.set(), end.wait()))
