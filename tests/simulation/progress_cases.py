@@ -292,8 +292,7 @@ def tail_that_regrows_to_its_old_end(shop):
     shop.write("a1", "a2")
     shop.start()
     shop.expect("a1", "a2")
-    sim.pause(shop.nodes[0][0], 0.7)
-    with patch.object(type(shop.log), "answer_fetches"):
+    with patch.object(shop.log, "fetches", {}):  # no fetch sees the short log
         shop.log.lose_tail(1)
         shop.write("a3", "a4")
     until(lambda: shop.taken == ["a3", "a4"])

@@ -184,7 +184,7 @@ class AgentLives:
         is_taken = head.exists and not is_blank and start.parent
         if is_taken or start_of(document) or self.is_routed(found, route):
             return False, document
-        check_first_start(found.agent_id, start.kind, start.labels)
+        check_first_start(found.agent_id, start.kind)
         if is_blank:
             delete_inherited_inbox(self._context(), found)
         spawned = parent_version(found) if parent_version else None

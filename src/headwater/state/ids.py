@@ -66,7 +66,7 @@ def check_id_of_record(agent_id: str) -> None:
     _without_prefix(agent_id, _ADAPTER_PREFIXES)
 
 
-def check_first_start(agent_id: str, kind: str, _labels: object = None) -> None:
+def check_first_start(agent_id: str, kind: str) -> None:
     """:func:`check_not_own`, except for a schedule."""
     if not (kind == SCHEDULE_KIND and is_built_in(agent_id)):
         _without_prefix(agent_id, _OWN_PREFIXES)
