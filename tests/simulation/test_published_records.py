@@ -157,7 +157,7 @@ def names_in_the_source():
     entries = re.findall(r'\b(?:set_runtime|put_entry)\(\s*[\w.]+,\s+([A-Z_]+\b|"\w+")', text)
     entries += re.findall(r"(?:\bruntime|runtime_of\([\w.]+\))\.get\(([A-Z_]+)\b", text)
     return (
-        set(re.findall(r'["}](![a-z]+)', text)) - {"!failure"},  # that is a key in a node's memory
+        set(re.findall(r'["}/](![a-z]+)', text)) - {"!failure", "!children"},  # keys in memory
         {each for name in constants if name.endswith("HEADER") for each in constants[name]},
         [constants[name] or {name.strip('"')} for name in entries],
     )
@@ -166,10 +166,10 @@ def names_in_the_source():
 def test_each_name_in_the_source_is_published():
     rows, (prefixes, headers, entries) = PublishedSchemas().rows, names_in_the_source()
     assert {spec.name for spec in ALL + FLEET} <= {each for row in rows for each in row["topics"]}
-    assert prefixes == {each for row in rows for each in re.findall("![a-z]+", row.get("key", ""))}
-    assert headers - {row.get("header") for row in rows} == {
-        "headwater.key"
-    }  # inside a dead letter
+    keys = {each for row in rows for each in re.findall("![a-z]+", row.get("key", ""))}
+    # The further names stand inside a dead letter.
+    assert prefixes == keys | {"!redelivery"}
+    assert headers - {row.get("header") for row in rows} == {"headwater.key", "headwater.source"}
     runtime = json.loads((SCHEMAS / "json/State.json").read_text())["$defs"]["RuntimeEntries"]
     assert {"blocks"} in entries
     assert [each for each in entries if each.isdisjoint(runtime["properties"])] == []
