@@ -122,7 +122,7 @@ def test_whoever_comes_next_sends_what_a_restore_owes(hw, other, monkeypatch):
         raise Unavailable("the brokers do not answer")
 
     with monkeypatch.context() as patched:
-        patched.setattr(hw._inboxes, "send", down)
+        patched.setattr(hw._inboxes, "sending", down)
         hw.restore(family.id, 1)
     assert hw.inbox(family.id) == []
     for client in (other, hw):

@@ -17,6 +17,7 @@ from headwater.agent.inboxes import new_message
 from headwater.clock import wall_ms
 from headwater.ext._unclaimed import update
 from headwater.shared import MULTI_VALUE
+from headwater.waves import alone
 from tests.support.at_once import at_once
 from tests.support.processes import programs
 from tests.support.shared import UPDATES
@@ -56,7 +57,7 @@ def test_equal_writes_of_one_connection_each_count(hw, monkeypatch):
     context = hw._context
     message = new_message(context.recovery.types, "same", "", None, "", now_ms)
     writers = [InboxWriter(context, Barriers(context), "equal") for _ in range(6)]
-    ids = at_once([partial(each.send, message, None) for each in writers])
+    ids = at_once([partial(alone, each.sending(message, None)) for each in writers])
     assert sorted(ids) == [each.id for each in hw.inbox("equal")]
 
 
