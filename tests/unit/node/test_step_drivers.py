@@ -162,10 +162,11 @@ def test_a_blocked_loop_is_replaced() -> None:
 
 def test_an_async_step_is_cancelled() -> None:
     """One that waits forever ends when its run is abandoned."""
-    ended = threading.Event()
+    began, ended = threading.Event(), threading.Event()
 
     async def waits(self: HostedAgent, agent: str) -> None:
         try:
+            began.set()
             await asyncio.sleep(60)
         finally:
             ended.set()
@@ -173,7 +174,7 @@ def test_an_async_step_is_cancelled() -> None:
     driver = AsyncStepDriver(Log())
     slot, run = hosted("a", waits)
     driver.schedule(slot, run)
-    eventually(lambda: run.task is not None, 10, "it has begun")
+    assert began.wait(10)
     slot.abandon(error="late")
     driver.cancel(run)
     assert ended.wait(10)
