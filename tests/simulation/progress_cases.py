@@ -26,6 +26,7 @@ from headwater.backup.restore import plan_restore, restore
 from headwater.kafka import clients, source_consumer
 from headwater.kafka.access import source_group
 from headwater.kafka.identity import id_by_full_name
+from headwater.life.delivering import Deliveries
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.tiers import open_tier
@@ -165,6 +166,22 @@ def deploy_with_a_waiting_record_and_a_forgotten_group(shop):
     shop.hw.start(shop.id("full"), kind=shop.kind)
     shop.expect(*numbered("full", 51))
     assert not shop.alerts()
+
+
+def queue_is_filled_in_the_order_of_the_records(shop):
+    texts, started, delivering = list("qwertyuiopasdfghjklz"), [], Deliveries.delivering
+    assert len({shop.hw._recovery.partition_of(shop.id(each)) for each in texts}) > 1
+
+    def noting(self, agent_id, *more):
+        started.append(agent_id[-1])
+        return delivering(self, agent_id, *more)
+
+    shop.kind.max_running, Deliveries.delivering = 1, noting
+    shop.write(*texts)
+    shop.start()
+    shop.expect(*texts)
+    Deliveries.delivering = delivering
+    assert started[:-1] == texts
 
 
 def kill_before_the_progress_is_stored(shop):

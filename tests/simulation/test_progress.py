@@ -8,6 +8,7 @@ import pytest
 
 USUAL = "deploy_with_a_waiting_record_and_a_forgotten_group kill_before_the_progress_is_stored"
 FURTHER = (
+    "queue_is_filled_in_the_order_of_the_records",
     "stalled_member member_that_stalls_after_the_start",
     "resets offsets_of_an_earlier_release renamed_kind_whose_group_is_forgotten",
     "lost_tails_with_equal_timestamps tail_that_is_lost_before_the_progress_is_stored",

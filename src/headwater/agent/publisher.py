@@ -216,16 +216,22 @@ class Publisher:
         """:meth:`wait` for a task, until the wait for a record is over."""
         wake = asyncio.Event()
         pending.notify = partial(waker().wake, wake)
-        timeout = asyncio.get_running_loop().call_later(timeout_s, wake.set)
+        loop = asyncio.get_running_loop()
+        timeout = loop.call_later(timeout_s, wake.set)
+        # After the other tasks that are ready, whose records then share the request.
+        hurry = loop.call_soon(self._hurry_for, pending)
         try:
-            self.hurried.add(pending)
-            if not self._hurry.is_set():
-                self._hurry.set()
             if not pending.wait_is_over():
                 await wake.wait()
         finally:
             timeout.cancel()
+            hurry.cancel()
             self.hurried.discard(pending)
+
+    def _hurry_for(self, pending: Pending) -> None:
+        self.hurried.add(pending)
+        if not self._hurry.is_set():
+            self._hurry.set()
 
     def close(self, timeout_s: float) -> int:
         """Wait for what is in flight; returns how many records are still undelivered."""

@@ -257,7 +257,9 @@ class SourceIntake:
         del due[self._admit(len(due)) :]
         while due and suspended_clock() < until_s and self._is_running(stop):
             wave, due = due[:WAVE_SIZE], due[WAVE_SIZE:]
-            wave.sort(key=self._host.life.recovery.partition_of)  # a request is for one partition
+            # A request is for one partition. But a queue has to keep the order of the records.
+            if self.kind.name not in self._host.places.queues:
+                wave.sort(key=self._host.life.recovery.partition_of)
             for agent_id, outcome in zip(
                 wave, waves.together(map(self._delivering, wave)), strict=True
             ):

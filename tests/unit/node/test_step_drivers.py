@@ -195,16 +195,17 @@ def test_plain_steps_share_threads() -> None:
 
 def test_a_thread_that_hangs_is_replaced() -> None:
     """An abandoned step keeps its thread, and other steps do not wait for it."""
-    unblock = threading.Event()
+    began, unblock = threading.Event(), threading.Event()
 
     def hangs(self: HostedAgent, agent: str) -> None:
+        began.set()
         unblock.wait(30)
 
     log = Log()
     driver = ThreadStepDriver(log, 1)
     slot, run = hosted("hangs", hangs)
     driver.schedule(slot, run)
-    eventually(lambda: slot.stepping, 10, "it hangs")
+    assert began.wait(10)
     driver.schedule(*hosted("other", plain))
     slot.abandon(error="late")
     driver.cancel(run)
@@ -309,16 +310,17 @@ def test_an_agent_that_goes_while_its_next_step_is_scheduled_is_released(
 
 def test_a_thread_in_an_abandoned_step_is_replaced_whatever_came_meanwhile() -> None:
     """Commands such as VERIFY schedule an agent again during its step."""
-    unblock = threading.Event()
+    began, unblock = threading.Event(), threading.Event()
 
     def hangs(self: HostedAgent, agent: str) -> None:
+        began.set()
         unblock.wait(30)
 
     log = Log()
     driver = ThreadStepDriver(log, 2)
     stuck = hosted("stuck", hangs)
     driver.schedule(*stuck)
-    eventually(lambda: stuck[0].stepping, 10, "it has begun")
+    assert began.wait(10)
     driver.schedule(*stuck)
     driver.schedule(*hosted("other", plain))
     eventually(lambda: len(log.ended) == 1, 10, "the other agent has ended its step")
