@@ -18,7 +18,7 @@ from headwater.backup.restore import plan_restore, restore
 from headwater.errors import AgentNotFound, PointNotFound
 from headwater.fleet.deriving import labels_in
 from headwater.fleet.feed import decoded
-from headwater.fleet.records import Route
+from headwater.fleet.records import HOLDS, Route
 from headwater.fleet.routes import LABELS, RouteTable
 from headwater.life.selecting import resting
 from headwater.state.belongings import attached_to
@@ -235,6 +235,7 @@ class LivesWorld(World):
                 last[key := message.key().decode()] = decoded(Route, message)
                 if not key.startswith(LABELS):
                     table.take(key, last[key])
+        last = {key: route for key, route in last.items() if not key.startswith(HOLDS)}
         labels = {k.removeprefix(LABELS): labels_in(r) for k, r in last.items() if k[0] == "!"}
         yield {route.agent_id: route for route in table.all()}, labels
         yield {key: route for key, route in last.items() if route and key[0] != "!"}, labels
