@@ -169,6 +169,7 @@ class FleetNode:
 
     ``silent_s`` is the time since its last heartbeat, ``failed`` whether a failure was reported
     since then, and ``failures`` when it failed lately, in milliseconds since 1970, oldest first.
+    ``saturated`` is as in `Heartbeat`.
     """
 
     node_id: str
@@ -180,6 +181,7 @@ class FleetNode:
     agents: int = 0
     resources: Resources | None = None
     failures: tuple[int, ...] = ()
+    saturated: bool | None = False
 
     @classmethod
     def of(
@@ -201,6 +203,7 @@ class FleetNode:
             agents=process.agent_count,
             resources=process.resources,
             failures=tuple(failures),
+            saturated=process.beat.saturated,
         )
 
     @property
@@ -250,6 +253,8 @@ class NodeTable:
         self.others: dict[bytes, NodeProcess] = {}
         self.live_since_s = -math.inf
         """Heartbeats that were read before this may be old."""
+        self.changes = 0
+        """Counts the heartbeats that changed a node's kinds, mode or saturation."""
         self._replaced: set[bytes] = set()
 
     def is_replaced(self, incarnation: bytes) -> bool:
@@ -282,8 +287,10 @@ class NodeTable:
                 self.previous[record.node_id] = process
                 self._replaced.add(process.incarnation)
             self.latest[record.node_id] = process = beat.process()
+        before = len(process.kinds), process.mode, process.beat.saturated
         process.take(record, beat.read_s)
         process.conditions = beat.conditions
+        self.changes += before != (len(process.kinds), record.mode, record.saturated)
 
     def take_message(self, message: Message, now_s: float) -> ReceivedHeartbeat | None:
         """Apply a message of the topic that was read at ``now_s``; returns its record, if any."""

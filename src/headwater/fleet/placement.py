@@ -22,6 +22,7 @@ from headwater.fleet.records import NodeMode
 FULL_MEMORY = 0.9
 """The share of its memory from which on a node accepts no more agents."""
 
+_CROWDED_FACTOR, _CROWDED_AGENTS = 3, 64
 _LOAD_WEIGHT = 1.0
 _MEMORY_WEIGHT = 0.5
 _FAILURE_WEIGHT = 0.25
@@ -38,10 +39,11 @@ def replica_node(agent_id: str, node_ids: Iterable[str]) -> str | None:
     return max(node_ids, key=weight, default=None)
 
 
-def starting_node(agent_id: str, kind: str, me: str, peers: Iterable[FleetNode]) -> str | None:
-    """The node that claims a new agent, as the node ``me`` sees it."""
-    able = [peer.node_id for peer in peers if kind in peer.kinds and not _refusal(peer, 1.0)]
-    return replica_node(agent_id, [me, *able])
+def is_crowded(agents: int, of_others: float) -> bool:
+    """Whether a node has far more agents than others have on average, as with skewed ids. The
+    differences during a rolling restart are smaller.
+    """
+    return agents > _CROWDED_FACTOR * of_others + _CROWDED_AGENTS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -335,6 +335,8 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
 
     Every version of the schema starts with the fields through ``address``: during a rolling
     upgrade, processes of an older release read only those.
+
+    ``saturated`` says whether a node leaves new agents to others; None before 0.8.0.
     """
 
     node_id: str
@@ -354,6 +356,7 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     kinds: list[KindReport] = []
     peers: list[PeerReport] = []
     resources: Resources | None = None
+    saturated: bool | None = None
 
     @classmethod
     def decode(cls, value: bytes, added: bytes | None = None) -> Self:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 
@@ -9,6 +10,7 @@ from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess, NodeTable
 from headwater.fleet.records import LEAVING, NodeMode, Route, RouteStatus
 from headwater.fleet.routes import Routes
@@ -16,6 +18,8 @@ from headwater.fleet.routes import Routes
 _READ_S = 0.2
 """The client divides a longer wait into parts of this length."""
 _HISTORY_S = 5.0
+_ASSIGNED_S = 0.25
+"""How long a silent node may stay in the assignment after its lease."""
 # After this silence a node is not probed any more.
 _FORGET_S = 60.0
 
@@ -23,11 +27,13 @@ _FORGET_S = 60.0
 class FleetFollower:
     """Follows heartbeats and routes. Any thread may query it.
 
-    ``incarnation`` is that of this process. ``heartbeats_read`` and ``routes_read`` are set once
-    recent heartbeats and all routes were read.
+    ``incarnation`` and ``kinds`` are those of this process. ``heartbeats_read`` and ``routes_read``
+    are set once recent heartbeats and all routes were read.
     """
 
-    def __init__(self, config: Config, incarnation: bytes) -> None:
+    def __init__(self, config: Config, incarnation: bytes, partitions: int = 1) -> None:
+        self.kinds, self._partitions = frozenset[str](), partitions
+        self._assignment = -math.inf, NodeTable(), 0, Assignment((), partitions)
         self._config = config
         self._node_id = config.node_id
         self._incarnation = incarnation
@@ -126,7 +132,33 @@ class FleetFollower:
         """The routes to this node."""
         return [] if self._routes is None else self._routes.on(self._node_id)
 
+    def own_partitions(self) -> frozenset[int]:
+        """The partitions of which this node is assigned all or a part."""
+        return self.assignment().partitions_of(self._node_id, self.kinds)
+
+    def _own_status(self) -> FleetNode:
+        """It is saturated once its heartbeat says so, which is when the others act on that."""
+        process = self.peer(self._node_id)
+        return FleetNode(
+            node_id=self._node_id,
+            mode=NodeMode.RUNNING,
+            lease_s=math.inf,
+            kinds=self.kinds,
+            saturated=process is not None and bool(process.beat.saturated),
+        )
+
     # All nodes.
+
+    def assignment(self) -> Assignment:
+        """The assignment among this node and the live ones that accept agents."""
+        (until_s, table, changes, known), now_s = self._assignment, suspended_clock()
+        if now_s >= until_s or table is not self._nodes or changes != table.changes:
+            table = self._nodes
+            changes = table.changes
+            peers = (p for p in self.peer_statuses() if p.alive and p.mode is NodeMode.RUNNING)
+            known = Assignment([self._own_status(), *peers], self._partitions)
+            self._assignment = now_s + _ASSIGNED_S, table, changes, known
+        return known
 
     def route(self, agent_id: str) -> Route | None:
         """The last known route of an agent."""

@@ -113,7 +113,7 @@ class Node:
         self._sender = Sender(config, linger_ms=_LINGER_MS)
         self.outbox = Outbox(self._sender, self.lease, self.client.partitions)
         self.tasks = TaskPool()
-        self.fleet = FleetFollower(config, self.lease.incarnation)
+        self.fleet = FleetFollower(config, self.lease.incarnation, self.client.partitions)
         self.host = AgentHost(
             self.client,
             kinds,
@@ -123,6 +123,7 @@ class Node:
             threads=settings.threads,
             max_agents=settings.max_agents,
         )
+        self.fleet.kinds = frozenset(self.host.kinds_by_name)
         self.host.life.lives.state_versions = {
             name: kind.state_version for name, kind in self.host.kinds_by_name.items()
         }
@@ -208,10 +209,10 @@ class Node:
         self.tasks.submit(announce)
 
     def _start_queues(self) -> None:
-        places, room, peers = self.host.places, self._starts.room_for, self.fleet.peer_statuses
+        places, room = self.host.places, self._starts.room_for
         places.announce = self._announce
         if places.queues:
-            self._loops.start("places", partial(places.run, room, peers))
+            self._loops.start("places", partial(places.run, room, self.fleet.assignment))
             self._loops.start("labels", places.run_reads)
             self._loops.start("queued", partial(release_queued, self.host))
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import Clock, wall_ms
 from headwater.errors import HeadwaterError
-from headwater.fleet.nodes import FleetNode
-from headwater.fleet.placement import starting_node
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.failures import FailureStreak
@@ -26,7 +25,7 @@ from headwater.recovery.bulk import agent_lives
 log = logging.getLogger("headwater.node")
 
 FIRST_CHOICE_S = 2.0
-"""For this long, an agent is left to the node that the hash of its id selects."""
+"""For this long, an agent is left to the node that its partition is assigned to."""
 
 _CHECK_S, _RETRY_S = 0.25, 1.0
 _PASSED_OVER_S = 30.0
@@ -147,35 +146,41 @@ class Places:
     def run(
         self,
         room: Callable[[AgentKind], int],
-        peers: Callable[[], Sequence[FleetNode]],
+        assignment: Callable[[], Assignment],
         stop: threading.Event,
     ) -> None:
         """Serve the queues until the event is set."""
         while not stop.is_set():
             self.changed.wait(_CHECK_S)
-            self.serve(room, peers())
+            self.serve(room, assignment)
 
-    def serve(self, room: Callable[[AgentKind], int], peers: Sequence[FleetNode]) -> None:
-        """Ask for places. ``room`` returns how many more agents of a kind the node accepts."""
+    def serve(
+        self, room: Callable[[AgentKind], int], assignment: Callable[[], Assignment] | None = None
+    ) -> None:
+        """Ask for places. ``room`` returns how many more agents of a kind the node accepts.
+        Without an ``assignment``, it is the only node.
+        """
         self.changed.clear()
         now_s = self._clock()
         self._passed_over = {key: s for key, s in self._passed_over.items() if s > now_s}
         for queue in self.queues.values():
             if queue.unread(1):
                 self._has_unread.set()
-            is_mine = partial(self._is_mine, queue.kind.name, peers, set(self._passed_over))
+            kind = queue.kind.name
+            avoided = {node for its, node in self._passed_over if node and its == kind}
+            is_mine = partial(self._is_mine, kind, assignment, avoided)
             queue.serve(room(queue.kind), is_mine, self.is_barred)
 
     def _is_mine(
         self,
         kind: str,
-        peers: Sequence[FleetNode],
-        passed_over: set[tuple[str, str | None]],
+        assignment: Callable[[], Assignment] | None,
+        avoided: set[str],
         waiter: PlaceWaiter,
     ) -> bool:
         config, now_s = self._life.context.config, self._clock()
-        able = (peer for peer in peers if (kind, peer.node_id) not in passed_over)
-        if (chosen := starting_node(waiter.agent_id, kind, config.node_id, able)) == config.node_id:
+        chosen = assignment().starter(waiter.agent_id, kind, avoided) if assignment else None
+        if chosen in (None, config.node_id):
             return True
         patience_s = round_trips_of(config).patience_s(FIRST_CHOICE_S, CLAIM_TRIPS)
         if is_late := now_s - waiter.unlisted_s >= patience_s:

@@ -60,6 +60,7 @@ class HeartbeatReporter:
         self._next_complete_s = 0.0
         self._listed_through = ""
         self.address = ""
+        self.saturated = False
         self.resources: Resources | None = None
         self.peers: Callable[[], list[PeerReport]] = list
 
@@ -71,6 +72,7 @@ class HeartbeatReporter:
             "mode": host.mode.value,
             "address": self.address,
             "predecessor_killed_by": self._predecessor_killed_by,
+            "saturated": self.saturated,
         }
         if not detailed:
             return required

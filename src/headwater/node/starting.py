@@ -9,14 +9,12 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
 from heapq import heappop, heappush
 from itertools import takewhile
 
 from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import back_off, jittered, suspended_clock
 from headwater.errors import HeadwaterError
-from headwater.fleet.placement import starting_node
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
 from headwater.node.commands import MOST_AGENTS
@@ -230,11 +228,11 @@ class PendingStarts:
         if (queue := self._host.places.queues.get(kind.name)) is not None:
             granted = [self._known.get(route.agent_id) for route in queue.granted()]
             yield from granted or [None] * queue.needs_room
-        me, peers = self._host.client.node_id, cache(self._fleet.peer_statuses)
+        me, assignment = self._host.client.node_id, self._fleet.assignment()
 
         def is_own(route: Route) -> bool:
             # Heartbeats do not say which nodes know a version.
-            chosen = starting_node(route.agent_id, route.kind, me, peers())
+            chosen = assignment.starter(route.agent_id, route.kind)
             return chosen == me or bool(route.needed_version)
 
         before_s = suspended_clock() - _patience_s(self._host, FIRST_CHOICE_S)

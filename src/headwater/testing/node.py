@@ -134,7 +134,7 @@ class MemoryNode(AgentHost):
         """Hand out the free places, and claim the agents that get one."""
         while self.places.changed.is_set():
             self.places.read_lives()
-            self.places.serve(lambda _: MOST_AGENTS, ())
+            self.places.serve(lambda _: MOST_AGENTS)
             for queue in self.places.queues.values():
                 for route in queue.granted():
                     self._claim_by(route)
@@ -206,7 +206,7 @@ class MemoryNode(AgentHost):
         self.process.is_dead = True
         for slot in list(self.slots.values()):
             slot.remove()
-        self.places.serve(lambda _: 0, ())
+        self.places.serve(lambda _: 0)
         self.client.close()
 
 

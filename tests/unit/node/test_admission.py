@@ -233,7 +233,8 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
     host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
     host.life = SimpleNamespace(recovery=SimpleNamespace(glance=lambda _: None))
     host.places, host.max_agents = Places(None, {}, float), 100
-    fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready, peer_statuses=list)
+    fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready)
+    fleet.assignment = lambda: SimpleNamespace(starter=lambda *_: "n")
     starts = PendingStarts(host, fleet, lambda: 100, lambda _: 3)
     for route in routes:
         starts.take(route.agent_id, route)

@@ -38,7 +38,8 @@ class Starter:
         self.kinds_by_name, self.slots, self.max_agents = kinds, {}, 1
         self.client = SimpleNamespace(node_id="n", config=config)
         self.routes, self.running, self.labels = RouteTable(), {}, {}
-        self.fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready, peer_statuses=list)
+        self.fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready)
+        self.fleet.assignment = lambda: SimpleNamespace(starter=lambda *_: "n")
         self.fleet.count_pending = self.routes.pending_counts.__getitem__
         self.starts = PendingStarts(self, self.fleet, lambda: room - len(self.running), int)
         self.starts._start, self.routes.on_pending = self._claim, self.starts.take
@@ -63,7 +64,7 @@ class Starter:
         while (chosen := self.starts._choose()) or self.places.changed.is_set():
             self.starts._attempt(chosen)
             self.places.read_lives()
-            self.places.serve(self.starts.room_for, ())
+            self.places.serve(self.starts.room_for)
 
 
 @pytest.mark.parametrize("seed", range(5))
