@@ -321,6 +321,25 @@ class Scanner:
         self._on_end(topic, partition, end)
         return end
 
+    def told_ends(self, topic: str, partitions: Collection[int]) -> dict[int, int]:
+        """:meth:`end` of several partitions, by one request to each leader. It asks once, and
+        leaves out those without an answer.
+        """
+        asked = [TopicPartition(topic, number, OFFSET_END) for number in partitions]
+        self._know_leaders(topic)
+        try:
+            patience_s = self._search.known.patience_s(_FIRST_ASK_S)
+            found = self._consumer.offsets_for_times(asked, timeout=patience_s)
+        except KafkaException:
+            self._look_for_leaders(topic, 0, self._timeout_s)  # answered behind a slow request
+            return {}
+        ends = {
+            each.partition: each.offset for each in found if not each.error and each.offset >= 0
+        }
+        for number, end in ends.items():
+            self._on_end(topic, number, end)
+        return ends
+
     def replicas(self, topic: str, partition: int) -> int | None:
         """How many brokers have a copy of a partition; None if no broker says."""
         with suppress(KafkaException, KeyError):

@@ -248,7 +248,7 @@ class PolledIndex:
                 self._read_s = -math.inf
         return None
 
-    def known(self, key: bytes, position: int) -> IndexPartition | None:
+    def known(self, key: bytes, position: int, *, lives: bool = False) -> IndexPartition | None:
         """:meth:`lookup` for a caller that has the events from ``position`` on: an earlier read
         will do, if the compactor had come that far.
         """
@@ -260,7 +260,7 @@ class PolledIndex:
                 tail = self._read()
             if tail is None or tail.index.next_offset < position:
                 return None
-            pending = tail.begin_lookup([key], lives=False)
+            pending = tail.begin_lookup([key], lives=lives)
         with suppress(PagesOutdated):
             return pending.finish()
         return None
