@@ -480,9 +480,10 @@ class KafkaStore:
         most of the partition many times over.
         """
         found: dict[int, bytes] = {}
-        for run in runs(offsets, _GAP):
-            pool = self._readers.runs if len(run) > _SHORT_RUN else self._readers.points
-            found.update(pool.topic("snapshots").get_many(self._partition, run, _GAP))
+        dense = {at for run in runs(offsets, _GAP) if len(run) > _SHORT_RUN for at in run}
+        for pool, some in (self._readers.runs, dense), (self._readers.points, {*offsets} - dense):
+            if some:
+                found |= pool.topic("snapshots").pick_values(self._partition, some)
         return found
 
     def fetch_events(self, offsets: Sequence[int]) -> Mapping[int, bytes]:

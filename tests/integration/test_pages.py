@@ -110,14 +110,14 @@ def test_a_new_id_costs_few_records_and_a_missing_page_hides_no_agent(written, m
         assert recovery.lookup(0, b"new") == (None, 4)
         assert len(fetched) < 20
 
-    get_many = reader.Reader.get_many
-    monkeypatch.setattr(reader.Reader, "get_many", lambda *_: {})
+    pick = reader.Reader.pick
+    monkeypatch.setattr(reader.Reader, "pick", lambda *_: {})
     with closing(Recovery(written.config, 1)) as recovery:
         assert written.is_shown_by(recovery, KEYS)
-    monkeypatch.setattr(reader.Reader, "get_many", get_many)
+    monkeypatch.setattr(reader.Reader, "pick", pick)
 
     with monkeypatch.context() as patch, pytest.raises(Unavailable, match="lacks a record"):
-        patch.setattr(reader.Reader, "get_many", lambda *_: {})
+        patch.setattr(reader.Reader, "pick", lambda *_: {})
         written.take_over().older.values(KEYS)
     assert written.take_over().older.values(KEYS) == written.model
     written.commit({})

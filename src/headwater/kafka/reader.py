@@ -19,6 +19,7 @@ from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.kafka.clients import consumer, stranded_check
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.scanner import (
     BATCH,
@@ -261,6 +262,16 @@ class Topic:
         with self._pool.lend() as reader:
             read = reader.get_many_strict if strict else reader.get_many
             return read(self.name, partition, offsets, gap)
+
+    def pick(self, partition: int, offsets: Collection[int]) -> Iterator[list[Message]]:
+        """See :meth:`Reader.pick`."""
+        with self._pool.lend() as reader:
+            yield from reader.pick(self.name, partition, offsets)
+
+    def pick_values(self, partition: int, offsets: Collection[int]) -> dict[int, bytes]:
+        """The values of :meth:`pick` by offset."""
+        batches = self.pick(partition, offsets)
+        return {offset_of(each): each.value() or b"" for batch in batches for each in batch}
 
     def batches(
         self, partition: int, start: int | None = None, until: int | None = None

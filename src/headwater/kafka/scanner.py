@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import count, groupby
 from typing import TypeVar, cast
 
@@ -42,6 +42,7 @@ _AGAIN_S, _LONGEST_AGAIN_S = 0.02, 0.25
 _BUSY_S = 1.0
 # Between an agent's records of two transactions lie their markers, and a record of others.
 NEAR = 4
+_WORTH_A_SEEK = 16
 # For so long after a topic was made there are brokers that have not heard of it.
 _NEW_TOPIC_S = 15.0
 
@@ -281,6 +282,35 @@ class Scanner:
                 found.update({at: m.value() or b"" for at, m in each.items() if m is not None})
         return found
 
+    def pick(self, topic: str, partition: int, offsets: Iterable[int]) -> Iterator[list[Message]]:
+        """Batches of those records at ``offsets`` that exist, in order. The first one is empty.
+
+        For records that may have been written together. A fetch brings whole batches of the
+        producer, so this reads forwards, and seeks only beyond what has arrived or is under way.
+        """
+        wanted = frozenset(offsets)
+        left, fetched = deque(sorted(wanted)), _WORTH_A_SEEK
+        while left:
+            start, last = left[0], list[Message]()
+            try:
+                with closing(self.scan(topic, partition, start, left[-1] + 1)) as batches:
+                    for batch in batches:
+                        end = offset_of(batch[-1]) + 1 if batch else start
+                        _drop_below(left, end)
+                        found = [each for each in batch if each.offset() in wanted]
+                        fetched = max(fetched, len(batch))
+                        if left and 0 < len(batch) < BATCH and left[0] - end > fetched:
+                            last = found
+                            break
+                        yield found
+                    else:
+                        return
+                yield last
+            except Unprovable:
+                _drop_below(left, max(start + 1, self.range(topic, partition)[0]))
+            except LogEndsEarlier:
+                return
+
     def get_many_strict(
         self, topic: str, partition: int, offsets: Collection[int], gap: int = NEAR
     ) -> dict[int, bytes]:
@@ -482,6 +512,11 @@ def read_batch(
             return []
         # consume(n, t) waits for n records or the whole of t, so it only drains.
         return [first, *consumer.consume(most - 1, 0)] if most > 1 else [first]
+
+
+def _drop_below(offsets: deque[int], end: int) -> None:
+    while offsets and offsets[0] < end:
+        offsets.popleft()
 
 
 def runs(offsets: Iterable[int], gap: int) -> Iterator[list[int]]:

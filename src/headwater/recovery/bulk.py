@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 
 from confluent_kafka import Message
 
@@ -21,7 +21,6 @@ from headwater.errors import (
 )
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import raw_headers
-from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import (
     PATCHING,
     Admission,
@@ -57,9 +56,10 @@ from headwater.tracing import span
 
 log = logging.getLogger("headwater.index")
 
-# A scan also reads the records between the wanted ones. If less than this share is wanted, reading
-# each at its offset is cheaper.
+# From this share of wanted records on, the client fetches far ahead.
 _DENSE = 0.1
+# Up to this distance between most of them, a fetch of 256 kB is likely to bring several.
+_NEAR_OFFSETS, _FEW = 128, 16
 _PORTION_BYTES = 1 << 20
 
 
@@ -222,7 +222,7 @@ def read_chains(
     """
     left = {key: ReadAgent(key=key, entry=entry) for key, entry in entries.items()}
     owners = {p.offset: left[key] for key, entry in entries.items() for p in entry.snapshots}
-    for batch in _read(recovery, partition, owners.keys()) if owners else ():
+    for batch in _read(recovery, partition, sorted(owners)) if owners else ():
         portion: list[ReadAgent] = []
         size = 0
         for message in batch:
@@ -242,21 +242,15 @@ def read_chains(
         yield list(left.values())
 
 
-def _read(recovery: Recovery, partition: int, left: Collection[int]) -> Iterator[list[Message]]:
-    """Snapshots records, among them those at the offsets ``left``, from which the caller removes
-    what it has received.
-    """
+def _read(recovery: Recovery, partition: int, offsets: Sequence[int]) -> Iterator[list[Message]]:
+    """The snapshots at sorted offsets, by fetches whose size suits their distances."""
     recovery.check_position(partition)
-    first, last = min(left), max(left)
-    if len(left) >= _DENSE * (last - first + 1):
-        # Some of the records may not exist.
-        with suppress(Unprovable, LogEndsEarlier):
-            yield from recovery.scans.topic("snapshots").batches(partition, first, last + 1)
-            return
-    for offset in sorted(left):
-        found = recovery.points.topic("snapshots").get(partition, offset)
-        if found is not None:
-            yield [found]
+    if len(offsets) >= _DENSE * (offsets[-1] - offsets[0] + 1):
+        pool = recovery.scans
+    else:
+        near = sum(b - a <= _NEAR_OFFSETS for a, b in pairwise(offsets))
+        pool = recovery.near if near > max(_FEW, len(offsets) / 2) else recovery.points
+    return pool.topic("snapshots").pick(partition, offsets)
 
 
 def _isolated(
@@ -324,8 +318,7 @@ def _recover(
             continue
         if not (agent.head.exists or missing_ok):
             if asked_for:
-                missing = AgentNotFound(f"agent {agent_id!r} is not in the log, or was deleted")
-                yield Failed(agent_id=agent_id, error=missing)
+                yield not_found(agent_id)
             continue
         values, tail = found.values.values(), found.tail
         yield Recovered(
@@ -340,6 +333,12 @@ def _recover(
             seconds=time.perf_counter() - started,
             warnings=(warning,) if warning else (),
         )
+
+
+def not_found(agent_id: str) -> Failed:
+    """The result for an agent that does not exist."""
+    missing = AgentNotFound(f"agent {agent_id!r} is not in the log, or was deleted")
+    return Failed(agent_id=agent_id, error=missing)
 
 
 def _prove(

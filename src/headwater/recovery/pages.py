@@ -34,7 +34,6 @@ from headwater.log.snapshots import POSITION_KEY
 
 _FIRST_LOOK, _FURTHER = 8, 8
 _CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32
-_GAP = 8
 _MOST_AT_ONCE = 16
 
 
@@ -138,7 +137,7 @@ class PageReader:
     def _read(self, offsets: set[int]) -> dict[int, bytes]:
         if not offsets:
             return {}
-        found = self._index.get_many(self._partition, sorted(offsets), _GAP)
+        found = self._index.pick_values(self._partition, offsets)
         if len(found) < len(offsets):
             raise PagesOutdated
         return found
