@@ -107,11 +107,11 @@ def test_replicas_wait_until_takeovers_are_over(
     kept = make()
     asked: list[list[str]] = []
 
-    def recover_many(_: Any, names: list[str]) -> list[Recovered]:
+    def load(_: Any, names: list[str]) -> list[Recovered]:
         asked.append(names)
         return []
 
-    monkeypatch.setattr(replicas, "recover_many", recover_many)
+    monkeypatch.setattr(replicas.StandbyAgents, "load", load)
     kept._choose()
     now_s += 2.9
     kept._choose()
@@ -152,7 +152,7 @@ def test_a_replica_that_was_taken_does_not_change(
     for session in owned.values():
         append(session, "more")
     await_current(kept, {name: owned[name] for name in NAMES[2:]})
-    assert {name: found.version for name, found in taken.items()} == before
+    assert {name: taken[name].version for name in NAMES if name in taken} == before
     kept._choose()  # it should still have them
     await_current(kept, owned)
 
@@ -172,11 +172,11 @@ def test_there_is_room_for_so_many(
         time.sleep(0.02)
     asked: list[list[str]] = []
 
-    def recover_many(_: Any, names: list[str]) -> list[Recovered]:
+    def load(_: Any, names: list[str]) -> list[Recovered]:
         asked.append(names)
         return []
 
-    monkeypatch.setattr(replicas, "recover_many", recover_many)
+    monkeypatch.setattr(replicas.StandbyAgents, "load", load)
     kept._choose()
     assert (len(kept), asked) == (3, [])
     name, *others = kept.agent_ids()

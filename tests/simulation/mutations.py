@@ -376,7 +376,7 @@ _ALL = (
         # Messages that were sent while no node ran the agent do not wake it. Without the prefetch,
         # which mostly has them before the agent is scheduled.
         module="headwater.agent.inboxes",
-        replace={"        self._notify()\n": "", "if behind := [": "if behind := [] and ["},
+        replace={"        self._notify()\n": "", "if behind:": "if False:"},
         seeds=30,
         only=("children", "kills"),
     ),

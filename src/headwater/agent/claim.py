@@ -2,17 +2,19 @@
 
 An agent is free once its owner has released it, or its owner's lease has expired. Any number of
 agents is claimed at once: one reader follows all owners' heartbeats, the claims are sent together,
-and each partition is read once.
+and each partition is read once. An agent that is in memory does not wait until others are read.
 """
 
 from __future__ import annotations
 
+import io
 import logging
 import math
 import secrets
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -31,9 +33,9 @@ from headwater.log.chain import record_digest
 from headwater.log.fold import Head
 from headwater.log.limits import PermitHolder
 from headwater.log.records import Encoder
-from headwater.recovery import Recovered, Recovery
+from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import look_many
-from headwater.threads import check_cancelled
+from headwater.threads import ElasticThreads, check_cancelled
 
 log = logging.getLogger("headwater.claim")
 
@@ -46,6 +48,8 @@ _NONCE_BYTES = INCARNATION_BYTES
 _CLOCK_DRIFT = 1.01
 """A clock may run this much faster than another one and a lease still be respected."""
 _POLL_S = 0.01
+_SIDE_BY_SIDE = 3
+"""So many partitions are read at once: a pool has as many readers."""
 _EXPLAIN_AFTER_S = 2.0
 """After this time, the log says which agents are waited for, and who owns them."""
 _READ_LOG_S, _READ_LOG_FOR_EACH_S = 0.1, 0.02
@@ -250,6 +254,8 @@ class ExpiryProbes:
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
         self._probes: dict[int, _Probe] = {}
+        self.written_s = -math.inf
+        """When the last probe was acknowledged, on the monotonic clock."""
 
     def has_expired(
         self, head: Head | PermitHolder, tracker: HeartbeatTracker, not_before_s: float = -math.inf
@@ -270,7 +276,7 @@ class ExpiryProbes:
             except RetryableError as error:  # other owners may have other partitions
                 log.info("the lease of process %r is not probed yet: %s", head.node_id, error)
                 return False
-            self._probes[partition] = probe
+            self._probes[partition], self.written_s = probe, time.monotonic()
         # In this order: a position that covers the probe covers what came before it.
         reached = tracker.reached(partition, probe.offset)
         return reached and probe.sent_s >= _expires_s(head, tracker)
@@ -297,6 +303,10 @@ class Takeover:
         self._tracker = tracker
         self._reader: HeartbeatReader | None = None
         self._probes = ExpiryProbes(lease)
+        self._reads: list[Future[list[Recovered | Failed]]] = []
+        self._threads = ElasticThreads(_SIDE_BY_SIDE, "headwater-claim")
+        self._seen_s: dict[bytes | None, float] = {}
+        """When each claim was first seen, by nonce. An earlier probe says nothing of its lease."""
         self.tried: defaultdict[str, list[bytes]] = defaultdict(list)
         """The nonces of all claims that were sent, by agent."""
 
@@ -316,56 +326,86 @@ class Takeover:
         another process, only agents that this one still owns by the log.
         """
         deadline = time.monotonic() + timeout_s
+        found: list[Recovered | Failed] = [replicas[name] for name in names if name in replicas]
         try:
-            wanted: dict[str, _Wanted] = {}
-            if len(replicas) < len(names):
+            if missing := [name for name in names if name not in replicas]:
                 self._heartbeats()  # silence counts from now, not from when the agents were read
-            for agent_id, recovered in self._look(names, replicas):
-                if isinstance(recovered, HeadwaterError):
-                    who = Claimant(agent_id=agent_id, session_id="", request_id=None)
-                    yield Taken(who=who, error=recovered)
-                else:
-                    wanted[agent_id] = _Wanted(whose(recovered), recovered)
-            yield from self._claim_when_free(wanted, deadline, owner, ours=ours)
+                found += self._begin_reads(missing, is_all=not found)
+            wanted: dict[str, _Wanted] = {}
+            for _ in self._rounds(wanted, deadline):
+                for each in (*found, *self._ended_reads()):
+                    if isinstance(each, Recovered):
+                        wanted[each.agent_id] = _Wanted(whose(each), each)
+                    else:
+                        who = Claimant(agent_id=each.agent_id, session_id="", request_id=None)
+                        yield Taken(who=who, error=each.error)
+                found = []
+                yield from self._claim_free(wanted, owner, ours=ours)
+            late = "it was not released before the timeout"
+            yield from (Taken(who=w.who, error=owned_by(w.head, late)) for w in wanted.values())
         finally:
+            for read in self._reads:
+                read.cancel()
+            self._threads.retire()
             if self._reader is not None:
                 self._reader.close()
 
-    def _claim_when_free(
-        self, wanted: dict[str, _Wanted], deadline: float, owner: bytes, *, ours: bool
+    def _begin_reads(self, names: list[str], *, is_all: bool) -> list[Recovered | Failed]:
+        """Read agents in the background; or at once, if that keeps no others waiting."""
+        # Also ids without an agent: a new one continues the chain of a deleted one.
+        parts = [keys or () for _, keys in self._recovery.by_partition(names)]
+        if is_all and len(parts) == 1:
+            return list(look_many(self._recovery, names))
+        reads = (look_many(self._recovery, map(bytes.decode, keys)) for keys in parts)
+        self._reads = [self._threads.submit(list, read) for read in reads]
+        return []
+
+    def _ended_reads(self) -> Iterator[Recovered | Failed]:
+        for read in [each for each in self._reads if each.done()]:
+            self._reads.remove(read)
+            yield from read.result()
+
+    def _claim_free(
+        self, wanted: dict[str, _Wanted], owner: bytes, *, ours: bool
     ) -> Iterator[Taken]:
+        for w in tuple(wanted.values()):
+            if (error := self._refusal(w.head, owner, ours=ours)) is not None:
+                del wanted[w.who.agent_id]
+                yield Taken(who=w.who, error=error)
+        if free := [
+            wanted[head.agent_id] for head in self._free([w.head for w in wanted.values()])
+        ]:
+            for taken in self._claim(free):
+                del wanted[taken.who.agent_id]
+                yield taken
+
+    def _rounds(self, wanted: Mapping[str, _Wanted], deadline: float) -> Iterator[None]:
+        """Yields whenever agents may have become free, until none is left or the time is up."""
         read_s = time.monotonic()
         explain_s = read_s + _EXPLAIN_AFTER_S
-        while wanted:
+        while True:
             check_cancelled()
-            for w in tuple(wanted.values()):
-                if (error := self._refusal(w.head, owner, ours=ours)) is not None:
-                    del wanted[w.who.agent_id]
-                    yield Taken(who=w.who, error=error)
-            if free := [w for w in wanted.values() if self._is_free(w.head)]:
-                for taken in self._claim(free):
-                    del wanted[taken.who.agent_id]
-                    yield taken
-            if not wanted:
-                return
+            yield
             now_s = time.monotonic()
-            if now_s >= deadline:
-                late = "it was not released before the timeout"
-                yield from (Taken(who=w.who, error=owned_by(w.head, late)) for w in wanted.values())
+            if not self._reads and (not wanted or now_s >= deadline):
                 return
-            if now_s >= explain_s:
+            if wanted and explain_s <= now_s < deadline:
                 _explain(wanted, deadline - now_s)
                 explain_s = deadline
-            if now_s >= read_s + min(_READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)):
+            # A probe is read within moments, and the claims are not to wait for a read of the log.
+            read_s = max(read_s, self._probes.written_s) if wanted else now_s
+            if wanted and now_s >= read_s + min(_READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)):
                 try:
                     deque(self._advance(wanted.values()), maxlen=0)
                 except RetryableError as error:
                     log.info("the log is not read for releases now: %s", error)
                 read_s = time.monotonic()
-            if self._reader is None:
-                time.sleep(_POLL_S)
-            else:
+            if self._reader is not None:
                 self._reader.read(_POLL_S)
+            elif self._reads:
+                wait(self._reads, _POLL_S, FIRST_COMPLETED)
+            else:
+                time.sleep(_POLL_S)
 
     def _refusal(self, head: Head, owner: bytes, *, ours: bool) -> AgentOwned | None:
         """Why an agent is not to be claimed, or not any more: another process was faster."""
@@ -384,24 +424,15 @@ class Takeover:
             self._tracker = self._reader.tracker
         return self._tracker
 
-    def _look(
-        self, names: Collection[str], replicas: Mapping[str, Recovered]
-    ) -> Iterator[tuple[str, Recovered | HeadwaterError]]:
-        yield from ((name, replicas[name]) for name in names if name in replicas)
-        missing = [name for name in names if name not in replicas]
-        if not missing:
-            return
-        # A new agent continues the chain of a deleted one with its id.
-        for found in look_many(self._recovery, missing):
-            yield found.agent_id, found if isinstance(found, Recovered) else found.error
-
-    def _is_free(self, head: Head) -> bool:
-        """Whether a claim may be written: no session owns the agent, or the owner's lease has
-        expired.
-        """
-        if not self._claimer.is_owned(head):
-            return True
-        return self._probes.has_expired(head, self._heartbeats())
+    def _free(self, heads: list[Head]) -> Iterator[Head]:
+        """The agents that may be claimed: without an owner, or with one whose lease expired."""
+        now_s = self._lease.clock.now()
+        for head in heads:
+            seen_s = self._seen_s.setdefault(head.nonce, now_s)
+            if not self._claimer.is_owned(head) or self._probes.has_expired(
+                head, self._heartbeats(), seen_s
+            ):
+                yield head
 
     def _claim(self, free: list[_Wanted]) -> Iterator[Taken]:
         """Claim all of these; an agent that another process claimed first stays wanted."""
@@ -409,7 +440,8 @@ class Takeover:
             if w.head.deleted:
                 self._claimer.before_revival(w.head)
         generation = self._lease.start()
-        nonces = {w.who.agent_id: secrets.token_bytes(_NONCE_BYTES) for w in free}
+        random = io.BytesIO(secrets.token_bytes(_NONCE_BYTES * len(free)))  # one system call
+        nonces = {w.who.agent_id: random.read(_NONCE_BYTES) for w in free}
         values: dict[str, bytes] = {}
         reports = {nonces[w.who.agent_id]: _report(w.who, w.head.epoch + 1) for w in free}
         for w in free:

@@ -7,9 +7,10 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from types import MappingProxyType
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -49,7 +50,7 @@ MAX_NAME_BYTES = 1024
 
 _MOST_WRITERS, _WRITERS_BYTES = 4096, 64 << 20
 _IDLE_S, _SWEEP_S, _RETRY_S = 60.0, 5.0, 0.5
-_BULK_FROM = 8
+BULK_FROM = 8
 
 
 def new_message(
@@ -151,15 +152,25 @@ class Inboxes:
         inbox.attach(offset, notify)
         return inbox
 
-    def prefetch(self, agent_ids: Iterable[str], young: Container[str] = ()) -> object:
-        """Begin to load inboxes, which :meth:`open` takes while the result is referenced. Those of
-        ``young`` agents are loaded at once, if the follower has them.
+    def prefetch(
+        self,
+        agent_ids: Iterable[str],
+        young: Container[str] = (),
+        replicas: Mapping[str, Recovered] = MappingProxyType({}),
+    ) -> Mapping[str, FollowedInbox]:
+        """Begin to load inboxes, which :meth:`open` takes while the result is referenced. It takes
+        over those among ``replicas``. Those of ``young`` agents are loaded at once, if the follower
+        has them.
         """
         inboxes = {agent_id: FollowedInbox(self, agent_id) for agent_id in agent_ids}
         self._prefetched.update(inboxes)
-        if behind := [
-            each for name, each in inboxes.items() if not (name in young and each.glance())
-        ]:
+        behind = []
+        for name, each in inboxes.items():
+            if (found := replicas.get(each.copy.inbox_id)) is not None:
+                each.adopt(found)
+            elif not (name in young and each.glance()):
+                behind.append(each)
+        if behind:
             with self._changed:
                 self._behind |= dict.fromkeys(behind)
                 self._changed.notify()
@@ -274,14 +285,18 @@ class Inboxes:
 
     def _run(self) -> None:
         while inboxes := self._await_work():
+            offsets = {each: each.offset for each in inboxes}
             with suppress(HeadwaterError):  # each reports its own error below
                 self._load([each for each in inboxes if not each.copy.is_loaded])
-            failed = [each for each in inboxes if not (self._closed or each.catch_up())]
+                self._advance(inboxes)
+            # An agent that was claimed meanwhile asks again, and shares the next round's reads.
+            same = (each for each, offset in offsets.items() if each.offset == offset)
+            failed = [each for each in same if not (self._closed or each.catch_up())]
             with self._changed:
                 if failed and not self._behind:
                     self._changed.wait(_RETRY_S)
                 self._behind |= dict.fromkeys(failed)
-            del inboxes, failed  # an inbox is followed as long as it is referenced
+            del inboxes, offsets, failed  # an inbox is followed as long as it is referenced
 
     def _await_work(self) -> list[FollowedInbox]:
         with self._changed:
@@ -306,12 +321,26 @@ class Inboxes:
 
     def _load(self, inboxes: Sequence[FollowedInbox]) -> None:
         """Recover many inboxes with one read of each partition at most."""
-        if len(inboxes) >= _BULK_FROM:
+        if len(inboxes) >= BULK_FROM:
             by_id = {each.copy.inbox_id: each for each in inboxes}
             for found in look_many(self.context.recovery, by_id, glancing=True):
                 if isinstance(found, Recovered):
                     by_id[found.agent_id].adopt(found)
-                    by_id[found.agent_id].catch_up()  # its step need not wait for other partitions
+                    by_id[found.agent_id].announce()  # its step need not wait for other partitions
+
+    def _advance(self, inboxes: Sequence[FollowedInbox]) -> None:
+        """Read what many inboxes lack once for all, since the follower may be behind the claims."""
+        if len(inboxes) < BULK_FROM:
+            return
+        recovery, untils = self.context.recovery, dict[int, int]()
+        lagging = {each.copy.inbox_id: (each, lag) for each in inboxes if (lag := each.lag())}
+        for _, (found, until) in lagging.values():
+            untils[found.partition] = max(until, untils.get(found.partition, 0))
+        for group in recovery.advance_many([lag[0] for _, lag in lagging.values()], untils):
+            for found in group:
+                inbox, _ = lagging[found.agent_id]
+                inbox.adopt(found)
+                inbox.announce()
 
 
 class FollowedInbox:
@@ -323,7 +352,7 @@ class FollowedInbox:
         self.copy = InboxCopy(inboxes.context.recovery, agent_id, self._notify)
         self._inboxes = inboxes
         self._agent_id = agent_id
-        self._offset = 0
+        self.offset = 0
         self._lock = threading.RLock()
         self._read_until = -1
         """``copy.messages`` has at least the records below this offset; -1 until it is loaded."""
@@ -333,7 +362,7 @@ class FollowedInbox:
     def attach(self, offset: int, notify: Notify) -> None:
         """Serve a session, which has to see the records below ``offset``."""
         with self._lock:
-            self._offset, self._read_until, self._broken = offset, -1, None
+            self.offset, self._read_until, self._broken = offset, -1, None
             self._listeners.append(notify)
 
     def messages(self) -> Sequence[StoredMessage]:
@@ -346,7 +375,7 @@ class FollowedInbox:
             if self._read_until >= 0:
                 self.arrived()
                 return sent if sent_until > self._read_until else self.copy.messages
-        return self._read(max(self._offset, sent_until))
+        return self._read(max(self.offset, sent_until))
 
     def is_ready(self) -> bool:
         """See :class:`InboxFeed`."""
@@ -398,7 +427,7 @@ class FollowedInbox:
         try:
             with suppress(HeadwaterError):
                 is_current = self._lock.acquire(blocking=False) and self.copy.read_arrived()
-            if is_current and (self._read_until >= 0 or self.copy.has_read(self._offset)):
+            if is_current and (self._read_until >= 0 or self.copy.has_read(self.offset)):
                 self._read_until = self.copy.next_offset
         finally:
             with suppress(RuntimeError):  # another thread has it
@@ -413,10 +442,32 @@ class FollowedInbox:
         self._read(self._inboxes.barriers.append(self.copy.partition, deadline_s).offset + 1)
 
     def adopt(self, found: Recovered) -> None:
-        """Take a recovery of the inbox, unless it was loaded meanwhile."""
+        """Take a recovery of the inbox, unless it was read further meanwhile."""
         with self._lock:
-            if not self.copy.is_loaded and found.next_offset >= self.copy.next_offset:
-                self.copy.adopt(found)
+            copy, end = self.copy, found.next_offset
+            if end >= copy.next_offset and not copy.has_read(end):
+                copy.adopt(found)
+
+    def lag(self) -> tuple[Recovered, int] | None:
+        """If it is loaded, but needs more than the follower has: a copy, and how far to read."""
+        with self._lock:
+            copy = self.copy
+            if self._is_closed or self._is_current() or not copy.is_loaded:
+                return None
+            position = self._inboxes.context.recovery.follower.position(copy.partition)
+            return copy.as_recovered(), max(self.offset, position)
+
+    def announce(self) -> None:
+        """:meth:`catch_up`, if that needs no request."""
+        with self._lock:
+            is_current = self._is_current()
+        if is_current:
+            self.catch_up()
+
+    def _is_current(self) -> bool:
+        with suppress(HeadwaterError):  # catch_up reports it
+            return self.copy.read_arrived() and self.copy.has_read(self.offset)
+        return False
 
     def catch_up(self) -> bool:
         """Read, and notify the session; False if that has to be tried again."""
@@ -424,7 +475,7 @@ class FollowedInbox:
             return True
         try:
             with self._lock:
-                self.copy.read(self._offset)
+                self.copy.read(self.offset)
                 self._broken, self._read_until = None, self.copy.next_offset
         except HeadwaterError as error:
             log.warning("agent %s: its inbox cannot be read: %s", self._agent_id, error)

@@ -6,9 +6,12 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
+from headwater.agent.inboxes import BULK_FROM
 from headwater.agent.session import Opened
 from headwater.client.sync import Client
 from headwater.life.lifecycle import Lifecycle
+from headwater.state.inbox import CURSOR
+from headwater.state.runtime import runtime_of
 
 
 def lifecycle_of(client: Client) -> Lifecycle:
@@ -24,10 +27,19 @@ def claim_many(
     **options: Any,
 ) -> Iterator[Opened]:
     """Claim agents for a node, with the ``options`` of ``Client._open_many``. The inboxes of the
-    ``receivers`` are loaded meanwhile. ``young`` agents have never been claimed.
+    ``receivers`` are loaded meanwhile, and in a takeover those of all agents. ``young`` agents have
+    never been claimed.
     """
-    _inboxes = client._inboxes.prefetch(receivers, young)  # kept while this reference exists
-    yield from client._open_many(agent_ids, **options)
+    names = list(agent_ids)
+    older = [name for name in names if name not in young]
+    loaded = dict.fromkeys([*receivers, *(older if len(older) >= BULK_FROM else ())])
+    # They are kept while this reference exists.
+    _inboxes = client._inboxes.prefetch(loaded, young, options.get("replicas", {}))
+    for each in client._open_many(names, **options):
+        session = each.session
+        if session and each.agent_id in loaded and CURSOR in runtime_of(session._document):
+            session._inbox.feed.arrived()  # it has taken messages before, so it keeps the inbox
+        yield each
 
 
 def share_heartbeats(client: Client, heartbeats: HeartbeatTracker) -> None:

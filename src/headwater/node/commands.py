@@ -349,7 +349,7 @@ class CommandExecutor:
         """Claim agents again, and drop warm replicas, which are then read again."""
         others = [a.agent_id for a in command.agents if a.agent_id not in self._host.slots]
         dropped = self._replicas.take(others)
-        for agent_id in dropped:
+        for agent_id in filter(dropped.__contains__, others):
             reply.add(AgentResult(agent_id=agent_id, ok=True, detail={"replica": True}))
         slots = self._slots(command, reply, dropped)
         for slot in slots:

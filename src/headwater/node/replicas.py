@@ -18,8 +18,7 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.placement import replica_node
 from headwater.node.fleet import FleetFollower
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import recover_many
-from headwater.recovery.follower import Replica
+from headwater.recovery.follower import StandbyAgents
 
 log = logging.getLogger("headwater.node")
 
@@ -39,7 +38,7 @@ class WarmReplicas:
         self._recovery = lifecycle_of(client).recovery
         self._fleet = fleet
         self._limit = limit
-        self._replica = Replica(self._recovery, limit_bytes, standby=True)
+        self._replica = StandbyAgents(self._recovery, limit_bytes)
         self._lock = threading.Lock()
         self._wanted_since: dict[str, float] = {}
 
@@ -55,7 +54,7 @@ class WarmReplicas:
         return self._replica.copy(agent_id)
 
     def take(self, agent_ids: Iterable[str]) -> Mapping[str, Recovered]:
-        """Remove the replicas of these agents, and return them."""
+        """Remove the replicas of these agents, and return them with their inboxes."""
         taken = self._replica.take(agent_ids)
         with self._lock:
             # Those that this node should still have are read again at once.
@@ -88,9 +87,8 @@ class WarmReplicas:
         """Make replicas of these agents; failed ones are retried later."""
         left = set(agent_ids)
         try:
-            for found in recover_many(self._recovery, agent_ids):
+            for found in self._replica.load(agent_ids):
                 if isinstance(found, Recovered):
-                    self._replica.follow([found])
                     left.discard(found.agent_id)
                 else:
                     log.debug("no replica of agent %s: %s", found.agent_id, found.error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -15,9 +15,11 @@ from typing import NamedTuple
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, RetryableError, TooStale
 from headwater.log.fold import Agent, fold
+from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.past import CausalPast
-from headwater.recovery import Recovered, Recovery
+from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.agent_log import AgentLog
+from headwater.recovery.bulk import look_many, not_found
 from headwater.state.values import copy_stored, pack
 from headwater.threads import ElasticThreads, check_cancelled
 
@@ -295,6 +297,62 @@ class Replica:
                 self._size_bytes += added_bytes
                 if not self._make_room(0):
                     self._drop(held)
+
+
+class StandbyAgents(Replica):
+    """Agents that this process may have to take over, each with its inbox while there is room."""
+
+    def __init__(self, recovery: Recovery, limit_bytes: int) -> None:
+        super().__init__(recovery, limit_bytes, standby=True)
+        self._inbox_ids: dict[str, str] = {}
+
+    def __len__(self) -> int:
+        return len(self._inbox_ids)
+
+    def agent_ids(self) -> list[str]:
+        """The agents that it has, without their inboxes."""
+        return list(self._inbox_ids)
+
+    def load(self, agent_ids: Iterable[str]) -> Iterator[Recovered | Failed]:
+        """Read agents and inboxes in one pass, and follow them. Yields the result for each agent,
+        whose state the caller must not use.
+        """
+        recovery = self._recovery
+        for _, keys in recovery.by_partition(agent_ids):
+            names = sorted(map(bytes.decode, keys or ()))
+            owners, inboxes = {inbox_id(name, recovery.partitions): name for name in names}, []
+            for found in look_many(recovery, [*names, *owners]):
+                if found.agent_id in owners:
+                    inboxes.append(found)
+                elif isinstance(found, Failed):
+                    yield found
+                elif found.head.exists:
+                    self.follow([found])
+                    yield found
+                else:
+                    yield not_found(found.agent_id)
+            for inbox in inboxes:
+                with self._lock:
+                    if isinstance(inbox, Recovered) and owners[inbox.agent_id] in self:
+                        self.follow([inbox])
+
+    def take(self, agent_ids: Iterable[str]) -> Mapping[str, Recovered]:
+        """Remove these agents, and return them and their inboxes, each under its own id."""
+        names = list(agent_ids)
+        return super().take([*filter(None, map(self._inbox_ids.get, names)), *names])
+
+    def _keep(self, found: Recovered, size_bytes: int) -> None:
+        if not is_inbox(found.agent_id):
+            self._inbox_ids[found.agent_id] = inbox_id(found.agent_id, self._recovery.partitions)
+        super()._keep(found, size_bytes)
+
+    def _drop(self, held: _Held) -> bool:
+        with self._lock:
+            if not super()._drop(held):
+                return False
+            if inbox := self._held.get(self._inbox_ids.pop(held.agent.head.agent_id, "")):
+                super()._drop(inbox)
+        return True
 
 
 def copied(found: Recovered) -> Recovered:

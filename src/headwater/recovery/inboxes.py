@@ -50,6 +50,19 @@ class InboxCopy(FollowedAgent):
         if self.next_offset < until:
             self.read_through(until - 1)
 
+    def as_recovered(self) -> Recovered:
+        """A loaded inbox as far as it was read, for the caller to advance."""
+        return Recovered(
+            agent=self.agent.share(),
+            partition=self.partition,
+            next_offset=self._follow().next_offset,
+            records=0,
+            size_bytes=0,
+            snapshots=0,
+            tail_records=0,
+            seconds=0.0,
+        )
+
     def has_read(self, until: int) -> bool:
         """Whether ``messages`` has the records below an offset."""
         return self.is_loaded and self._follow().next_offset >= until

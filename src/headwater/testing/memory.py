@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -258,7 +258,7 @@ class _MemoryTakeover(Takeover):
         left, deadline_s = dict.fromkeys(names), process.now_s() + timeout_s
 
         def is_free(name: str) -> bool:
-            return self._is_free(process.cluster.head(name))
+            return not self._claimer.is_owned(process.cluster.head(name))
 
         while left:
             process.await_owner(lambda: any(map(is_free, left)), deadline_s)
@@ -271,5 +271,5 @@ class _MemoryTakeover(Takeover):
                 del left[name]
                 yield taken
 
-    def _is_free(self, head: Head) -> bool:
-        return not self._claimer.is_owned(head)
+    def _free(self, heads: list[Head]) -> Iterator[Head]:
+        return (head for head in heads if not self._claimer.is_owned(head))
