@@ -1,7 +1,8 @@
 """How long things stand still when something is killed: a node, a compactor, a partition's leader.
 
 All in the fast profile, with the settings under which `tests/fault/test_false_alarms.py` raises no
-alarm. Times are those at which this process reads what was committed.
+alarm. Times are those at which this process reads what was committed. Against another commit, its
+fleets and this checkout's take turns on the same brokers, with the same agents and observer.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ import tempfile
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import headwater
+from benchmarks.child import ROOT
 from benchmarks.failover_brokers import forget_topics, leader_rounds, settle_brokers
 from benchmarks.failover_compactor import compactor_rounds
 from benchmarks.failover_fleet import (
@@ -26,6 +28,7 @@ from benchmarks.failover_fleet import (
     move,
     place,
     residents,
+    tree_of,
 )
 from benchmarks.measure import percentile
 from benchmarks.report import Report, Target, say
@@ -39,9 +42,22 @@ LARGE_ROUNDS = 3
 AGENTS, LARGE_AGENTS = 300, 1000
 NODES = 3
 SETTLE_S = 3.0
-COMMIT_MS = 1000
-"""Between two commits of the compactor, on a machine that three brokers, three nodes and all else
-share: at 250 ms its transactions take most of the brokers' time."""
+_PREFIX = "bench-failover-"
+STEADY_BROKERS = {
+    "broker.heartbeat.interval.ms": "2000",
+    "broker.session.timeout.ms": "9000",
+    "controller.quorum.election.timeout.ms": "1000",
+    "controller.quorum.fetch.timeout.ms": "2000",
+    "controller.quorum.request.timeout.ms": "2000",
+    "metadata.max.idle.interval.ms": "500",
+    "replica.fetch.wait.max.ms": "500",
+    "replica.lag.time.max.ms": "30000",
+    "group.consumer.session.timeout.ms": "45000",
+    "group.consumer.heartbeat.interval.ms": "5000",
+    "log.cleaner.backoff.ms": "15000",
+}
+"""Kafka's defaults, for the phases that kill only nodes. With timeouts of 400 ms on busy cores, the
+brokers fence each other and expel the services from their groups, and nodes lose their leases."""
 TARGETS = {
     "takeover_p50_ms": Target(at_most=1000),
     "takeover_p99_ms": Target(at_most=2000),
@@ -51,100 +67,164 @@ TARGETS = {
     "compactor_p50_ms": Target(at_most=1500),
     "leader_p50_ms": Target(at_most=1000),
 }
+RATIOS = {"takeover_ratio": Target(at_most=0.7), "takeover_1000_ratio": Target(at_most=0.4)}
+PHASES = {
+    "nodes": ("takeover_p50_ms", "takeover_p99_ms", "lost", "doubled", "takeover_ratio"),
+    "thousand": ("takeover_1000_p99_ms", "takeover_1000_ratio"),
+    "compactor": ("compactor_p50_ms",),
+    "leader": ("leader_p50_ms",),
+}
+"""The targets that each phase measures."""
 
 
-def run(*, quick: bool) -> Report:
-    """All four parts, one after the other, on clusters of three brokers."""
-    rounds = QUICK_ROUNDS if quick else ROUNDS
+class MeasuredTree(NamedTuple):
+    """The code of a fleet, and the prefix of its figures."""
+
+    path: Path
+    name: str = "headwater"
+    prefix: str = ""
+
+    def add(self, report: Report, **figures: float) -> None:
+        """Add its figures to a report."""
+        report.add(**{self.prefix + name: value for name, value in figures.items()})
+
+
+def run(*, quick: bool, phase: Sequence[str] = (), against: str = "", rounds: int = 0) -> Report:
+    """The chosen phases, one after the other, on clusters of three brokers."""
+    phases = phase or [name for name in PHASES if not (quick and name == "thousand")]
+    rounds = rounds or (QUICK_ROUNDS if quick else ROUNDS)
     report = Report(
         name="failover",
         question="how long does an agent stand still when what carries it is killed?",
         quick=quick,
-        targets=TARGETS,
+        targets=TARGETS | RATIOS if against else TARGETS,
+        left_out={target for name in PHASES.keys() - phases for target in PHASES[name]},
         setup={"brokers": 3, "nodes": NODES, "agents": AGENTS, "rounds": rounds, "profile": "fast"},
     )
-    if quick:
-        report.notes.append("quick: one round of each, and no 1,000 agents on the dead node")
-        report.left_out.add("takeover_1000_p99_ms")
+    report.setup |= {"phases": list(phases), "against": against or None}
     with tempfile.TemporaryDirectory(prefix="headwater-bench-") as scratch:
-        say("starting three brokers")
-        with LocalKafka(NODES) as kafka:
-            where = Path(scratch)
-            _part(report, lambda: _third(report, kafka, where / "nodes", rounds))
-            if not quick:
-                _part(report, lambda: _thousand(report, kafka, where))
-        # Brokers of their own: what the fleets above did to theirs must not count here.
-        with LocalKafka(NODES) as fresh:
-            _part(report, lambda: _others(report, fresh, where, rounds))
+        trees = [MeasuredTree(ROOT)]
+        if against:  # last, so that it has the warmer brokers
+            trees.append(MeasuredTree(tree_of(against, Path(scratch)), "against", "against_"))
+        # Brokers of their own: what the fleets did to theirs must not count for the others.
+        for properties, group in (
+            (STEADY_BROKERS, {"nodes": _third, "thousand": _thousand}),
+            ({}, {"compactor": _compactors, "leader": _leaders}),
+        ):
+            if chosen := [measure for name, measure in group.items() if name in phases]:
+                say("starting three brokers")
+                with LocalKafka(NODES, properties=properties) as kafka:
+                    for measure in chosen:
+                        with _noting_failure(report):
+                            measure(report, kafka, trees, rounds)
+    report.add(**ratios(report.figures()))
     return report
 
 
-def _part(report: Report, measure: Callable[[], None]) -> None:
+def ratios(figures: dict[str, float]) -> dict[str, float]:
+    """This checkout's times over those of the other commit, where both were measured."""
+    compared = {
+        "takeover_ratio": "after_detection_ms",
+        "takeover_1000_ratio": "takeover_1000_p99_ms",
+        "compactor_ratio": "compactor_p50_ms",
+    }
+    return {
+        ratio: figures[name] / figures[f"against_{name}"]
+        for ratio, name in compared.items()
+        if name in figures and f"against_{name}" in figures
+    }
+
+
+@contextmanager
+def _noting_failure(report: Report) -> Iterator[None]:
     """What goes wrong in one part costs the others nothing: its figures are missing."""
     try:
-        measure()
+        yield
     except RuntimeError as error:
         report.notes.append(f"not measured: {error}")
         say(str(error))
 
 
-def _third(report: Report, kafka: LocalKafka, scratch: Path, rounds: int) -> None:
+def _third(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds: int) -> None:
     """Kill a node with a third of the agents, again and again."""
-    found = _kills(report, kafka, scratch, rounds, "Counter", AGENTS)
-    report.add(
-        takeover_p50_ms=percentile(found.takeovers_ms, 0.5),
-        takeover_p99_ms=percentile(found.takeovers_ms, 0.99),
-        detect_p50_ms=percentile(found.detections_ms, 0.5),
-        lost=found.lost,
-        doubled=found.doubled,
-    )
+    for tree in trees:
+        found = _kills(report, kafka, tree, rounds, "Counter", AGENTS)
+        takeover_ms = percentile(found.takeovers_ms, 0.5)
+        detect_ms = percentile(found.detections_ms, 0.5)
+        tree.add(
+            report,
+            takeover_p50_ms=takeover_ms,
+            takeover_p99_ms=percentile(found.takeovers_ms, 0.99),
+            detect_p50_ms=detect_ms,
+            after_detection_ms=takeover_ms - detect_ms,
+            lost=found.lost,
+            doubled=found.doubled,
+            expired_leases=found.expired_leases,
+        )
 
 
-def _thousand(report: Report, kafka: LocalKafka, scratch: Path) -> None:
+def _thousand(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds: int) -> None:
     """Kill a node with all agents, large ones; a fleet of its own each time."""
-    takeovers: list[float] = []
-    wrong = 0
-    for number in range(LARGE_ROUNDS):
-        found = _kills(report, kafka, scratch / f"large-{number}", 0, "LargeCounter", LARGE_AGENTS)
-        takeovers += found.takeovers_ms
-        wrong += found.lost + found.doubled
-    report.add(
-        takeover_1000_p50_ms=percentile(takeovers, 0.5),
-        takeover_1000_p99_ms=percentile(takeovers, 0.99),
-        lost_or_doubled_1000=wrong,
-    )
+    fleets: dict[MeasuredTree, list[Found]] = {}
+    for tree in trees * min(rounds, LARGE_ROUNDS):
+        found = _kills(report, kafka, tree, 0, "LargeCounter", LARGE_AGENTS)
+        fleets.setdefault(tree, []).append(found)
+    for tree, all_found in fleets.items():
+        takeovers = [ms for each in all_found for ms in each.takeovers_ms]
+        tree.add(
+            report,
+            takeover_1000_p50_ms=percentile(takeovers, 0.5),
+            takeover_1000_p99_ms=percentile(takeovers, 0.99),
+            lost_or_doubled_1000=sum(each.lost + each.doubled for each in all_found),
+            expired_leases_1000=sum(each.expired_leases for each in all_found),
+        )
 
 
-def _others(report: Report, kafka: LocalKafka, scratch: Path, rounds: int) -> None:
-    """Kill compactors, and then leaders."""
+def _compactors(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds: int) -> None:
+    for tree in trees:
+        with _installation(kafka) as (config, scratch):
+            _figures(
+                report, tree, "compactor", compactor_rounds(config, scratch, rounds, tree.path)
+            )
+
+
+def _leaders(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds: int) -> None:
+    """Only for this checkout, since the writer is this process."""
+    with _installation(kafka) as (config, _):
+        _figures(report, trees[0], "leader", leader_rounds(config, kafka, rounds))
+
+
+@contextmanager
+def _installation(kafka: LocalKafka) -> Iterator[tuple[Config, Path]]:
+    """New topics in place of those of the last fleet, and a folder."""
     config = _config(kafka)
+    forget_topics(config, _PREFIX)
     connect_fleet(config)
     settle_brokers(config, kafka)
-    _figures(report, "compactor", compactor_rounds(config, scratch, rounds))
-    _figures(report, "leader", leader_rounds(config, kafka, rounds))
+    with tempfile.TemporaryDirectory(prefix="headwater-bench-") as scratch:
+        yield config, Path(scratch)
 
 
 def _config(kafka: LocalKafka) -> Config:
     return Config(
         bootstrap_servers=kafka.bootstrap_servers,
-        prefix=f"bench-failover-{uuid.uuid4().hex[:8]}.",
+        prefix=f"{_PREFIX}{uuid.uuid4().hex[:8]}.",
         partitions=DEFAULT_PARTITIONS,
         profile="fast",
         node_id="bench-failover",
     )
 
 
-def _figures(report: Report, name: str, seconds: list[float]) -> None:
+def _figures(report: Report, tree: MeasuredTree, name: str, seconds: list[float]) -> None:
     ms = [s * 1000 for s in seconds]
-    report.add(**{f"{name}_p50_ms": percentile(ms, 0.5), f"{name}_max_ms": max(ms)})
-    report.add_side(f"headwater {name}", {"ms": [round(m, 1) for m in ms]})
+    tree.add(report, **{f"{name}_p50_ms": percentile(ms, 0.5), f"{name}_max_ms": max(ms)})
+    report.add_side(f"{tree.name} {name}", {"ms": [round(m, 1) for m in ms]})
 
 
 @contextmanager
-def _fleet(config: Config, scratch: Path) -> Iterator[BenchmarkProcesses]:
-    scratch.mkdir()
-    with BenchmarkProcesses(config, scratch) as processes:
-        processes.start("compactor-1", "compact", "--commit-interval-ms", str(COMMIT_MS))
+def _fleet(config: Config, scratch: Path, tree: Path) -> Iterator[BenchmarkProcesses]:
+    with BenchmarkProcesses(config, scratch, tree) as processes:
+        processes.start("compactor-1", "compact")
         processes.start("detector-1", "detect")
         processes.start("strategies-1", "heal")
         try:
@@ -162,20 +242,22 @@ class Found:
     detections_ms: list[float] = field(default_factory=list)
     lost: int = 0
     doubled: int = 0
+    expired_leases: int = 0
 
 
 def _kills(
-    report: Report, kafka: LocalKafka, scratch: Path, rounds: int, kind: str, agents: int
+    report: Report, kafka: LocalKafka, tree: MeasuredTree, rounds: int, kind: str, agents: int
 ) -> Found:
     """Kill one node of three: a round to warm up, and then ``rounds`` with a third of the agents;
     or, where that is 0, one with all of them.
     """
-    config = _config(kafka)
-    partitions = connect_fleet(config)
-    settle_brokers(config, kafka)
     names = [f"{kind.lower()}-{n}" for n in range(agents)]
     found = Found()
-    with _fleet(config, scratch) as processes, Watcher(config, partitions) as watcher:
+    with (
+        _installation(kafka) as (config, scratch),
+        _fleet(config, scratch, tree.path) as processes,
+        Watcher(config, DEFAULT_PARTITIONS) as watcher,
+    ):
         ids = [f"node-{n}" for n in range(NODES)]
         for node in ids:
             _start_node(processes, node, kind)
@@ -184,7 +266,7 @@ def _kills(
         place(config, share, kind)
         _until(lambda: watcher.epochs.keys() >= set(names), "each agent has made a change")
         for number in range(rounds + 1):
-            say(f"{kind}: round {number or 1 - bool(rounds)}")
+            say(f"{tree.name}, {kind}: round {number or 1 - bool(rounds)}")
             settle_brokers(config, kafka)
             time.sleep(SETTLE_S)
             victim = ids.pop(0)
@@ -193,14 +275,15 @@ def _kills(
             if number or not rounds:  # brokers that have just started are compiled as they go
                 found.detections_ms.append(killed["detected_ms"])
                 found.takeovers_ms += takeovers
-                report.add_side(f"headwater {kind}", killed)
+                report.add_side(f"{tree.name} {kind}", killed)
             if number < rounds:
                 ids.append(f"node-{NODES + number}")
                 _start_node(processes, ids[-1], kind)
                 _until(lambda: ids[-1] in _heard(config), "the new node beats")
                 _rebalance(config, ids[-1], agents)
         found.lost, found.doubled = _account(config, processes, names)
-    forget_topics(config)
+        logs = (path.read_text() for path in scratch.glob("node-*.log"))
+        found.expired_leases = sum(log.count("the lease expired") for log in logs)
     return found
 
 

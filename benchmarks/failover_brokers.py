@@ -43,12 +43,14 @@ def settle_brokers(config: Config, kafka: LocalKafka) -> None:
     raise RuntimeError(f"the replicas of {kafka.bootstrap_servers} do not get in sync")
 
 
-def forget_topics(config: Config) -> None:
+def forget_topics(config: Config, prefix: str) -> None:
     """Delete the topics of a fleet that is no more: brokers look at each partition that they have,
     and the next fleet is to find them as they are for one fleet.
     """
     admin = clients.admin(config)
-    names = [t for t in admin.list_topics(timeout=10).topics if t.startswith(config.prefix)]
+    names = [t for t in admin.list_topics(timeout=10).topics if t.startswith(prefix)]
+    if not names:
+        return
     for deletion in admin.delete_topics(names, operation_timeout=_PATIENCE_S).values():
         deletion.result()
     time.sleep(_DELETION_S)

@@ -80,13 +80,12 @@ class Writers:
         self._consumer.close()
 
 
-def compactor_rounds(config: Config, scratch: Path, rounds: int) -> list[float]:
+def compactor_rounds(config: Config, scratch: Path, rounds: int, tree: Path) -> list[float]:
     """Seconds from the SIGKILL of one of two compactors until the other one's snapshots are read
     in each partition that was the dead one's.
     """
     found = []
-    (scratch / "compactors").mkdir()
-    with BenchmarkProcesses(config, scratch / "compactors") as processes, Traffic(config):
+    with BenchmarkProcesses(config, scratch, tree) as processes, Traffic(config):
         writers = Writers(config)
         try:
             names = ["compactor-1", "compactor-2"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import threading
 import time
 from collections import defaultdict
@@ -12,9 +14,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import click
 from confluent_kafka import TopicPartition
 
-from benchmarks.child import checkout_environment
+from benchmarks.child import ROOT, checkout_environment
 from benchmarks.failover_agents import NOTES_ENV
 from benchmarks.report import say
 from headwater.config import Config
@@ -32,18 +35,32 @@ PATIENCE_S = 60.0
 _AGAIN_S = 0.5
 
 
-class BenchmarkProcesses(ChildProcesses):
-    """``headwater`` processes, by node id, on the topics of one benchmark."""
+def tree_of(commit: str, scratch: Path) -> Path:
+    """The files of a commit of this repository; or ``commit`` itself, if it is a checkout."""
+    if Path(commit, "src", "headwater").is_dir():
+        return Path(commit).resolve()
+    command = ["git", "archive", "--end-of-options", commit]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        raise click.UsageError(f"--against {commit}: neither a checkout nor a commit")
+    (tree := scratch / "against").mkdir()
+    subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
+    return tree
 
-    def __init__(self, config: Config, scratch: Path) -> None:
+
+class BenchmarkProcesses(ChildProcesses):
+    """``headwater`` processes of a ``tree``, by node id, on the topics of one benchmark."""
+
+    def __init__(self, config: Config, scratch: Path, tree: Path = ROOT) -> None:
         super().__init__(scratch)
-        self.config = config
+        self.config, self._tree = config, tree
         self.notes = scratch / "acknowledged.txt"
         """What agents noted as acknowledged."""
 
     def start(self, name: str, *arguments: str, **variables: str) -> None:
         """Start ``headwater ARGUMENTS`` under a node id, with further environment variables."""
         environment = child_environment(self.config, name, checkout_environment() | variables)
+        environment["PYTHONPATH"] = f"{self._tree / 'src'}{os.pathsep}{environment['PYTHONPATH']}"
         self.spawn(name, headwater_command(*arguments), {**environment, NOTES_ENV: str(self.notes)})
 
 
