@@ -18,7 +18,7 @@ BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph"),
-    *("messages", "year", "lives", "intake", "encryption", "slow", "tables"),
+    *("messages", "year", "lives", "intake", "encryption", "slow", "tables", "scale"),
 )
 
 
@@ -53,13 +53,19 @@ def _two_sizes(text: str) -> tuple[int, int]:
     multiple=True,
     help="lives: run only this engine; may be repeated.",
 )
+@click.option(
+    "--part",
+    type=click.Choice(["started", "source", "bystander"]),
+    multiple=True,
+    help="scale: run only this part; may be repeated.",
+)
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure; one that
     could not be measured is, with exit status 1.
     """
     given = {option: value for option, value in options.items() if value}
     for option in given:
-        if name != (owner := "lives" if option == "engine" else "year"):
+        if name != (owner := {"engine": "lives", "part": "scale"}.get(option, "year")):
             raise click.UsageError(f"only {owner} has --{option}")
     # Brokers and compactors end with their blocks, so blocks have to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

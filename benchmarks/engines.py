@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import random
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -29,6 +30,7 @@ from benchmarks.engine_app import READY, SETTINGS_ENV
 from benchmarks.isolation import adopt_orphans, isolate_network
 from benchmarks.peers import servers
 from benchmarks.peers.environment import peer_python
+from benchmarks.traffic import CountedKafka, counted_kafka
 from headwater.local import prepare
 from headwater.local.ports import is_free
 from headwater.process.supervise import ChildProcesses, headwater_command
@@ -65,6 +67,7 @@ class Engine:
         self.isolated = isolated
         self._app, self._python, self._folder, self._stack = app, python, folder, stack
         self._children = stack.enter_context(ChildProcesses(folder))
+        self._stopped: set[int] = set()
         free = filter(is_free, random.sample(range(20_000, 32_000), 100))
         self._ports = {name: next(free) for name in ("server", "admin", "node", "worker", "client")}
         self.settings: dict[str, Any] = {"ports": self._ports}
@@ -101,7 +104,7 @@ class Engine:
     def start_worker(self, name: str = "worker") -> None:
         """Start a worker, whose name begins with ``worker``."""
         self._spawn(name, [self._python, "-m", self._app, "worker"])
-        self._wait_for(name, lambda: READY in self._log(name))
+        self.wait_for(name, lambda: READY in self._log(name))
 
     def start_client(self) -> None:
         """Start the process that :meth:`ask` talks to."""
@@ -132,7 +135,8 @@ class Engine:
 
     def require_running(self) -> None:
         """Raise if a process has ended, which would make the rest look cheaper."""
-        if ended := [child.name for child in self._children if not child.running]:
+        expected = (child for child in self._children if child.pid not in self._stopped)
+        if ended := [child.name for child in expected if not child.running]:
             raise RuntimeError(f"ended early: {', '.join(ended)}")
 
     def logs(self) -> str:
@@ -168,7 +172,8 @@ class Engine:
     def _log(self, name: str) -> str:
         return self._children[name].tail(sys.maxsize)
 
-    def _wait_for(self, what: str, find: Callable[[], Any]) -> Any:
+    def wait_for(self, what: str, find: Callable[[], Any]) -> Any:
+        """The first true result of ``find``."""
         deadline_s = time.monotonic() + _PATIENCE_S
         while not (found := find()):
             self.require_running()
@@ -188,11 +193,18 @@ class HeadwaterEngine(Engine):
         prepare()
         return {}
 
+    def start_counted_kafka(self) -> CountedKafka:
+        """Start a broker behind a relay, for all processes that start from now on."""
+        kafka = self._stack.enter_context(counted_kafka())
+        self._stack.callback(self._children.close)  # before their broker
+        self.export("HEADWATER_BOOTSTRAP_SERVERS", kafka.relay.address)
+        return kafka
+
     def start_server(self) -> None:
         """Until ``up`` prints the variable that it asks users to export."""
         self._spawn("server", headwater_command("up"))
         address = r"HEADWATER_BOOTSTRAP_SERVERS=(\S+)\n"
-        found = self._wait_for("headwater up", lambda: re.search(address, self._log("server")))
+        found = self.wait_for("headwater up", lambda: re.search(address, self._log("server")))
         if "Not running" in self._log("server"):
             raise RuntimeError("headwater up left out a service; install headwater[all]")
         self._environment["HEADWATER_BOOTSTRAP_SERVERS"] = self.settings["kafka"] = found[1]
@@ -205,6 +217,17 @@ class HeadwaterEngine(Engine):
         """A worker that runs only one class of the app."""
         run = ("node", "run", f"{self._app}:{kind}", "--node-id", name, *options)
         self._spawn(name, headwater_command(*run))
+
+    def stop_node(self, name: str) -> None:
+        """Drain a worker, and wait for its end."""
+        child = self._children[name]
+        self._stopped.add(child.pid)
+        child.send_signal(signal.SIGTERM)
+        self.wait_for(f"the end of {name}", lambda: not child.running)
+
+    def exact_cpu_s(self, name: str) -> float:
+        """The CPU time of one process. That of :meth:`cpu_s` comes in ticks of 10 ms."""
+        return time.clock_gettime(~self._children[name].pid << 3 | 2)  # as clock_getcpuclockid(3)
 
     def rss_mb(self, name: str) -> float:
         """The memory of a worker, without its supervisor, in MiB."""
@@ -268,18 +291,18 @@ class RestateEngine(Engine):
             "RESTATE_LOG_FILTER": "warn",
         }
         self._spawn("server", [servers.restate_server()], variables)
-        self._wait_for("Restate's admin", lambda: _http(ports["admin"], "/health"))
-        self._wait_for("Restate's ingress", lambda: _http(ports["server"], "/restate/health"))
+        self.wait_for("Restate's admin", lambda: _http(ports["admin"], "/health"))
+        self.wait_for("Restate's ingress", lambda: _http(ports["server"], "/restate/health"))
 
     def start_worker(self, name: str = "worker") -> None:
         """The only one: Restate calls one address for each deployment."""
         port, admin = self._ports["worker"], self._ports["admin"]
         options = ["--interface", "asginl", "--http", "2", "--host", "127.0.0.1", "--port", port]
         self._spawn(name, [self._python, "-m", "granian", *options, f"{self._app}:app"])
-        self._wait_for(name, lambda: _listens(port))
+        self.wait_for(name, lambda: _listens(port))
         deployment = {"uri": f"http://127.0.0.1:{port}"}
-        self._wait_for("the deployment", lambda: _http(admin, "/deployments", deployment))
-        self._wait_for("the service", lambda: '"name"' in _http(admin, "/services"))
+        self.wait_for("the deployment", lambda: _http(admin, "/deployments", deployment))
+        self.wait_for("the service", lambda: '"name"' in _http(admin, "/services"))
 
 
 class TemporalEngine(Engine):
@@ -305,7 +328,7 @@ class TemporalEngine(Engine):
         ]
         variables = {"TEMPORAL_VERSION_CHECK_DISABLED": "1", "HOME": str(self._folder)}
         self._spawn("server", command, variables)
-        self._wait_for("Temporal", lambda: "Metrics:" in self._log("server"))
+        self.wait_for("Temporal", lambda: "Metrics:" in self._log("server"))
 
 
 ENGINES = {each.name: each for each in (HeadwaterEngine, DbosEngine, RestateEngine, TemporalEngine)}

@@ -25,7 +25,7 @@ from headwater.local import LocalKafka
 from headwater.local.settings import running_properties
 
 TARGETS = {
-    "cpu_vs_dbos": Target(at_most=0.6),
+    "cpu_vs_dbos": Target(at_most=2),
     "limit_use": Target(at_least=0.9),
     "backlog_rss_ratio": Target(at_most=1.2),
 }

@@ -14,14 +14,18 @@ import psutil
 from rich.table import Table
 
 from benchmarks.child import SideFailed, run_side
-from benchmarks.engines import ENGINES, POSTGRES, ROLES, Engine, running
-from benchmarks.lives_load import PATIENCE_S, TURNS
+from benchmarks.engines import ENGINES, POSTGRES, ROLES, Engine, HeadwaterEngine, running
+from benchmarks.lives_load import LEAN, PATIENCE_S, SLOW_MODEL, SLOW_MODEL_S, TURNS
 from benchmarks.peers.servers import PeerUnavailable
 from benchmarks.report import Report, Target, say
+from tests.support.relay import Relay, Traffic
 
 TARGETS = {
+    "requests_per_life": Target(at_most=25),
+    "idle_requests_per_s": Target(at_most=35),
     "cpu_vs_dbos": Target(at_most=0.6),
-    "cpu_vs_restate": Target(at_most=2.5),
+    "cpu_vs_dbos_lean": Target(at_most=0.8),
+    "cpu_vs_restate": Target(at_most=2),
     "rate_vs_dbos": Target(at_least=2),
     "life_vs_dbos": Target(at_most=0.7),
     "first_step_vs_dbos": Target(at_most=1.5),
@@ -35,6 +39,12 @@ _RATIOS = {
     "rate_vs_dbos": ("lives_per_s", "dbos"),
     "life_vs_dbos": ("life_ms", "dbos"),
     "first_step_vs_dbos": ("first_step_ms", "dbos"),
+    "cpu_vs_dbos_lean": ("cpu_ms", "dbos_lean"),
+    "cpu_vs_restate_lean": ("cpu_ms", "restate_lean"),
+    "rate_vs_dbos_lean": ("lives_per_s", "dbos_lean"),
+    "life_vs_dbos_lean": ("life_ms", "dbos_lean"),
+    "slow_model_cpu_vs_dbos_lean": ("slow_model_cpu_ms", "dbos_lean"),
+    "slow_model_cpu_vs_restate_lean": ("slow_model_cpu_ms", "restate_lean"),
 }
 _APPS = {
     "headwater": "benchmarks.lives_agents",
@@ -43,9 +53,14 @@ _APPS = {
     "temporal": "benchmarks.peers.temporal_lives",
 }
 _OPTIONAL = ("restate", "temporal")
-_FULL = {"warm": 50, "idle_s": 5, "single": 20, "lives": 1000, "at_once": 50, "limit_s": 45}
+_WITH_LEAN_FORM = ("dbos", "restate")
+_FULL = {"warm": 50, "idle_s": 5, "single": 20, "lives": 1000, "at_once": 50, "limit_s": 30}
+_FULL |= {"slow_lives": 120, "idle_windows": 5, "window_s": 10}
 _QUICK = _FULL | {"idle_s": 3, "single": 10, "lives": 300, "limit_s": 6}
-_SETTLE_S = 2
+_QUICK |= {"slow_lives": 0, "idle_windows": 2, "window_s": 5}
+_SETTLE_S, _RAMP_S = 2, 6
+_IDLE_KINDS = ("Produce", "Fetch", "ListOffsets", "Metadata", "ApiVersions")
+"""Without the heartbeats of consumer groups, whose interval the broker sets."""
 
 
 def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
@@ -58,7 +73,7 @@ def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
         question="what does an agent's whole life cost, and an idle installation?",
         quick=quick,
         targets=TARGETS,
-        setup={**sizes, "turns": TURNS, "postgres": POSTGRES},
+        setup={**sizes, "turns": TURNS, "slow_model_s": SLOW_MODEL_S, "postgres": POSTGRES},
         notes=["ratios are Headwater's figure over the peer's; no engine waits for the disk"],
     )
     names = [name for name in _APPS if name in engine or not engine]
@@ -72,24 +87,40 @@ def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
         for name in filter(pythons.__contains__, order):
             say(f"round {number}: {name}")
             try:
-                side = "benchmarks.lives:measure"
-                results[name] = run_side(side, name=name, app_python=pythons[name], **sizes)
-                report.add_side(name, results[name])
+                results |= _round(name, pythons[name], number, sizes)
             except SideFailed as error:
                 if name not in _OPTIONAL:
                     raise
                 del pythons[name]
                 _skip(report, name, f"failed in round {number}: {error}")
+        for side, result in results.items():
+            report.add_side(side, result)
         report.add(**figures(results))
     report.tables.append(_table(report.sides))
+    if "headwater" in pythons:
+        say("counting requests")
+        counted = run_side("benchmarks.lives:count_requests", **sizes)
+        report.details["requests"] = counted.pop("requests")
+        report.add(**counted)
     return report
+
+
+def _round(name: str, python: str, number: int, sizes: Mapping[str, int]) -> dict[str, Any]:
+    """The figures of an engine, and of its lean form if it has one."""
+    params = {**sizes, "lean_first": number % 2 == 0}
+    if number > 1 or name == "temporal":
+        params["slow_lives"] = 0
+    found = run_side("benchmarks.lives:measure", name=name, app_python=python, **params)
+    lean = found.pop(LEAN, None)
+    return {name: found} | ({f"{name}_{LEAN}": lean} if lean else {})
 
 
 def left_out(names: Sequence[str]) -> set[str]:
     """The targets that need an engine other than these."""
     if "headwater" not in names:
         return set(TARGETS)
-    return {field for field, (_, peer) in _RATIOS.items() if peer not in names}
+    peers = {field: peer.removesuffix(f"_{LEAN}") for field, (_, peer) in _RATIOS.items()}
+    return {field for field in TARGETS if field in peers and peers[field] not in names}
 
 
 def schedule(names: Sequence[str], rounds: int) -> list[list[str]]:
@@ -107,9 +138,9 @@ def figures(results: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
     ratios = {
         field: ours[figure] / results[peer][figure]
         for field, (figure, peer) in _RATIOS.items()
-        if peer in results
+        if figure in results.get(peer, ())
     }
-    return ratios | {field: ours[field] for field in TARGETS if field not in _RATIOS}
+    return ratios | {field: ours[field] for field in TARGETS if field in ours}
 
 
 def measure(params: dict[str, Any]) -> dict[str, Any]:
@@ -128,11 +159,76 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
         engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
         time.sleep(_SETTLE_S)
         idle = _idle(engine, params["idle_s"])
-        single = engine.ask("lives", "single", params["single"], 1, PATIENCE_S)
-        time.sleep(1)
-        load = _load(engine, params["lives"], params["at_once"], params["limit_s"])
-    latencies = {key: value for key, value in single.items() if key.endswith("_ms")}
-    return load | latencies | idle | {"ready_s": ready_s}
+        forms = ["load", LEAN] if name in _WITH_LEAN_FORM else ["load"]
+        found = {
+            form: _single_and_load(engine, form, params, params["limit_s"] / len(forms))
+            for form in forms[:: -1 if params.get("lean_first") else 1]
+        }
+        if count := params.get("slow_lives"):
+            slow = _load(engine, f"{SLOW_MODEL}-{forms[-1]}", count, count, PATIENCE_S, _RAMP_S)
+            found[forms[-1]] |= {f"{SLOW_MODEL}_{key}": value for key, value in slow.items()}
+    return found.pop("load") | idle | {"ready_s": ready_s} | found
+
+
+def count_requests(params: dict[str, Any]) -> dict[str, Any]:
+    """The side: Headwater behind a relay, which would distort the times of the other rounds."""
+    with running(
+        "headwater", _APPS["headwater"], sys.executable, Path(params["scratch"])
+    ) as engine:
+        assert isinstance(engine, HeadwaterEngine)
+        relay = engine.start_counted_kafka().relay
+        engine.start_server()
+        engine.start_worker()
+        engine.start_client()
+        # The backup is among the services that start last.
+        engine.wait_for(
+            "the backup", lambda: "backup" in " ".join(relay.take_traffic().by_client())
+        )
+        windows = [_window(relay, params["window_s"]) for _ in range(params["idle_windows"])]
+        idle = min(windows, key=idle_requests)
+        found = {"idle_requests_per_s": idle_requests(idle) / params["window_s"]}
+        details = {"idle_requests_per_s": _by_client(idle, params["window_s"])}
+
+        engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
+        time.sleep(_SETTLE_S)
+        loads = {"": ("load", params["lives"], params["at_once"], params["limit_s"])}
+        if count := params["slow_lives"]:
+            loads[f"{SLOW_MODEL}_"] = (SLOW_MODEL, count, count, PATIENCE_S, _RAMP_S)
+        for prefix, load in loads.items():
+            relay.take_traffic()
+            lives = engine.ask("lives", *load)["lives"]
+            time.sleep(_SETTLE_S)
+            traffic = relay.take_traffic()
+            found[f"{prefix}requests_per_life"] = traffic.requests.total() / lives
+            details[f"{prefix}requests_per_life"] = _by_client(traffic, lives)
+    return found | {"requests": details}
+
+
+def idle_requests(traffic: Traffic) -> int:
+    """The requests that count towards ``idle_requests_per_s``."""
+    return sum(traffic.by_kind()[kind] for kind in _IDLE_KINDS)
+
+
+def _window(relay: Relay, seconds: float) -> Traffic:
+    relay.take_traffic()
+    time.sleep(seconds)
+    return relay.take_traffic()
+
+
+def _by_client(traffic: Traffic, divisor: float) -> dict[str, dict[str, float]]:
+    found: dict[str, dict[str, float]] = {}
+    for (client, kind), count in traffic.requests.most_common():
+        found.setdefault(client, {})[kind] = round(count / divisor, 3)
+    return found
+
+
+def _single_and_load(
+    engine: Engine, form: str, params: Mapping[str, Any], limit_s: float
+) -> dict[str, float]:
+    single = engine.ask("lives", f"single-{form}", params["single"], 1, PATIENCE_S)
+    time.sleep(1)
+    load = _load(engine, form, params["lives"], params["at_once"], limit_s)
+    return load | {key: value for key, value in single.items() if key.endswith("_ms")}
 
 
 def _idle(engine: Engine, seconds: float) -> dict[str, float]:
@@ -147,9 +243,11 @@ def _idle(engine: Engine, seconds: float) -> dict[str, float]:
     }
 
 
-def _load(engine: Engine, count: int, at_once: int, limit_s: float) -> dict[str, float]:
+def _load(
+    engine: Engine, name: str, count: int, at_once: int, limit_s: float, ramp_s: float = 0
+) -> dict[str, float]:
     before, sent = engine.cpu_s(), _loopback_bytes()
-    load = engine.ask("lives", "load", count, at_once, limit_s)
+    load = engine.ask("lives", name, count, at_once, limit_s, ramp_s)
     pss_mb = engine.pss_mb().total()
     time.sleep(_SETTLE_S)  # work that is left to the background counts, too
     used, lives = engine.cpu_s() - before, load["lives"]
@@ -199,6 +297,6 @@ def _table(sides: Mapping[str, Sequence[Mapping[str, float]]]) -> Table:
     for name in sides:
         table.add_column(name, justify="right")
     for figure in dict.fromkeys(figure for rounds in sides.values() for figure in rounds[0]):
-        medians = (statistics.median(each[figure] for each in rounds) for rounds in sides.values())
-        table.add_row(figure, *(f"{value:.4g}" for value in medians))
+        columns = ([each[figure] for each in rounds if figure in each] for rounds in sides.values())
+        table.add_row(figure, *(f"{statistics.median(c):.4g}" if c else "" for c in columns))
     return table

@@ -30,23 +30,28 @@ class FiveTurns(headwater.HostedAgent):
             state.then(headwater.Done(digest(task["text"], state.messages, message.payload)))
 
 
-class _HeadwaterLives:
+class HeadwaterLives:
+    """The three calls of a life."""
+
     def __init__(self, hw: headwater.AsyncClient) -> None:
         self._hw = hw
 
     async def start(self, agent_id: str, task: dict[str, Any], label: str) -> None:
+        """With a label."""
         await self._hw.start(agent_id, kind=FiveTurns, task=task, labels={"user": label})
 
     async def send(self, agent_id: str, message: str) -> None:
+        """On the topic that the agent waits for."""
         await self._hw.send(agent_id, message, topic="user")
 
     async def result(self, agent_id: str) -> Any:
+        """Without a timeout of its own."""
         return await self._hw.result(agent_id)
 
 
 async def _client() -> None:
     async with headwater.connect() as hw:
-        await drive(_HeadwaterLives(hw))
+        await drive(HeadwaterLives(hw))
 
 
 if __name__ == "__main__":

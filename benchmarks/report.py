@@ -6,10 +6,12 @@ import json
 import math
 import os
 import platform
+import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 from typing import Any
 
 import confluent_kafka
@@ -112,10 +114,17 @@ class Report:
         """Cores, system, and the load (1, 5, 15 minutes) before and after."""
         return {
             "cores": os.cpu_count(),
+            "processor": _processor(),
             "system": f"{platform.system()} {platform.machine()}",
             "load_before": list(self.load_before),
             "load_after": list(os.getloadavg()),
         }
+
+
+def _processor() -> str:
+    info = Path("/proc/cpuinfo")
+    found = re.search(r"model name\s*: (.*)", info.read_text()) if info.exists() else None
+    return found[1] if found else platform.processor()
 
 
 def _medians(results: list[dict[str, Any]]) -> dict[str, float]:
@@ -124,7 +133,7 @@ def _medians(results: list[dict[str, Any]]) -> dict[str, float]:
         for name, value in results[0].items()
         if isinstance(value, int | float) and not isinstance(value, bool)
     ]
-    return {name: spread([r[name] for r in results])["median"] for name in numbers}
+    return {name: spread([r[name] for r in results if name in r])["median"] for name in numbers}
 
 
 def versions() -> dict[str, str]:

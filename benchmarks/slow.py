@@ -29,7 +29,7 @@ from tests.support.relay import Relay
 
 TARGETS = {
     "busy_delays": Target(at_most=30),
-    "far_delays": Target(at_most=24),
+    "far_delays": Target(at_most=16),
     "fewest_lives": Target(at_least=5),
     "request_ratio": Target(at_most=1.1),
     "expired_leases": Target(at_most=0),

@@ -14,7 +14,7 @@ from aiohttp import web
 from dbos import DBOS, SetWorkflowAttributes, SetWorkflowID
 
 from benchmarks.engine_app import READY, SETTINGS
-from benchmarks.lives_load import PATIENCE_S, call_model, digest, drive
+from benchmarks.lives_load import PATIENCE_S, call_model, digest, drive, is_lean
 from benchmarks.peers.http_client import JsonHttp
 
 _handles: dict[str, Any] = {}
@@ -30,7 +30,8 @@ async def _life(task: dict[str, Any]) -> str:
     replies = []
     for turn in range(task["turns"]):
         replies.append(await _model(DBOS.workflow_id, turn))
-        await DBOS.set_event_async(f"turn-{turn}", replies[-1])
+        if not is_lean(DBOS.workflow_id):
+            await DBOS.set_event_async(f"turn-{turn}", replies[-1])
     return digest(task["text"], replies, await DBOS.recv_async("user", PATIENCE_S))
 
 

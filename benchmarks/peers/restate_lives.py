@@ -6,7 +6,7 @@ from typing import Any
 import restate
 
 from benchmarks.engine_app import SETTINGS
-from benchmarks.lives_load import call_model, digest, drive
+from benchmarks.lives_load import call_model, digest, drive, is_lean
 
 _life = restate.Workflow("Life")
 
@@ -17,7 +17,8 @@ async def _run(ctx: restate.WorkflowContext, task: dict) -> str:
     replies = []
     for turn in range(task["turns"]):
         replies.append(await ctx.run_typed("model", call_model, agent_id=ctx.key(), turn=turn))
-        ctx.set(f"turn-{turn}", replies[-1])
+        if not is_lean(ctx.key()):
+            ctx.set(f"turn-{turn}", replies[-1])
     return digest(task["text"], replies, await ctx.promise("user").value())
 
 

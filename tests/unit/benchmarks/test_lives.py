@@ -13,6 +13,7 @@ from benchmarks.child import SideFailed, run_side
 from benchmarks.engines import Engine, RestateEngine, running
 from benchmarks.lives_load import LivesDriver, digest, reply_of
 from benchmarks.peers import servers
+from tests.support.relay import Traffic
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
 
@@ -33,7 +34,6 @@ def test_fields_are_our_own_figures_and_ratios_over_the_peers_that_ran():
         "idle_pss_mb": 400,
         "ready_s": 5,
     }
-    assert set(found) == set(lives.TARGETS)
     assert "cpu_vs_restate" not in lives.figures({"headwater": OURS, "dbos": DBOS})
     assert lives.figures({"dbos": DBOS}) == {}
 
@@ -59,7 +59,7 @@ class AgentsInMemory:
     async def start(self, agent_id, task, label):
         self.texts[agent_id] = task["text"]
         for turn in self.turns:
-            self.driver.datagram_received(f"{agent_id} {turn} 0".encode(), None)
+            self.driver.datagram_received(f"{agent_id} {turn} 0 worker".encode(), None)
 
     async def send(self, agent_id, message):
         self.messages[agent_id] = message
@@ -85,11 +85,12 @@ def test_a_lost_turn_fails_the_run():
 def sides(monkeypatch):
     """What each engine's round gives, or raises."""
     results = dict.fromkeys(lives.ENGINES, OURS)
+    results["counted"] = {"requests_per_life": 20, "idle_requests_per_s": 30, "requests": {}}
 
-    def run(side, name, **params):
+    def run(side, name="counted", **params):
         if isinstance(results[name], Exception):
             raise results[name]
-        return results[name]
+        return dict(results[name])
 
     monkeypatch.setattr(lives, "run_side", run)
     monkeypatch.setattr(Engine, "install", lambda app: ("python", {}))
@@ -110,6 +111,23 @@ def test_an_optional_peer_is_skipped_with_its_reason(sides, monkeypatch):
     ]
     assert found["cpu_vs_restate"] is None
     assert found["spread"]["cpu_vs_dbos"]["rounds"] == [1, 1, 1]
+
+
+@linux
+def test_both_forms_of_a_peer_are_reported_and_each_target_has_a_figure(sides):
+    sides["headwater"] = OURS | {"slow_model_cpu_ms": 90}
+    sides["dbos"] = DBOS | {"lean": DBOS | {"cpu_ms": 50, "slow_model_cpu_ms": 60}}
+    report = lives.run(quick=False)
+    found = report.to_json()
+    assert (found["cpu_vs_dbos"], found["cpu_vs_dbos_lean"]) == (0.5, 0.8)
+    assert found["slow_model_cpu_vs_dbos_lean"] == 1.5
+    assert not report.unmeasured()
+    assert lives.left_out(["headwater", "dbos"]) == {"cpu_vs_restate"}
+
+
+def test_idle_requests_leave_out_the_heartbeats_of_groups():
+    requests = {("a", "Fetch"): 3, ("b", "Produce"): 2, ("a", "ConsumerGroupHeartbeat"): 9}
+    assert lives.idle_requests(Traffic(Counter(requests))) == 5
 
 
 @linux
@@ -150,7 +168,7 @@ def count_a_worker(params):
     Path("busy.py").write_text(WORKER)
     with running("dbos", "busy", sys.executable, Path(params["scratch"])) as engine:
         engine.start_worker()
-        engine._wait_for("the orphan", lambda: engine.cpu_s()["broker"] >= 0.15)
+        engine.wait_for("the orphan", lambda: engine.cpu_s()["broker"] >= 0.15)
         found = {"cpu_s": engine.cpu_s(), "processes": engine.processes()}
     with socket.socket() as probe:
         reached = probe.connect_ex(("127.0.0.1", params["port"])) == 0
