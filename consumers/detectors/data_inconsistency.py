@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.commands import CommandClient, CommandResult
 from headwater.fleet.components import agent_component
-from headwater.fleet.placement import replica_node
 from headwater.fleet.records import (
     Command,
     CommandKind,
@@ -114,6 +114,7 @@ class AuditScope:
     partitions: frozenset[int] = frozenset()
     living: frozenset[str] = frozenset()
     with_replicas: frozenset[str] = frozenset()
+    standbys: Assignment | None = None
     open: tuple[FailureEvent, ...] = ()
     left: tuple[FailureEvent, ...] = ()
 
@@ -219,7 +220,7 @@ class CopyVerifier:
             route = self._route(agent_id)
             if route is None or route.status not in _HELD:
                 continue
-            likely = replica_node(agent_id, scope.living - {route.node_id})
+            likely = scope.standbys and scope.standbys.standby(agent_id, route.kind, route.node_id)
             keepers = ({likely} & scope.with_replicas) | _reported(agent_id, scope)
             for node_id in ({route.node_id} | keepers) & scope.living:
                 if node_id is not None:

@@ -11,7 +11,7 @@ import logging
 import math
 import secrets
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from confluent_kafka import KafkaException
 
@@ -19,8 +19,9 @@ from headwater.agent.lease import INCARNATION_BYTES
 from headwater.clock import next_in_phase, wall_ms
 from headwater.config import Config
 from headwater.fleet.feed import partitions_of
+from headwater.fleet.formats import NOTED_PARTITION
 from headwater.fleet.nodes import NodeProcess, ReceivedHeartbeat
-from headwater.fleet.records import Heartbeat
+from headwater.fleet.records import FormatNote, Heartbeat
 from headwater.kafka import clients
 
 _WORST = 8
@@ -141,6 +142,8 @@ class CanarySender:
             number: Canary(self._interval_s, lease_s)
             for number in range(partitions_of("heartbeats"))
         }
+        self.note: Callable[[float], FormatNote | None] = lambda _: None
+        """See `FormatWitness`."""
 
     def next_s(self) -> float:
         """When the next regular canary is due."""
@@ -158,6 +161,7 @@ class CanarySender:
         """Send a canary to each of these partitions now."""
         for number in partitions:
             self._sequence += 1
+            unread_s = now_s - min(each.proven_s for each in self.each.values())
             record = Heartbeat(
                 node_id="",  # known by its incarnation; a name would be a third of its bytes
                 incarnation=self._incarnation,
@@ -165,10 +169,12 @@ class CanarySender:
                 sequence=self._sequence,
                 lease_ms=self._lease_ms,
                 sent_at=wall_ms(),
+                formats=self.note(unread_s) if number == NOTED_PARTITION else None,
             )
+            value, headers = record.to_message()
             self.each[number].sent(self._sequence, now_s)
             try:
-                self._producer.produce(self._topic, record.encode(), None, number)
+                self._producer.produce(self._topic, value, None, number, headers=[*headers])
             except (BufferError, KafkaException) as error:
                 log.warning("a canary was not sent: %s", error)
 

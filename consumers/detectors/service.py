@@ -19,8 +19,17 @@ from typing import Any
 from headwater.clock import Clock, next_in_phase, suspended_clock
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError, TopicMismatch
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.feed import Feed, decoded, shared_consumer
-from headwater.fleet.nodes import HeartbeatFeed, NodeProcess, NodeTable, ReceivedHeartbeat
+from headwater.fleet.formats import FormatWitness
+from headwater.fleet.nodes import (
+    FleetNode,
+    HeartbeatFeed,
+    NodeProcess,
+    NodeTable,
+    ReceivedHeartbeat,
+    format_in,
+)
 from headwater.fleet.records import (
     FailureEvent,
     FailureType,
@@ -140,6 +149,8 @@ class DetectionService:
         self._routes = Routes(config, delay_s=self._interval_s / 2)
         self._journal = FailureLog(config, via)
         self._canaries = CanarySender(config)
+        self._formats = FormatWitness(config, self._heartbeats.positions)
+        self._canaries.note = self._formats.note
         self._membership = Membership(config, DETECTOR.group_id(config), "heartbeats")
         self._metrics = Feed(config, "metrics", "end", via)
         self._auditor = StateAuditor(
@@ -271,22 +282,28 @@ class DetectionService:
 
     def _read_earlier(self, reader: Reader, table: NodeTable, partition: int, end: int) -> None:
         topic = self._config.topic("heartbeats")
-        start = max(reader.range(topic, partition)[0], end - _LOOK_BACK)
+        first, since_ms = reader.range(topic, partition)[0], 0
+        start = max(first, end - _LOOK_BACK)
         for message in chain.from_iterable(reader.scan(topic, partition, start, end)):
             record = decoded(Heartbeat, message)
             if record is None:
                 continue
+            since_ms = since_ms or message.timestamp()[1]
+            self._formats.take(record, format_in(message))
             self._auditor.transitions.take(record)
             if record.role in (ProcessRole.CLIENT, ProcessRole.DETECTOR):
                 offset = offset_of(message)
                 table.take(ReceivedHeartbeat(
                     record=record, partition=partition, offset=offset, read_s=0.0
                 ))  # fmt: skip
+        self._formats.has_read(partition, 0 if start == first else since_ms)
 
     def _round(self) -> None:
         wait_s = self._wait_s(self._clock())
         beats = self._heartbeats.read(wait_s)
         now_s = self._clock()
+        for beat in beats:
+            self._formats.take(beat.record, beat.format)
         self._check_own_delay(now_s, wait_s)
         for beat in beats:
             if beat.record.kind == "PROBE":
@@ -387,7 +404,9 @@ class DetectionService:
             for process in self._heartbeats.latest.values()
             if process.mode is NodeMode.RUNNING and now_s - process.read_s < process.lease_s
         ]
+        nodes = (FleetNode.of(process, now_s) for process in self._heartbeats.latest.values())
         self._auditor.scope = AuditScope(
+            standbys=Assignment.of_standbys(nodes, self._agents_partitions),
             partitions=frozenset(p for p in range(self._agents_partitions) if p % _PLACES in owned),
             living=frozenset(process.node_id for process in living),
             with_replicas=frozenset(

@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from headwater.errors import Unavailable
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.commands import epochs_of
-from headwater.fleet.placement import replica_node
 from headwater.fleet.records import AgentReport, CommandKind, RecoveryItem, Route, RouteStatus
 
 from .context import RecoveryContext
@@ -111,7 +111,9 @@ def replica_nodes(context: RecoveryContext, agent: str) -> list[str]:
     route, nodes = context.fleet.route(agent), context.fleet.nodes()
     if route is None:
         return []
-    likely = replica_node(agent, {node.node_id for node in nodes if node.alive} - {route.node_id})
+    standbys = Assignment.of_standbys(nodes, context.fleet.partitions)
+    likely = standbys.standby(agent, route.kind, route.node_id)
+    likely = likely if any(n.node_id == likely and n.alive for n in nodes) else None
     others = [n.node_id for n in nodes if n.present and n.resources and n.resources.replicas]
     return list(dict.fromkeys([likely, *others] if likely else others))
 

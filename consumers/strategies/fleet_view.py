@@ -65,7 +65,9 @@ class StartedAgent:
 class FleetView:
     """Tables that a thread keeps up to date from the topics. Its methods return copies."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, partitions: int = 1) -> None:
+        self.partitions = partitions
+        """The number of the agents' partitions."""
         self._config = config
         self._tables = tables = TopicTables(
             {

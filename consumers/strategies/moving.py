@@ -127,17 +127,19 @@ class AgentMover:
         return self._plan(agents, self._tried)
 
     def _plan(self, agents: Iterable[str], tried: Mapping[str, set[str]]) -> dict[str, Any]:
+        fleet = self._context.fleet
         moving = [
             UnplacedAgent(
                 agent_id=agent,
                 kind=self.origins[agent].kind,
                 excluded=frozenset(tried.get(agent, ())),
+                owner="" if (route := fleet.route(agent)) is None else route.node_id,
             )
             for agent in agents
         ]
-        fleet = self._context.fleet
+        excluded = self._excluded | fleet.exhausted()
         choice = place_agents(
-            moving, fleet.nodes(), wall_ms(), excluded=self._excluded | fleet.exhausted()
+            moving, fleet.nodes(), wall_ms(), partitions=fleet.partitions, excluded=excluded
         )
         return {"targets": choice.by_node(), "refused": by_value(choice.refused)}
 

@@ -162,9 +162,9 @@ class RecoveryService:
 
         Raises terminal errors: wrong settings, topics or access rights.
         """
-        connect_fleet(self._config)
+        partitions = connect_fleet(self._config)
         self._sender = Sender(self._config)
-        self._fleet = FleetView(self._config)
+        self._fleet = FleetView(self._config, partitions)
         self._shared = ServiceContext(
             self._config, self._sender, self._fleet, lambda: Client(self._config)
         )

@@ -17,7 +17,9 @@ import headwater
 from headwater import AgentNotFound, Client, Config
 from headwater.agent.session import Session
 from headwater.errors import Unavailable, Unprovable, UnsupportedFormat
-from headwater.fleet.records import Route
+from headwater.fleet.assignment import Assignment
+from headwater.fleet.nodes import FleetNode
+from headwater.fleet.records import NodeMode, Route
 from headwater.kafka.reader import Reader as KafkaReader
 from headwater.node import replicas
 from headwater.node.replicas import WarmReplicas
@@ -36,9 +38,15 @@ class Fleet:
 
     names: list[str] = field(default_factory=lambda: list(NAMES))
 
-    def peer_statuses(self) -> list[Any]:
-        """No other node."""
-        return []
+    kinds = ("any",)
+    me: str = ""
+
+    def standbys(self):
+        me = FleetNode(node_id=self.me, mode=NodeMode.RUNNING, lease_s=3, kinds=self.kinds)
+        return Assignment([me], 4)
+
+    def route(self, agent_id):
+        return next((each for each in self.routes() if each.agent_id == agent_id), None)
 
     def routes(self) -> Iterator[Route]:
         """All agents are on one node."""
@@ -74,7 +82,7 @@ def make(hw: Client) -> Iterator[Callable[..., WarmReplicas]]:
     stop.set()
 
     def new(limit_bytes: int = 1 << 20) -> WarmReplicas:
-        fleet: Any = Fleet()
+        fleet: Any = Fleet(me=hw.node_id)
         made.append(WarmReplicas(hw, fleet, 100, limit_bytes))
         return made[-1]
 

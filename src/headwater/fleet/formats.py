@@ -1,6 +1,7 @@
 """Which format the running services and nodes read.
 
 A process announces its format in a header of its heartbeats; one without the header reads format 2.
+Detectors read all heartbeats anyway, and note the oldest format on their canaries for all others.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import math
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
+from statistics import median
 
 from confluent_kafka import Message
 
@@ -17,13 +19,13 @@ from headwater.config import Config
 from headwater.errors import OutdatedService, Unprovable
 from headwater.fleet.components import SERVICES
 from headwater.fleet.feed import decoded, partitions_of
-from headwater.fleet.records import Heartbeat, NodeMode, ProcessRole
+from headwater.fleet.nodes import FORMAT_HEADER, brief_heartbeat, format_in
+from headwater.fleet.records import FormatNote, Heartbeat, NodeMode, ProcessRole
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import LogEndsEarlier, ReaderPool
 from headwater.wire import FORMAT
 
-_HEADER = "format"
-FORMAT_HEADERS = [(_HEADER, str(FORMAT).encode())]
+FORMAT_HEADERS = [(FORMAT_HEADER, str(FORMAT).encode())]
 
 LIVES_FORMAT = 4
 """From this format on, processes find finished and sleeping agents, and labels, in the log."""
@@ -33,12 +35,52 @@ _VALID_S = 5.0
 _HISTORY_MS = 60_000
 _SKEW_MS = 5_000
 """How far the clock of a heartbeat's sender may be behind."""
+NOTED_PARTITION = 0
+"""The partition of heartbeats whose canaries have a `FormatNote`."""
+_FIRST_LOOK, _FURTHER, _LONGEST_LOOK = 8, 4, 8192
+_NO_NOTE_S = 15.0
+"""A gate that has found no note does not search again for so long."""
+
+
+class FormatWitness:
+    """Makes the notes for a process that reads all heartbeats. ``positions`` are those of its
+    reader. For one thread.
+    """
+
+    def __init__(self, config: Config, positions: Mapping[int, int]) -> None:
+        self._history_ms = max(_HISTORY_MS, config.timing.lease_ms)
+        self._positions = positions
+        self._since_ms = dict.fromkeys(positions, wall_ms())
+        self._older: dict[bytes, tuple[int, Heartbeat]] = {}
+
+    def take(self, beat: Heartbeat, known: int) -> None:
+        """Apply the heartbeat of a process that reads formats up to ``known``."""
+        if known < FORMAT and _is_gating(beat):
+            self._older[beat.incarnation] = known, beat
+
+    def has_read(self, partition: int, since_ms: int) -> None:
+        """The earlier heartbeats of a partition were taken, from this time on."""
+        self._since_ms[partition] = min(self._since_ms[partition], since_ms)
+
+    def note(self, unread_s: float) -> FormatNote | None:
+        """The note, if only heartbeats of the last ``unread_s`` may be unread. None until this has
+        read as far back as a gate would.
+        """
+        now_ms = wall_ms()
+        if unread_s == math.inf or max(self._since_ms.values()) > now_ms - self._history_ms:
+            return None
+        at = now_ms - math.ceil(unread_s * 1000)
+        self._older = {key: each for key, each in self._older.items() if _runs(each[1], at)}
+        oldest = min((known for known, _ in self._older.values()), default=FORMAT)
+        offsets = [offset for _, offset in sorted(self._positions.items())]
+        return FormatNote(oldest=oldest, at=at, offsets=offsets)
 
 
 class FormatGate:
     """Holds values of format 3 back while a service or node cannot read them. Thread-safe.
 
-    It reads heartbeats only when asked, so it costs nothing while all values are plain.
+    It reads only when asked, so it costs nothing while all values are plain. What it has found
+    holds for five seconds from when the heartbeats were read, be it by a detector or by itself.
     """
 
     def __init__(self, config: Config, readers: ReaderPool, clock: Clock = suspended_clock) -> None:
@@ -46,7 +88,8 @@ class FormatGate:
         self._history_ms = max(_HISTORY_MS, config.timing.lease_ms)
         self._clock = clock
         self._lock = threading.Lock()
-        self._open_until_s = -math.inf
+        self._noted_ms = round((_VALID_S + config.timing.heartbeat.total_seconds()) * 1000)
+        self._open_until_s = self._search_s = -math.inf
         self._positions: dict[int, int] = {}
         self._read_ms = 0
         self._outdated: dict[bytes, Heartbeat] = {}
@@ -62,7 +105,7 @@ class FormatGate:
         :class:`Unavailable` if that cannot be determined.
         """
         with self._lock:
-            if self.is_open:
+            if self.is_open or self._open_by_note():
                 return
             if names := self._look():
                 raise OutdatedService(
@@ -78,9 +121,43 @@ class FormatGate:
         """
         with self._lock:
             self._look()
-            beats = [(decoded(Heartbeat, each), known) for known, each in self._newest.values()]
+            beats = [(brief_heartbeat(each), known) for known, each in self._newest.values()]
         now_ms = wall_ms()
         return [(beat.role, known) for beat, known in beats if beat and _runs(beat, now_ms)]
+
+    def _open_by_note(self) -> bool:
+        if self._clock() < self._search_s:
+            return False
+        with suppress(Unprovable, LogEndsEarlier):
+            note, age_s = self._newest_note()
+            if note is not None and note.oldest >= _GATED and age_s * 1000 < self._history_ms:
+                is_fresh = 0 <= age_s < _VALID_S
+                if is_fresh or not self._finds_outdated(note.offsets):
+                    self._open_until_s = self._clock() + _VALID_S - (age_s if is_fresh else 0.0)
+                    return True
+        self._search_s = self._clock() + _NO_NOTE_S
+        return False
+
+    def _newest_note(self) -> tuple[FormatNote | None, float]:
+        """The note and its age; by the newest record's clock, if this process's is behind."""
+        end, newest_ms = self._topic.end(NOTED_PARTITION), 0
+        first = max(0, end - _LONGEST_LOOK)
+        for part in self._topic.scan_back(NOTED_PARTITION, first, end, _FIRST_LOOK, _FURTHER):
+            times_ms = []
+            for message in reversed(list(part)):
+                times_ms.append(message.timestamp()[1])
+                newest_ms = newest_ms or times_ms[0]
+                if not message.key() and (beat := decoded(Heartbeat, message)) and beat.formats:
+                    return beat.formats, (max(wall_ms(), newest_ms) - beat.formats.at) / 1000
+            if not times_ms or median(times_ms) < newest_ms - self._noted_ms:
+                break
+        return None, math.inf
+
+    def _finds_outdated(self, offsets: list[int]) -> bool:
+        """Whether an outdated service or node has sent a heartbeat from these offsets on."""
+        scans = self._topic.scan_many({number: (at, None) for number, at in enumerate(offsets)})
+        older = [each for _, batch, _ in scans for each in batch if format_in(each) < _GATED]
+        return any(map(_is_gating, filter(None, map(brief_heartbeat, older))))
 
     def _look(self) -> list[str]:
         now_ms = wall_ms()
@@ -119,14 +196,16 @@ class FormatGate:
         return spans
 
     def _take(self, message: Message) -> None:
-        announced = dict(message.headers() or ()).get(_HEADER)
-        known = int(announced) if announced and announced.isdigit() else _GATED - 1
+        known = format_in(message)
         self._newest[message.key()] = known, message
         if known >= _GATED:
             return
-        beat = decoded(Heartbeat, message)
-        if beat is not None and beat.kind == "BEAT" and beat.role is not ProcessRole.CLIENT:
+        if (beat := brief_heartbeat(message)) is not None and _is_gating(beat):
             self._outdated[beat.incarnation] = beat
+
+
+def _is_gating(beat: Heartbeat) -> bool:
+    return beat.kind == "BEAT" and beat.role is not ProcessRole.CLIENT
 
 
 def _runs(beat: Heartbeat, now_ms: int) -> bool:

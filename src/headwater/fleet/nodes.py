@@ -10,12 +10,15 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
+import msgspec
 from confluent_kafka import Message
 
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.errors import UndecodableRecord
 from headwater.fleet.conditions import Condition, conditions_in
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import (
@@ -29,11 +32,42 @@ from headwater.fleet.records import (
     Resources,
 )
 from headwater.kafka.offsets import offset_of
+from headwater.kafka.outcomes import headers_of
 from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.wire import codec
+from headwater.wire.added import FIELDS_HEADER
 
+FORMAT_HEADER = "format"
+_UNANNOUNCED_FORMAT = 2
 _PRESENT_LEASES = 3.0
 _KEPT_S = 600.0
 """How long a client or a service that has gone silent is kept."""
+
+
+def format_in(message: Message) -> int:
+    """The newest format that the sender of a heartbeat reads."""
+    announced = headers_of(message).get(FORMAT_HEADER)
+    return int(announced) if announced and announced.isdigit() else _UNANNOUNCED_FORMAT
+
+
+class _NodeLoad(msgspec.Struct):
+    saturated: bool | None = None
+    hosted: int | None = None
+
+
+def brief_heartbeat(message: Message) -> Heartbeat | None:
+    """A heartbeat without its lists and resources, at a cost that does not depend on them. One of
+    another schema is decoded whole.
+    """
+    avro, value = codec("Heartbeat"), message.value()
+    if value is not None and value.startswith(avro.header):
+        with suppress(UndecodableRecord, msgspec.DecodeError):
+            record = avro.decode_start(value, "agents_complete")
+            if added := headers_of(message).get(FIELDS_HEADER):
+                record |= msgspec.structs.asdict(msgspec.msgpack.decode(added, type=_NodeLoad))
+            return Heartbeat.from_record(record)
+    whole: Heartbeat | None = decoded(Heartbeat, message)
+    return whole
 
 
 @dataclass(slots=True)
@@ -58,6 +92,9 @@ class NodeProcess:
     resources: Resources | None = None
     all_listed: bool = False
     conditions: tuple[Condition, ...] | None = None
+    format: int = _UNANNOUNCED_FORMAT
+    undecoded: Message | None = None
+    """Its last complete heartbeat, in a table that skips its details."""
     _listed_through: str | None = None
     _names: list[str] = field(default_factory=list)
     """The ids in ``agents``, sorted."""
@@ -88,7 +125,8 @@ class NodeProcess:
     def take(self, beat: Heartbeat, now_s: float) -> None:
         """Apply the process's next heartbeat, read at ``now_s``."""
         self.beat, self.read_s = beat, now_s
-        self._take_agents(beat)
+        if beat.agents or beat.agents_complete:
+            self._take_agents(beat)
         if beat.agents_complete:
             self._note_range(beat)
             self.kinds = {k.kind: k for k in beat.kinds}
@@ -228,6 +266,7 @@ class ReceivedHeartbeat:
     offset: int
     read_s: float
     conditions: tuple[Condition, ...] | None = None
+    format: int = _UNANNOUNCED_FORMAT
 
     def process(self) -> NodeProcess:
         """The process whose first heartbeat this is, before it is applied."""
@@ -239,15 +278,20 @@ class ReceivedHeartbeat:
             self.read_s,
             self.read_s,
             record,
+            format=self.format,
         )
 
 
 class NodeTable:
     """The latest process of each node, and the one before it. ``others`` has clients and services
     by incarnation, since several may have one name, until they stop. Pure.
+
+    If ``detailed`` is set, only the processes of that name have agents, peers and resources. Other
+    nodes have their kinds as they first reported them.
     """
 
     def __init__(self) -> None:
+        self.detailed: str | None = None
         self.latest: dict[str, NodeProcess] = {}
         self.previous: dict[str, NodeProcess] = {}
         self.others: dict[bytes, NodeProcess] = {}
@@ -294,18 +338,33 @@ class NodeTable:
 
     def take_message(self, message: Message, now_s: float) -> ReceivedHeartbeat | None:
         """Apply a message of the topic that was read at ``now_s``; returns its record, if any."""
-        record = decoded(Heartbeat, message)
+        is_brief = self.detailed is not None and message.key() != self.detailed.encode()
+        record = brief_heartbeat(message) if is_brief else decoded(Heartbeat, message)
         if record is None:
             return None
+        if is_skipped := is_brief and record.agents_complete:
+            record = msgspec.structs.replace(record, agents_complete=False)
         beat = ReceivedHeartbeat(
             record=record,
             partition=message.partition() or 0,
             offset=offset_of(message),
             read_s=now_s,
             conditions=conditions_in(message.headers()),
+            format=format_in(message),
         )
         self.take(beat)
+        if is_skipped:
+            self._keep_undecoded(record, message)
         return beat
+
+    def _keep_undecoded(self, record: Heartbeat, message: Message) -> None:
+        process = self.latest.get(record.node_id)
+        if process is None or process.beat is not record:
+            return
+        if not process.kinds and (whole := decoded(Heartbeat, message)) is not None:
+            process.kinds = {each.kind: each for each in whole.kinds}
+            self.changes += 1
+        process.undecoded = message
 
     def _take_other(self, beat: ReceivedHeartbeat) -> None:
         record = beat.record

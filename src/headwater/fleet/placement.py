@@ -1,21 +1,18 @@
-"""Which node runs an agent, and which one keeps its warm replica. Pure.
+"""Which node gets an agent that has to move. Pure.
 
-Replicas are placed by rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to
-increase hit rates", 1998): every process that knows the nodes computes the same one, and few
-replicas move when a node joins or leaves.
-
-An agent that needs a node gets the one with the lowest cost, in units of an even share of all
-agents: how many agents it has, how much of its memory is in use and how often it failed lately,
-less a bonus if it keeps the agent's replica, from which a recovery reads only the tail.
+An agent goes to the standby with its warm replica, or else to the node that its partition is
+assigned to (:mod:`headwater.fleet.assignment`). If that node has no room to spare, the agent gets
+the one with the lowest cost, in units of an even share of all agents: how many agents it has, how
+much of its memory is in use, and how often it failed lately.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from hashlib import blake2b
 
 from headwater.clock import back_off
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import NodeMode
 
@@ -26,17 +23,7 @@ _CROWDED_FACTOR, _CROWDED_AGENTS = 3, 64
 _LOAD_WEIGHT = 1.0
 _MEMORY_WEIGHT = 0.5
 _FAILURE_WEIGHT = 0.25
-_REPLICA_BONUS = 0.6
-
-
-def replica_node(agent_id: str, node_ids: Iterable[str]) -> str | None:
-    """The node that keeps an agent's warm replica; None without nodes."""
-
-    def weight(node_id: str) -> tuple[bytes, str]:
-        key = b"\0".join((agent_id.encode(), node_id.encode()))
-        return blake2b(key, digest_size=8).digest(), node_id
-
-    return max(node_ids, key=weight, default=None)
+_SPARE_MEMORY = 0.7
 
 
 def is_crowded(agents: int, of_others: float) -> bool:
@@ -70,11 +57,14 @@ class HoldOff:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnplacedAgent:
-    """An agent that needs a node. ``excluded`` are nodes that failed to start it."""
+    """An agent that needs a node. ``excluded`` are nodes that failed to start it. ``owner`` is the
+    node that had it, if its replica should be used.
+    """
 
     agent_id: str
     kind: str
     excluded: frozenset[str] = frozenset()
+    owner: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,13 +87,14 @@ def place_agents(
     nodes: Sequence[FleetNode],
     now_ms: int,
     *,
+    partitions: int = 0,
     excluded: Collection[str] = (),
     max_silent_leases: float = 1.0,
 ) -> Placement:
     """Choose a node for each agent: one that runs its kind, accepts agents and is not ``excluded``.
 
-    A node that failed repeatedly is used only if there is no other. Equal arguments give equal
-    results.
+    A node that failed repeatedly is used only if there is no other. Without the number of
+    ``partitions``, only the costs decide. Equal arguments give equal results.
     """
     hold_off = HoldOff()
     waiting = sorted(agents, key=lambda agent: agent.agent_id)
@@ -112,12 +103,11 @@ def place_agents(
         for node in nodes
         if node.node_id not in excluded and not _refusal(node, max_silent_leases)
     ]
-    names = [node.node_id for node in usable]
     held = {n.node_id for n in usable if hold_off.remaining_s(n.failures, now_ms) > 0}
     loads = {node.node_id: node.agents for node in usable}
     even_share = max(1.0, (sum(loads.values()) + len(waiting)) / max(1, len(usable)))
     fixed_costs = {node.node_id: _fixed_cost(node) for node in usable}
-    with_replicas = {n.node_id for n in usable if n.resources is not None and n.resources.replicas}
+    preferred = _PreferredNodes(nodes, usable, held, waiting, partitions)
     nodes_for = _by_kind(usable)
     placement = Placement()
     for agent in waiting:
@@ -128,18 +118,51 @@ def place_agents(
             reason = _reason(agent, able, nodes, max_silent_leases)
             placement.refused[agent.agent_id] = reason
             continue
-        warm = replica_node(agent.agent_id, names) if with_replicas else None
-        bonus = {warm: _REPLICA_BONUS} if warm in with_replicas else {}
-        best = min(
+        best = preferred.choose(agent, loads) or min(
             candidates,
-            key=lambda name: (
-                _LOAD_WEIGHT * loads[name] / even_share + fixed_costs[name] - bonus.get(name, 0.0),
-                name,
-            ),
+            key=lambda name: (_LOAD_WEIGHT * loads[name] / even_share + fixed_costs[name], name),
         )
         loads[best] += 1
         placement.targets[agent.agent_id] = best
     return placement
+
+
+class _PreferredNodes:
+    """The standbys and assigned nodes for one placement, while they have room to spare."""
+
+    def __init__(
+        self,
+        nodes: Sequence[FleetNode],
+        usable: Sequence[FleetNode],
+        held: set[str],
+        waiting: Sequence[UnplacedAgent],
+        partitions: int,
+    ) -> None:
+        self._partitions = partitions
+        self._assigned = assigned = Assignment(usable, partitions)
+        self._standbys = Assignment.of_standbys(nodes, partitions)
+        self._avoided = held | {n.node_id for n in usable if _memory_share(n) > _SPARE_MEMORY}
+        self._warm = {
+            n.node_id for n in usable if n.resources and n.resources.replicas and not n.saturated
+        }
+        self._totals = {
+            kind: len(waiting)
+            + sum(n.agents for n in usable if n.node_id in assigned.members(kind))
+            for kind in {agent.kind for agent in waiting}
+        }
+
+    def choose(self, agent: UnplacedAgent, loads: Mapping[str, int]) -> str | None:
+        if not self._partitions:
+            return None
+        chosen, avoided = None, agent.excluded | self._avoided
+        if agent.owner and agent.owner not in loads:
+            chosen = self._standbys.standby(agent.agent_id, agent.kind, agent.owner)
+        if chosen not in self._warm or chosen in avoided:
+            chosen = self._assigned.node(agent.agent_id, agent.kind, avoided)
+        if chosen is None:
+            return None
+        load, others = loads[chosen], max(1, len(self._assigned.members(agent.kind)) - 1)
+        return None if is_crowded(load, (self._totals[agent.kind] - load) / others) else chosen
 
 
 def placements(
@@ -147,16 +170,19 @@ def placements(
     nodes: Callable[[], Sequence[FleetNode]],
     now_ms: int,
     *,
+    partitions: int = 0,
     max_silent_leases: float = 1.0,
 ) -> Iterator[Placement]:
-    """Placements of the agents in ``kinds``, each on a node that it has not had yet: heartbeats do
-    not say that a node is full. The caller removes the agents that need no further one. In the last
+    """Placements of the agents in ``kinds``, each on a node that it has not had yet: a node may
+    fill up meanwhile. The caller removes the agents that need no further one. In the last
     placement no agent has a node.
     """
     tried: dict[str, frozenset[str]] = dict.fromkeys(kinds, frozenset())
     while kinds:
         agents = [UnplacedAgent(agent_id=a, kind=k, excluded=tried[a]) for a, k in kinds.items()]
-        placement = place_agents(agents, nodes(), now_ms, max_silent_leases=max_silent_leases)
+        placement = place_agents(
+            agents, nodes(), now_ms, partitions=partitions, max_silent_leases=max_silent_leases
+        )
         yield placement
         if not placement.targets:
             return

@@ -330,13 +330,24 @@ class Resources(_Part, frozen=True, kw_only=True):
         return {name: used / limit for name, (used, limit) in used_and_limit.items() if limit > 0}
 
 
+class FormatNote(_Part, frozen=True, kw_only=True):
+    """The ``oldest`` format that a running service or node reads, by the heartbeats below
+    ``offsets``. These include all that were acknowledged before the time ``at``.
+    """
+
+    oldest: int
+    at: int
+    offsets: list[int]
+
+
 class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     """A heartbeat of a process.
 
     Every version of the schema starts with the fields through ``address``: during a rolling
     upgrade, processes of an older release read only those.
 
-    ``saturated`` says whether a node leaves new agents to others; None before 0.8.0.
+    ``saturated`` says whether a node leaves new agents to others, and ``hosted`` how many it has;
+    both are None before 0.8.0. ``formats`` is on some of a detector's canaries.
     """
 
     node_id: str
@@ -357,6 +368,8 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     peers: list[PeerReport] = []
     resources: Resources | None = None
     saturated: bool | None = None
+    hosted: int | None = None
+    formats: FormatNote | None = None
 
     @classmethod
     def decode(cls, value: bytes, added: bytes | None = None) -> Self:

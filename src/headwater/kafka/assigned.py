@@ -36,6 +36,12 @@ class AssignedConsumer:
             self.client.incremental_assign(list(starts))
         self._starts += starts
 
+    def remove(self, topic: str, partition: int) -> None:
+        """Stop reading a partition."""
+        with mapped(self._doing):
+            self.client.incremental_unassign([TopicPartition(topic, partition)])
+        self._starts = [e for e in self._starts if (e.topic, e.partition) != (topic, partition)]
+
     def read(self, timeout_s: float, most: int = BATCH) -> list[Message]:
         """As :func:`read_batch`."""
         messages = read_batch(self.client, timeout_s, self._doing, most)

@@ -86,6 +86,11 @@ class Admission:
         """The number of steps that wait for their turn."""
         return len(self._queue)
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether begun work waits for so long that new agents are held back."""
+        return bool(self._queue) or self._backlog_s() > _BEHIND_S
+
     def step(self, slot: AgentSlot) -> bool:
         """Whether a step may begin now. If not, the slot is scheduled again in its turn."""
         with self._lock:
@@ -111,8 +116,8 @@ class Admission:
 
     def starts(self, wanted: int) -> int:
         """How many new agents the node may claim now."""
-        is_behind = self._queue or self._backlog_s() > _BEHIND_S
-        return self._take(self._starts, wanted, _STARTS_WHILE_BEHIND if is_behind else self.rate)
+        rate = _STARTS_WHILE_BEHIND if self.is_behind else self.rate
+        return self._take(self._starts, wanted, rate)
 
     def _take(self, bucket: TokenBucket, wanted: int, rate: float) -> int:
         with self._lock:

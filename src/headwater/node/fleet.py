@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
 from headwater.fleet.assignment import Assignment
+from headwater.fleet.feed import decoded
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess, NodeTable
-from headwater.fleet.records import LEAVING, NodeMode, Route, RouteStatus
+from headwater.fleet.placement import is_crowded
+from headwater.fleet.records import LEAVING, Heartbeat, NodeMode, ProcessRole, Route, RouteStatus
 from headwater.fleet.routes import Routes
 
 _READ_S = 0.2
@@ -52,6 +55,8 @@ class FleetFollower:
         """
         self.on_derived: Callable[[Route], None] = lambda _: None
         """Called with each new route without a node."""
+        self.on_hosted: Callable[[str], None] = lambda _: None
+        """Called with each agent that has a new route to a node, unless that ends its run."""
         self.on_late: Callable[[str], None] = lambda _: None
         """Called with an agent whose route by this process may have followed its deletion."""
 
@@ -59,6 +64,7 @@ class FleetFollower:
         """Read heartbeats until the event is set."""
         lease_s = self._config.timing.lease.total_seconds()
         feed = HeartbeatFeed(self._config, history_s=max(_HISTORY_S, lease_s))
+        feed.detailed = self._node_id
         try:
             self.heartbeats.start()
             while not stop.is_set():
@@ -84,6 +90,8 @@ class FleetFollower:
                 for route in routes.read(0.25):
                     if not route.node_id:
                         self.on_derived(route)
+                    elif route.needs_node:
+                        self.on_hosted(route.agent_id)
                 for route in routes.first:
                     if route.incarnation == self._incarnation:
                         self.on_late(route.agent_id)
@@ -101,6 +109,8 @@ class FleetFollower:
             self.on_pending(route.agent_id, None)
         for route in sorted(routes.pending(), key=lambda each: each.updated_at):
             self.on_pending(route.agent_id, route)
+        for route in routes.active():
+            self.on_hosted(route.agent_id)
         routes.on_pending, routes.on_labels = self.on_pending, self.on_labels
 
     # This node.
@@ -133,8 +143,26 @@ class FleetFollower:
         return [] if self._routes is None else self._routes.on(self._node_id)
 
     def own_partitions(self) -> frozenset[int]:
-        """The partitions of which this node is assigned all or a part."""
+        """The partitions of which this node is assigned all or a part; none before heartbeats were
+        read.
+        """
+        if not self.heartbeats_read.is_set():
+            return frozenset()
         return self.assignment().partitions_of(self._node_id, self.kinds)
+
+    def is_crowded(self, agents: int) -> bool:
+        """Whether so many agents are far more than the nodes have that could take new ones."""
+        if not is_crowded(agents, 0):
+            return False
+        now_s = suspended_clock()
+        counts = [
+            each.beat.hosted or 0
+            for each in self.peers()
+            if each.beat.saturated is False
+            and now_s - each.read_s <= each.lease_s
+            and self.kinds <= each.kinds.keys()
+        ]
+        return bool(counts) and is_crowded(agents, sum(counts) / len(counts))
 
     def _own_status(self) -> FleetNode:
         """It is saturated once its heartbeat says so, which is when the others act on that."""
@@ -159,6 +187,21 @@ class FleetFollower:
             known = Assignment([self._own_status(), *peers], self._partitions)
             self._assignment = now_s + _ASSIGNED_S, table, changes, known
         return known
+
+    def standbys(self) -> Assignment:
+        """The assignment that decides where warm replicas are kept."""
+        return Assignment.of_standbys([self._own_status(), *self.peer_statuses()], self._partitions)
+
+    def running(self) -> list[tuple[ProcessRole, int]]:
+        """The role and the format of each running process; none before heartbeats were read."""
+        nodes, since_s = self._nodes, suspended_clock() - _HISTORY_S
+        return [
+            (each.beat.role, each.format)
+            for each in (*nodes.latest.values(), *nodes.others.values())
+            if self.heartbeats_read.is_set()
+            and each.mode is not NodeMode.STOPPED
+            and each.read_s + each.lease_s >= since_s
+        ]
 
     def route(self, agent_id: str) -> Route | None:
         """The last known route of an agent."""
@@ -196,6 +239,18 @@ class FleetFollower:
         ]
 
     def peer_statuses(self) -> list[FleetNode]:
-        """The present status of each peer."""
+        """The present status of each peer, without its load."""
         now_s = suspended_clock()
         return [FleetNode.of(process, now_s) for process in self.peers()]
+
+    def peer_details(self, node_id: str | None = None) -> list[FleetNode]:
+        """The status of each peer, or of one, with its load. That decodes a whole heartbeat."""
+        return [_with_load(each) for each in self.peers() if node_id in (None, each.node_id)]
+
+
+def _with_load(process: NodeProcess) -> FleetNode:
+    status, message = FleetNode.of(process, suspended_clock()), process.undecoded
+    if message is None or (beat := decoded(Heartbeat, message)) is None:
+        return status
+    agents = process.beat.hosted or sum(kind.agents for kind in beat.kinds)
+    return replace(status, agents=agents, resources=beat.resources)

@@ -18,6 +18,7 @@ from headwater.fleet.records import AgentResult, Command, CommandKind, NodeMode
 from headwater.log.causes import ERROR, Cause
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
+from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.waves import Staged
 
@@ -59,12 +60,12 @@ class Handover:
         config: Config,
         host: AgentHost,
         tasks: TaskPool,
-        peers: Callable[[], list[FleetNode]],
+        fleet: FleetFollower,
     ) -> None:
         self._config = config
         self._host = host
         self._tasks = tasks
-        self._peers = peers
+        self._fleet = fleet
 
     def move_to(
         self, target: str, slots: list[AgentSlot], grace_s: float, command: Command
@@ -73,8 +74,8 @@ class Handover:
         if target == self._config.node_id:
             yield from (_result(slot) for slot in slots)
             return
-        nodes = [peer for peer in self._peers() if peer.node_id == target]
-        placement = next(_placements(_kinds(slots), lambda: nodes), Placement())
+        nodes = self._fleet.peer_details(target)
+        placement = next(self._placements(_kinds(slots), lambda: nodes), Placement())
         for agent_id, error in placement.refused.items():
             yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=ERROR)
         accepted = [slot for slot in slots if slot.agent_id in placement.targets]
@@ -106,7 +107,7 @@ class Handover:
         kinds = _kinds(slots)
         errors: dict[str, str] = {}
         with self._host.hold_all(slots, min(grace_s, timeout_s)):
-            for placement in _placements(kinds, self._peers):
+            for placement in self._placements(kinds, self._fleet.peer_details):
                 errors = placement.refused | errors
                 transfer = _Transfer(command=command, until_s=until_s)
                 left = [slot for slot in slots if slot.agent_id in kinds]
@@ -121,6 +122,14 @@ class Handover:
             if slot.agent_id in kinds:
                 error = errors.get(slot.agent_id, "no other node started it")
                 yield _result(slot, f"not moved: {error}")
+
+    def _placements(
+        self, kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]
+    ) -> Iterator[Placement]:
+        partitions = self._host.client.partitions
+        return placements(
+            kinds, nodes, wall_ms(), partitions=partitions, max_silent_leases=_MAX_SILENT_LEASES
+        )
 
     def _move(self, targets: dict[str, str], slots: list[AgentSlot], transfer: _Transfer) -> None:
         """Release agents, a batch at a time, and start each on its target, if it has one."""
@@ -158,7 +167,7 @@ class Handover:
     def _may_reply(self, node_id: str) -> bool:
         return any(
             peer.node_id == node_id and peer.alive and peer.mode is not NodeMode.DRAINING
-            for peer in self._peers()
+            for peer in self._fleet.peer_statuses()
         )
 
     def _release(self, slots: list[AgentSlot], transfer: _Transfer) -> list[AgentSlot]:
@@ -214,10 +223,6 @@ class Handover:
 
 def _kinds(slots: list[AgentSlot]) -> dict[str, str]:
     return {slot.agent_id: slot.kind.name for slot in slots}
-
-
-def _placements(kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]) -> Iterator[Placement]:
-    return placements(kinds, nodes, wall_ms(), max_silent_leases=_MAX_SILENT_LEASES)
 
 
 def _result(slot: AgentSlot, error: str = "") -> AgentResult:

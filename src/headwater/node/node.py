@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from headwater.client import Client
-from headwater.client.hosting import share_heartbeats
+from headwater.client.hosting import lifecycle_of, share_heartbeats
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import RetryableError, SessionClosed
@@ -114,6 +114,7 @@ class Node:
         self.outbox = Outbox(self._sender, self.lease, self.client.partitions)
         self.tasks = TaskPool()
         self.fleet = FleetFollower(config, self.lease.incarnation, self.client.partitions)
+        lifecycle_of(self.client).recovery.narrow_index(self.fleet.own_partitions)
         self.host = AgentHost(
             self.client,
             kinds,
@@ -146,7 +147,7 @@ class Node:
         self.host.on_lost = self.orphans.claim_lost
         self.host.lease_holds, self.host.admit = self.guard.holds, self.admission.step
         self.host.strained = lambda: self.lease.strained
-        self.handover = Handover(config, self.host, TaskPool(16), self.fleet.peer_statuses)
+        self.handover = Handover(config, self.host, TaskPool(16), self.fleet)
         self.meter = ResourceMeter(settings.data_dir)
         executor = self._executor()
         self._holds = NodeHolds(self.host, self.tasks, self.fleet.holds, self.fleet.has_read)
@@ -154,6 +155,7 @@ class Node:
         self.commands = CommandQueue(config.node_id, self.outbox, executor)
         self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
+        self._sleepers.running, self._room = self.fleet.running, executor.room
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
         self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
         self.watchdog = self._make_watchdog(on_alive)
@@ -361,7 +363,12 @@ class Node:
         self.stopping.set()
 
     def _measure(self, stop: threading.Event) -> None:
+        was_behind = False
         while True:
+            # One slow moment is not worth it: another node would follow these partitions for long.
+            is_behind = self.admission.is_behind
+            is_full = self._room() <= 0 or self.fleet.is_crowded(len(self.host.slots))
+            self.reporter.saturated, was_behind = is_full or (is_behind and was_behind), is_behind
             self.reporter.resources = self.meter.measure(
                 loop_lag_s=self.host.async_steps.loop.longest_delay_s(),
                 broker_rtt_s=self.lease.round_trip_s,

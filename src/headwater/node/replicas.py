@@ -1,7 +1,6 @@
 """Warm replicas of other nodes' agents, kept up to date so that a takeover reads only a short tail.
 
-Each agent has one replica: every node computes its place from the live nodes, without coordination
-(:func:`headwater.fleet.placement.replica_node`).
+Each agent has one replica, on the standby of its partition (:mod:`headwater.fleet.assignment`).
 """
 
 from __future__ import annotations
@@ -9,13 +8,15 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from math import inf
 
 from headwater.client import Client
 from headwater.client.hosting import lifecycle_of
-from headwater.clock import suspended_clock
+from headwater.clock import back_off, suspended_clock
 from headwater.errors import HeadwaterError
-from headwater.fleet.placement import replica_node
+from headwater.fleet.assignment import Assignment
+from headwater.fleet.records import Route
 from headwater.node.fleet import FleetFollower
 from headwater.recovery import Recovered
 from headwater.recovery.follower import StandbyAgents
@@ -41,6 +42,12 @@ class WarmReplicas:
         self._replica = StandbyAgents(self._recovery, limit_bytes)
         self._lock = threading.Lock()
         self._wanted_since: dict[str, float] = {}
+        self._failures: dict[str, int] = {}
+        self._members: dict[str, frozenset[str]] | None = None
+        self._standing_by: dict[str, Route] = {}
+        self._changed: set[str] = set()
+        if limit > 0:
+            fleet.on_hosted = self._changed.add
 
     def __len__(self) -> int:
         return len(self._replica)
@@ -80,6 +87,7 @@ class WarmReplicas:
             ]
             missing = missing[:_BATCH]
             self._wanted_since = since | dict.fromkeys(missing, now_s + _FULL_S)
+        self._failures = {a: n for a, n in self._failures.items() if a in since and a not in kept}
         if missing:
             self._read(missing, now_s)
 
@@ -95,18 +103,31 @@ class WarmReplicas:
         except HeadwaterError as error:
             log.warning("no new replicas of %d agents for now: %s", len(left), error)
         with self._lock:
-            self._wanted_since |= dict.fromkeys(left & self._wanted_since.keys(), now_s)
+            for agent_id in left & self._wanted_since.keys():
+                failures = self._failures[agent_id] = self._failures.get(agent_id, 0) + 1
+                pause_s = back_off(failures, _SETTLE_S, _FULL_S)
+                self._wanted_since[agent_id] = now_s + pause_s - _SETTLE_S
 
     def _wanted(self) -> list[str]:
-        """The agents whose replica this node should keep."""
+        """The agents whose replica this node should keep. While the nodes stay the same, it visits
+        only these, and agents with a new route.
+        """
+        fleet, standbys = self._fleet, self._fleet.standbys()
+        changed = {self._changed.pop() for _ in range(len(self._changed))}
+        members = {kind: standbys.members(kind) for kind in fleet.kinds}
+        if members != self._members:
+            self._members = members
+            changed.update(route.agent_id for route in fleet.routes())
+        changed.update(a for a, route in self._standing_by.items() if fleet.route(a) is not route)
+        for agent_id in sorted(changed):
+            if (route := fleet.route(agent_id)) is not None and self._stands_by(route, standbys):
+                self._standing_by[agent_id] = route
+            else:
+                self._standing_by.pop(agent_id, None)
+        return list(islice(self._standing_by, self._limit))
+
+    def _stands_by(self, route: Route, standbys: Assignment) -> bool:
         me = self._client.node_id
-        nodes = {peer.node_id for peer in self._fleet.peer_statuses() if peer.alive} | {me}
-        wanted: list[str] = []
-        for route in self._fleet.routes():
-            if route.node_id in (me, "") or not route.needs_node:
-                continue
-            if replica_node(route.agent_id, nodes - {route.node_id}) == me:
-                wanted.append(route.agent_id)
-                if len(wanted) >= self._limit:
-                    break
-        return wanted
+        if route.node_id in (me, "") or not route.needs_node:
+            return False
+        return standbys.standby(route.agent_id, route.kind, route.node_id) == me

@@ -73,6 +73,7 @@ class HeartbeatReporter:
             "address": self.address,
             "predecessor_killed_by": self._predecessor_killed_by,
             "saturated": self.saturated,
+            "hosted": len(host.slots),
         }
         if not detailed:
             return required

@@ -45,6 +45,8 @@ class Sleepers:
         self._room = room
         self._spare = math.ceil((host.max_agents or MOST_AGENTS) * _SPARE_SHARE)
         self._after_s = after_s
+        self.running: Callable[[], Iterable[tuple[ProcessRole, int]]] = tuple
+        """See `FleetFollower`."""
 
     def run(self, stop: threading.Event) -> None:
         """Check the agents until the event is set."""
@@ -78,11 +80,7 @@ class Sleepers:
 
     def _has_waker(self) -> bool:
         """Whether a compactor runs, and no service or node that knows nothing of sleep."""
-        try:
-            running = self._host.life.recovery.formats.running()
-        except HeadwaterError as error:
-            log.warning("no agent is put to sleep: %s", error)
-            return False
+        running = self.running()
         formats = [(role, known) for role, known in running if role is not ProcessRole.CLIENT]
         is_current = all(known >= LIVES_FORMAT for _, known in formats)
         return is_current and any(role is ProcessRole.COMPACTOR for role, _ in formats)

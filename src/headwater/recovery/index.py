@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -35,7 +35,7 @@ log = logging.getLogger("headwater.index")
 # Brokers answer as soon as there is a record. A shorter wait would only make idle followers fetch
 # more often, for as long as they live.
 _TUNING = clients.SCANS | {"fetch.wait.max.ms": 500}
-_POLL_S = 0.1
+_POLL_S, _CHOOSE_S = 0.1, 0.5
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
 _DOING = "following the index"
 # How many offsets a search for single records covers at first, and by what each step is larger.
@@ -335,7 +335,7 @@ def _has_no_skips(position: bytes | None) -> bool:
 
 
 class IndexFollower:
-    """Follows all index partitions, and keeps their recent entries, about 600 bytes each: all of
+    """Follows the index partitions, and keeps their recent entries, about 600 bytes each: all of
     them where there are no pages. After an error it reads them anew.
     """
 
@@ -345,7 +345,8 @@ class IndexFollower:
         self._config = config
         self._count, self._skips, self._points = partitions, skips, points
         self._kept = FOLLOWED_ENTRIES
-        self._partitions: list[IndexTail] = []
+        self._partitions: dict[int, IndexTail] = {}
+        self._wanted: Callable[[], Collection[int]] | None = None
         self._progress = 0
         self._lock = threading.Lock()
         self._ready = threading.Event()
@@ -353,6 +354,15 @@ class IndexFollower:
         self._failure: HeadwaterError | None = None
         self._thread = threading.Thread(target=self._run, name="headwater-index", daemon=True)
         self._thread.start()
+
+    def narrow(self, wanted: Callable[[], Collection[int]]) -> None:
+        """Follow only the partitions that ``wanted`` returns at the time. No call waits for one."""
+        self._wanted = wanted
+        self._ready.set()
+
+    def follows(self, partition: int) -> bool:
+        """Whether look-ups in a partition are served."""
+        return self._wanted is None or partition in self._partitions
 
     def wait(self) -> None:
         """Wait until every partition has been read to its end once."""
@@ -367,10 +377,12 @@ class IndexFollower:
     def lookup(
         self, partition: int, keys: Collection[bytes], *, lives: bool = False
     ) -> IndexPartition | None:
-        """The entries of some agents; None if the follower is too far behind to find them."""
+        """The entries of some agents; None if it lacks their partition, or is too far behind."""
         self.wait()
         with self._lock:
-            pending = self._partitions[partition].begin_lookup(keys, lives=lives)
+            if (tail := self._partitions.get(partition)) is None:
+                return None
+            pending = tail.begin_lookup(keys, lives=lives)
         with suppress(PagesOutdated):
             return pending.finish()
         return None
@@ -379,9 +391,9 @@ class IndexFollower:
         """A copy of one whole partition, if all of it is in memory."""
         self.wait()
         with self._lock:
-            index = (tail := self._partitions[partition]).index
-            if not tail.is_whole:
+            if (tail := self._partitions.get(partition)) is None or not tail.is_whole:
                 return None
+            index = tail.index
             entries, lives = dict(index.entries), dict(index.lives)
             return IndexPartition(entries, index.next_offset, index.skips, lives)
 
@@ -408,17 +420,20 @@ class IndexFollower:
 
     def _follow(self, consumer: AssignedConsumer) -> None:
         """Begin anew. Until the ends are reached, lookups use what was read before."""
-        topic = self._config.topic("index")
-        starts, partitions = zip(*map(self._begin, range(self._count)), strict=True)
-        behind = dict.fromkeys(range(self._count), -1)
-        consumer.assign([TopicPartition(topic, *each) for each in enumerate(starts)])
-        is_shown = False
+        partitions: dict[int, IndexTail] = {}
+        behind: dict[int, int] = {}
+        choose_s = -math.inf
         while not self._stop.is_set():
-            messages = consumer.read(_POLL_S)
+            if time.monotonic() >= choose_s:
+                choose_s = time.monotonic() + _CHOOSE_S
+                self._assign(consumer, partitions, behind)
+            messages = consumer.read(_POLL_S if self._wanted is None else _CHOOSE_S)
             self._progress += len(messages)
             with self._lock:
                 for message in messages:
                     number, error = message.partition() or 0, message.error()
+                    if error is None and number not in partitions:
+                        continue
                     if error is None:
                         partitions[number].take((message,))
                         if number in behind:
@@ -429,9 +444,28 @@ class IndexFollower:
                         raise LogEndsEarlier(f"{_DOING}: the leader lacks the next record")
                     elif not is_retryable(error):
                         raise to_headwater(error, _DOING)
-            if not (behind or is_shown):
-                self._partitions, self._failure, is_shown = list(partitions), None, True
+            known = self._partitions | {n: t for n, t in partitions.items() if n not in behind}
+            self._partitions = {n: tail for n, tail in known.items() if n in partitions}
+            if not behind:
+                self._failure = None
                 self._ready.set()
+
+    def _assign(
+        self, consumer: AssignedConsumer, partitions: dict[int, IndexTail], behind: dict[int, int]
+    ) -> None:
+        topic, starts = self._config.topic("index"), []
+        wanted = range(self._count) if self._wanted is None else self._wanted()
+        for number in partitions.keys() - wanted:
+            self._partitions.pop(number, None)
+            behind.pop(number, None)
+            del partitions[number]
+            consumer.remove(topic, number)
+        for number in sorted(wanted - partitions.keys()):
+            if self._wanted is None or number in self._wanted():  # it may be narrowed meanwhile
+                (start, partitions[number]), behind[number] = self._begin(number), -1
+                starts.append(TopicPartition(topic, number, start))
+        if starts:
+            consumer.add(starts)
 
     def _begin(self, partition: int) -> tuple[int, IndexTail]:
         """A large partition is read from its root on."""

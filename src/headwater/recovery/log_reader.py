@@ -88,6 +88,12 @@ class LogReader:
         for pool in self._pools:
             pool.close()
 
+    def narrow_index(self, own: Callable[[], frozenset[int]]) -> None:
+        """Follow the index only in the ``own`` partitions, and where events are followed."""
+        if self._index is not None:
+            numbers = range(self.partitions)
+            self._index.narrow(lambda: own().union(filter(self.follower.position, numbers)))
+
     def stay_connected(self) -> None:
         """Keep one idle reader of each kind, so that no read waits for a login."""
         for pool in self._pools:
@@ -208,7 +214,7 @@ class LogReader:
             return None
         self.guard.check()
         with suppress(TerminalError):  # a full recovery reports it, if it is not past
-            if self._index is None:
+            if self._index is None or not self._index.follows(partition):
                 index = self._polled[partition].known(key, since)
             else:
                 index = self._index.lookup(partition, [key])

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
+from hashlib import blake2b
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.nodes import FleetNode
-from headwater.fleet.placement import HoldOff, UnplacedAgent, place_agents, replica_node
+from headwater.fleet.placement import HoldOff, UnplacedAgent, place_agents
 from headwater.fleet.records import NodeMode, Resources
+from headwater.log.chain import partition_of
 
 MINUTE = 60_000
-NODES = [f"node-{i}" for i in range(5)]
 AGENTS = [f"agent-{i}" for i in range(2000)]
 RESOURCES = Resources(
     cpu=0.1,
@@ -53,23 +56,94 @@ def spread(nodes: list[FleetNode], count: int = 90, **settings: Any) -> Counter[
     return Counter(place_agents(agents(count), nodes, 0, **settings).targets.values())
 
 
-def test_all_processes_agree_on_the_node_of_a_replica() -> None:
-    """The order in which they know the nodes does not matter."""
-    for agent in AGENTS[:50]:
-        assert replica_node(agent, NODES) == replica_node(agent, NODES[::-1])
-    assert replica_node("a", []) is None
+def fleet(count, **fields):
+    return [node(f"node-{number}", **fields) for number in range(count)]
 
 
-def test_replicas_are_spread_evenly() -> None:
-    counts = Counter(replica_node(agent, NODES) for agent in AGENTS)
-    assert max(counts.values()) < len(AGENTS) / len(NODES) * 1.2
+def starters(nodes, partitions=12, kind="Worker"):
+    assignment = Assignment(nodes, partitions)
+    return {agent: assignment.starter(agent, kind) for agent in AGENTS}
 
 
-def test_only_replicas_of_a_lost_node_move() -> None:
-    left = [n for n in NODES if n != "node-2"]
-    for agent in AGENTS:
-        before = replica_node(agent, NODES)
-        assert before == "node-2" or replica_node(agent, left) == before
+def followed(targets, partitions=12):
+    return {(name, partition_of(agent.encode(), partitions)) for agent, name in targets.items()}
+
+
+@pytest.mark.parametrize(("count", "partitions"), [(4, 12), (5, 12), (11, 12), (7, 4), (6, 1)])
+def test_nodes_get_even_shares_of_few_partitions(count, partitions):
+    nodes = fleet(count)
+    chosen = starters(nodes, partitions)
+    assert chosen == starters(nodes[::-1], partitions)
+    assert max(Counter(chosen.values()).values()) < 1.2 * len(AGENTS) / count
+    assert len(followed(chosen, partitions)) < partitions + count
+    own = Assignment(nodes, partitions).partitions_of
+    pairs = {(each.node_id, p) for each in nodes for p in own(each.node_id, ["Worker"])}
+    assert pairs == followed(chosen, partitions)
+
+
+@pytest.mark.parametrize("count", [4, 12, 50])
+def test_most_agents_keep_their_node_when_another_joins(count):
+    before, after = starters(fleet(count)), starters(fleet(count + 1))
+    assert sum(before[a] != after[a] for a in AGENTS) < min(0.4, 4 / count) * len(AGENTS)
+
+
+def test_kinds_of_the_same_nodes_are_assigned_alike():
+    nodes = [*fleet(4, kinds=frozenset("AB")), node("apart", kinds=frozenset("C"))]
+    assert starters(nodes, kind="A") == starters(nodes, kind="B") == starters(fleet(4))
+    assert set(starters(nodes, kind="C").values()) == {"apart"}
+    assert set(starters(nodes, kind="D").values()) == {None}
+
+
+def test_only_the_agents_of_a_saturated_node_go_to_others():
+    before, after = starters(fleet(5)), starters([*fleet(4), node("node-4", saturated=True)])
+    assert all((before[a] != after[a]) == (before[a] == "node-4") for a in AGENTS)
+    assert starters(fleet(5, saturated=True)) == before
+
+
+def test_an_older_node_is_left_exactly_the_agents_that_it_chooses():
+    nodes = [*fleet(3), node("old", saturated=None)]
+    for agent, chosen in starters(nodes).items():
+        keys = {each.node_id: f"{agent}\0{each.node_id}".encode() for each in nodes}
+        _, its = max((blake2b(key, digest_size=8).digest(), name) for name, key in keys.items())
+        assert (chosen == "old") == (its == "old")
+
+
+@pytest.mark.parametrize(("count", "partitions"), [(2, 12), (4, 12), (12, 12), (50, 12), (3, 1)])
+def test_the_agents_of_a_dead_node_go_to_their_replicas(count, partitions):
+    nodes = fleet(count, replicas=1, agents=len(AGENTS) // count)
+    owners, standbys = starters(nodes, partitions), Assignment.of_standbys(nodes, partitions)
+    replicas = {a: standbys.standby(a, "Worker", owners[a]) for a in AGENTS}
+    assert all(replicas[a] not in (None, owners[a]) for a in AGENTS)
+    pairs = followed(owners, partitions) | followed(replicas, partitions)
+    assert len(pairs) <= partitions + max(partitions, count)
+    lost = [a for a in AGENTS if owners[a] == "node-0"]
+    nodes[0] = node("node-0", failed=True, silent_s=4.0)
+    moving = [UnplacedAgent(agent_id=a, kind="Worker", owner="node-0") for a in lost]
+    placement = place_agents(moving, nodes, 0, partitions=partitions)
+    assert placement.targets == {a: replicas[a] for a in lost}
+
+
+@pytest.mark.parametrize("renames", [False, True])
+def test_rolling_restarts_keep_the_agents_of_a_partition_together(renames):
+    names, owners = [each.node_id for each in fleet(4)], starters(fleet(4))
+    for _ in range(12):
+        leaving, loads = names.pop(0), Counter(owners.values())
+        names.append(leaving + "+" * renames)
+        nodes = [node(name, agents=loads[name]) for name in names if name != leaving]
+        moving = [UnplacedAgent(agent_id=a, kind="Worker") for a in AGENTS if owners[a] == leaving]
+        owners |= place_agents(moving, nodes, 0, partitions=12).targets
+        assert len(followed(owners)) <= 24
+
+
+def test_agents_of_one_partition_do_not_all_go_to_one_node():
+    skewed = [each for each in agents(4000) if not partition_of(each.agent_id.encode(), 4)]
+    by = Counter(place_agents(skewed, fleet(4), 0, partitions=4).targets.values())
+    assert len(by) == 4 and max(by.values()) < 0.6 * len(skewed)
+
+
+@pytest.mark.parametrize("why", [{"used": 0.8}, {"saturated": True}, {"failures": (-1, 0)}])
+def test_an_assigned_node_without_room_to_spare_gets_no_agents(why):
+    assert spread([*fleet(3), node("tight", **why)], partitions=12)["tight"] == 0
 
 
 def test_agents_are_placed_so_that_nodes_have_equal_numbers() -> None:
@@ -82,16 +156,6 @@ def test_nodes_with_little_memory_or_recent_failures_get_fewer_agents() -> None:
     by = spread([node("a", used=0.8), node("b"), node("c", failures=(0,))])
     assert by["b"] > by["c"] > 0 and by["b"] > by["a"] > 0
     assert spread([node("a", used=0.95), node("b")]) == {"b": 90}
-
-
-def test_the_node_with_the_warm_replica_is_preferred() -> None:
-    """Unless it has many more agents than the others."""
-    nodes = [node(name, replicas=50, agents=300) for name in "abc"]
-    placement = place_agents(agents(60), nodes, 0)
-    warm = sum(replica_node(a, "abc") == target for a, target in placement.targets.items())
-    assert warm == 60
-    nodes = [node("a", replicas=50, agents=900), node("b", agents=30), node("c", agents=30)]
-    assert "a" not in place_agents(agents(60), nodes, 0).targets.values()
 
 
 def test_nodes_that_accept_no_agents_get_none() -> None:

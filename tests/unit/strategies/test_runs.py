@@ -76,7 +76,7 @@ def shared_with(**fleet: Any) -> Any:
 
     usual = {"wait_for": wait_for, "wake": lambda: None, "escalation": lambda _: None}
     return SimpleNamespace(
-        fleet=SimpleNamespace(**usual | fleet),
+        fleet=SimpleNamespace(partitions=0, **usual | fleet),
         sender=SimpleNamespace(
             send=lambda *_, **__: None, put=lambda *_, **__: None, settle=lambda *_: None
         ),

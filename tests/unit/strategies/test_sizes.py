@@ -62,6 +62,7 @@ class FakeFleetView:
             )
         }
         self._processes["dead"].all_listed = True
+        self.partitions = 4
 
     def process(self, node_id: str, incarnation: bytes = b"") -> NodeProcess | None:
         return self._processes.get(node_id)
