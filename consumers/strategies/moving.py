@@ -242,6 +242,7 @@ class AgentMover:
                     "timeout_s": _CLAIM_S + self._context.lease_s,
                     "claim": self._claim,
                     "owner": self.owner.hex(),
+                    "movable": self._context.failure.type is FailureType.NODE_FAILURE,
                 },
                 epochs={a: self.origins[a].epoch for a, _ in agents if a in self.origins},
             )

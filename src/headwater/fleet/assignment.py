@@ -54,12 +54,19 @@ class Assignment:
         """The node for an agent; None if all are ``avoided``. The partitions of an avoided or
         saturated node go to others, which keep their own.
         """
-        nodes, partition = self.members(kind), partition_of(agent_id.encode(), self._partitions)
-        chosen = _choose(agent_id, _shares(nodes, self._partitions)[partition])
+        chosen = self._among(agent_id, nodes := self.members(kind))
         if chosen not in avoided and chosen not in self._saturated:
             return chosen
         allowed = nodes.difference(avoided)
-        nodes = allowed - self._saturated or allowed
+        return self._among(agent_id, allowed - self._saturated or allowed)
+
+    def home(self, agent_id: str, kind: str) -> str | None:
+        """The node that an agent's partition is assigned to, unless it is saturated or older."""
+        chosen = self._among(agent_id, self.members(kind))
+        return None if chosen in self._saturated or chosen in self._older else chosen
+
+    def _among(self, agent_id: str, nodes: frozenset[str]) -> str | None:
+        partition = partition_of(agent_id.encode(), self._partitions)
         return _choose(agent_id, _shares(nodes, self._partitions)[partition])
 
     def starter(self, agent_id: str, kind: str, avoided: Collection[str] = ()) -> str | None:

@@ -35,10 +35,12 @@ class _Transfer:
     """Agents that are being moved.
 
     ``released`` here, ``started`` elsewhere, or ``failed`` with an error. A step in progress gets
-    ``grace_s`` to end; after ``until_s`` no further agent is released.
+    ``grace_s`` to end; after ``until_s`` no further agent is released. The new node may move an
+    agent again if it ``is_movable``.
     """
 
     command: Command | None
+    is_movable: bool = True
     grace_s: float = 0.0
     until_s: float = math.inf
     released: dict[str, AgentSlot] = field(default_factory=dict)
@@ -68,7 +70,7 @@ class Handover:
         self._fleet = fleet
 
     def move_to(
-        self, target: str, slots: list[AgentSlot], grace_s: float, command: Command
+        self, target: str, slots: list[AgentSlot], grace_s: float, command: Command | None
     ) -> Iterator[AgentResult]:
         """Move agents to ``target``; this node claims those again that it does not start."""
         if target == self._config.node_id:
@@ -79,7 +81,7 @@ class Handover:
         for agent_id, error in placement.refused.items():
             yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=ERROR)
         accepted = [slot for slot in slots if slot.agent_id in placement.targets]
-        transfer = _Transfer(grace_s=grace_s, command=command)
+        transfer = _Transfer(grace_s=grace_s, command=command, is_movable=command is None)
         self._move(placement.targets, accepted, transfer)
         yield from transfer.started.values()
         back = {i: slot.kind for i, slot in transfer.released.items() if i in transfer.failed}
@@ -208,7 +210,10 @@ class Handover:
                 CommandKind.START,
                 agents,
                 # The other node may not have read their routes yet.
-                {"paused": [a for a, _ in agents if transfer.released[a].paused]},
+                {
+                    "paused": [a for a, _ in agents if transfer.released[a].paused],
+                    "movable": transfer.is_movable,
+                },
                 epochs={slot.agent_id: slot.epoch for slot in released},
                 causes={slot.agent_id: slot.pause_cause for slot in released if slot.paused},
                 reason=f"moved from node {self._config.node_id!r}",

@@ -29,7 +29,7 @@ from headwater.node import SHUTDOWN_S
 from headwater.node.admission import Admission
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
-from headwater.node.command_queue import CommandFeed, CommandQueue
+from headwater.node.command_queue import CommandFeed, CommandQueue, ReplyStream
 from headwater.node.commands import CommandExecutor
 from headwater.node.fencing import LeaseGuard, remove_erased
 from headwater.node.fleet import FleetFollower
@@ -45,6 +45,7 @@ from headwater.node.reclaim import OrphanClaimer, Reclaimer
 from headwater.node.replicas import WarmReplicas
 from headwater.node.report import HeartbeatReporter
 from headwater.node.resources import ResourceMeter
+from headwater.node.returning import DisplacedAgents
 from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers, release_queued
 from headwater.node.starting import PendingStarts, StolenAgents
 from headwater.node.watchdog import NodeWatchdog
@@ -152,7 +153,8 @@ class Node:
         executor = self._executor()
         self._holds = NodeHolds(self.host, self.tasks, self.fleet.holds, self.fleet.has_read)
         executor.read_holds = self._holds.catch_up
-        self.commands = CommandQueue(config.node_id, self.outbox, executor)
+        self._displaced = DisplacedAgents(self.host, self.fleet, self.handover)
+        self.commands = CommandQueue(config.node_id, self.outbox, partial(self._execute, executor))
         self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._sleepers.running, self._room = self.fleet.running, executor.room
@@ -232,6 +234,10 @@ class Node:
             end=self._drained,
         )
 
+    def _execute(self, executor: CommandExecutor, command: Command, reply: ReplyStream) -> None:
+        executor(command, reply)
+        self._displaced.take(command)
+
     def start(self) -> None:
         """Start the threads and the heartbeats, and claim the agents of the previous process."""
         loops = self._loops
@@ -260,6 +266,7 @@ class Node:
         loops.start("starts", self._starts.run)
         self._start_queues()
         loops.start("sleepers", self._sleepers.run)
+        loops.start("displaced", self._displaced.run)
         loops.start("stolen", self._stolen.run)
         for intake in intakes:
             loops.start("source", intake.run)
