@@ -38,11 +38,10 @@ class Fleet:
 
     names: list[str] = field(default_factory=lambda: list(NAMES))
 
-    kinds = ("any",)
     me: str = ""
 
     def standbys(self):
-        me = FleetNode(node_id=self.me, mode=NodeMode.RUNNING, lease_s=3, kinds=self.kinds)
+        me = FleetNode(node_id=self.me, mode=NodeMode.RUNNING, lease_s=3, kinds={"any"})
         return Assignment([me], 4)
 
     def route(self, agent_id):

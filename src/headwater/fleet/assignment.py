@@ -31,6 +31,7 @@ class Assignment:
         self._nodes, self._partitions = list(nodes), partitions
         self._saturated = frozenset(node.node_id for node in self._nodes if node.saturated)
         self._older = frozenset(node.node_id for node in self._nodes if node.saturated is None)
+        self._all = frozenset(node.node_id for node in self._nodes)
         self._by_kind: dict[str, frozenset[str]] = {}
 
     @classmethod
@@ -38,6 +39,11 @@ class Assignment:
         """The assignment among the nodes that count for :meth:`standby`."""
         recent = (node for node in nodes if node.silent_s <= _STANDBY_LEASES * node.lease_s)
         return cls((node for node in recent if node.mode is NodeMode.RUNNING), partitions)
+
+    @property
+    def roster(self) -> dict[str, frozenset[str]]:
+        """The kinds of each node. While it stays the same, so do homes and standbys."""
+        return {node.node_id: node.kinds for node in self._nodes}
 
     def members(self, kind: str) -> frozenset[str]:
         """The nodes that run a kind."""
@@ -82,8 +88,11 @@ class Assignment:
         return self.node(agent_id, kind, self._older.union(avoided))
 
     def standby(self, agent_id: str, kind: str, owner: str) -> str | None:
-        """The node that keeps the warm replica of an agent on ``owner``, be that alive or not."""
-        standbys = _standbys(self.members(kind), self._partitions, owner)
+        """The node that keeps the warm replica of an agent on ``owner``, be that alive or not.
+        If no other node runs its kind, any will do: a replica is also a source for repairs.
+        """
+        nodes = self.members(kind)
+        standbys = _standbys(self._all if nodes <= {owner} else nodes, self._partitions, owner)
         return _choose(agent_id, standbys[partition_of(agent_id.encode(), self._partitions)])
 
 

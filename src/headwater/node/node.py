@@ -155,6 +155,9 @@ class Node:
         executor.read_holds = self._holds.catch_up
         self._displaced = DisplacedAgents(self.host, self.fleet, self.handover)
         self.commands = CommandQueue(config.node_id, self.outbox, partial(self._execute, executor))
+        self.replicas.is_taking_over = lambda: (
+            self.commands.is_busy and any(slot.claiming for slot in list(self.host.slots.values()))
+        )
         self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._sleepers.running, self._room = self.fleet.running, executor.room

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from math import inf
 
@@ -43,9 +43,10 @@ class WarmReplicas:
         self._lock = threading.Lock()
         self._wanted_since: dict[str, float] = {}
         self._failures: dict[str, int] = {}
-        self._members: dict[str, frozenset[str]] | None = None
+        self._roster: dict[str, frozenset[str]] | None = None
         self._standing_by: dict[str, Route] = {}
         self._changed: set[str] = set()
+        self.is_taking_over: Callable[[], bool] = lambda: False
         if limit > 0:
             fleet.on_hosted = self._changed.add
 
@@ -85,7 +86,7 @@ class WarmReplicas:
             missing = [
                 a for a, at_s in since.items() if a not in kept and now_s - at_s >= _SETTLE_S
             ]
-            missing = missing[:_BATCH]
+            missing = [] if missing and self.is_taking_over() else missing[:_BATCH]
             self._wanted_since = since | dict.fromkeys(missing, now_s + _FULL_S)
         self._failures = {a: n for a, n in self._failures.items() if a in since and a not in kept}
         if missing:
@@ -114,9 +115,8 @@ class WarmReplicas:
         """
         fleet, standbys = self._fleet, self._fleet.standbys()
         changed = {self._changed.pop() for _ in range(len(self._changed))}
-        members = {kind: standbys.members(kind) for kind in fleet.kinds}
-        if members != self._members:
-            self._members = members
+        if (roster := standbys.roster) != self._roster:
+            self._roster = roster
             changed.update(route.agent_id for route in fleet.routes())
         changed.update(a for a, route in self._standing_by.items() if fleet.route(a) is not route)
         for agent_id in sorted(changed):

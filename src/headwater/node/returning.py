@@ -28,22 +28,23 @@ SETTLED_S = 30.0
 
 _CHECK_S, _HELD_CHECK_S = 2.0, 0.25
 _AT_ONCE = 50
+_PINNING = CommandKind.START, CommandKind.MIGRATE, CommandKind.THROTTLE
 
 
 class DisplacedAgents:
-    """The agents that came with a ``movable`` START. Any other START or MIGRATE pins an agent."""
+    """The agents that came with a ``movable`` START. A command of `_PINNING` keeps one here."""
 
     def __init__(self, host: AgentHost, fleet: FleetFollower, handover: Handover) -> None:
         self._host, self._fleet, self._handover = host, fleet, handover
         self._movable: dict[str, AgentSlot] = {}
         self._held: dict[AgentSlot, ExitStack] = {}
         """These begin no step, and move when the one in progress has ended."""
-        self._members: list[frozenset[str]] | None = None
+        self._roster: dict[str, frozenset[str]] | None = None
         self._due_s = math.inf
 
     def take(self, command: Command) -> None:
         """The node has executed a command. Thread-safe."""
-        if command.kind in (CommandKind.START, CommandKind.MIGRATE):
+        if command.kind in _PINNING:
             for each in command.agents:
                 slot = self._host.slots.get(each.agent_id)
                 if slot is not None and command.arguments.get("movable"):
@@ -58,12 +59,11 @@ class DisplacedAgents:
 
     def check(self) -> None:
         """Hold the next agents that belong elsewhere, and move the held ones without a step."""
-        assignment, now_s = self._fleet.assignment() if self._movable else None, self._host.clock()
-        members = None
-        if assignment is not None and self._host.mode is NodeMode.RUNNING:
-            members = [assignment.members(kind) for kind in self._fleet.kinds]
-        if assignment is None or members is None or members != self._members:
-            self._members, self._due_s = members, now_s + SETTLED_S
+        now_s, is_running = self._host.clock(), self._host.mode is NodeMode.RUNNING
+        assignment = self._fleet.assignment() if self._movable and is_running else None
+        if assignment is None or assignment.roster != self._roster:
+            self._roster = None if assignment is None else assignment.roster
+            self._due_s = now_s + SETTLED_S
             self._unhold(list(self._held))
             return
         if now_s >= self._due_s:
