@@ -16,6 +16,8 @@ from headwater.fleet.commands import new_command
 from headwater.fleet.records import AgentResult, CommandKind, CommandReply, Route
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life import results
+from headwater.log.fold import genesis
+from headwater.log.lives import LifeEntry
 from headwater.node import starting
 from headwater.node.hosted import kind_of
 from headwater.node.places import Places
@@ -45,11 +47,12 @@ def test_the_reconciler_leaves_an_act_to_a_caller_that_is_only_slow(round_trip_s
 
 
 def result_watch(monkeypatch, round_trip_s):
-    """A wait for a running agent, its clock, and the times at which it has checked the route."""
+    """A wait for a running agent, its clock, and the times at which it has checked the status."""
     clock, checks = ManualClock(), []
     monkeypatch.setattr(results, "time", SimpleNamespace(monotonic=clock))
-    directory = SimpleNamespace(route=lambda *_: checks.append(clock.now_s))
-    context = SimpleNamespace(recovery=None, config=cluster(round_trip_s), directory=directory)
+    running = genesis("a"), LifeEntry(kind="Job", status="RUNNING")
+    monkeypatch.setattr(results, "glanced_life", lambda *_: checks.append(clock.now_s) or running)
+    context = SimpleNamespace(recovery=None, config=cluster(round_trip_s))
     life = SimpleNamespace(context=context, recovery=None, statuses=None, lives=None)
     watch = results.ResultWatch(life, list, "a", None)
     watch.is_loaded, watch.read_arrived = True, lambda **_: True
@@ -57,15 +60,18 @@ def result_watch(monkeypatch, round_trip_s):
 
 
 @pytest.mark.parametrize("round_trip_s", [FAST_S, SLOW_S])
-def test_a_short_life_needs_no_check_of_its_route_but_a_long_one_does(monkeypatch, round_trip_s):
+def test_a_short_life_needs_no_check_of_its_status_and_a_long_one_only_one(
+    monkeypatch, round_trip_s
+):
     watch, clock, checks = result_watch(monkeypatch, round_trip_s)
     clock.now_s += 60  # it waits for a thread
     for _ in range(14):
         watch._look()
         clock.now_s += round_trip_s
     assert not checks
-    clock.now_s += 10
-    watch._look()
+    for _ in range(3):
+        clock.now_s += 10
+        watch._look()
     assert len(checks) == 1
 
 

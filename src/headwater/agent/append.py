@@ -6,6 +6,7 @@ import secrets
 import time
 from contextlib import closing
 
+from headwater.agent.causality import Headers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.large import in_one_record
@@ -80,6 +81,8 @@ class Appender(FollowedAgent):
         self._patience_s = patience_s
         self._encoder = AttemptEncoder(context.lease, who)
         self.sent: Pending | None = None
+        self.headers: Headers = []
+        """Added to each record."""
         self._value = b""
         self._base = self.head, 0
         """The head that it extends, and where the records after that begin."""
@@ -108,7 +111,7 @@ class Appender(FollowedAgent):
 
     def _send(self, pending: Pending) -> None:
         headers, report = self._context.causality.stamp(self.partition, pending)
-        key = self._agent_id.encode()
+        key, headers = self._agent_id.encode(), (headers or []) + self.headers
         self._context.publisher.send(self.partition, key, self._value, report, True, headers)
 
     def outcome(self) -> bool | None:

@@ -98,6 +98,8 @@ class EffectBlock:
             idempotent = as_switch(idempotent, "idempotent")
         self._idempotent = idempotent
         self._level = WEAK if idempotent else EVENTUAL
+        self._expires_late = idempotent and key is None and writer.is_roomy
+        """Whether old effects expire with the outcome, so that no record precedes the call."""
         self._types = types.including(result_type)
         self._typed = result_type is not None and needs_format_3(result_type)
         self._position: StepPosition | None = None
@@ -490,7 +492,7 @@ class Effect(EffectBlock):
             for pause_s in self._pauses_for_siblings():
                 time.sleep(pause_s)
             self._session.ensure_ownership()
-            self._writer.write(self._decide, self._level)
+            self._writer.write(self._decide, self._level, expires=not self._expires_late)
         return self._enter()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -517,7 +519,7 @@ class Effect(EffectBlock):
             with self._calling():
                 result: T = bound()
             self._end_call(result)
-        self._writer.write()
+        self._writer.write(expires=self._expires_late)
         self._after_recording()
         return result
 
@@ -541,7 +543,9 @@ class AsyncEffect(EffectBlock):
             for pause_s in self._pauses_for_siblings():
                 await asyncio.sleep(pause_s)
             await self._session._ensure_ownership_async()
-            await self._writer.write_async(self._decide, self._level)
+            await self._writer.write_async(
+                self._decide, self._level, expires=not self._expires_late
+            )
         return self._enter()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -582,7 +586,7 @@ class AsyncEffect(EffectBlock):
                     result = await result
             if not ends_itself:
                 self._end_call(result)
-        await self._writer.write_async()
+        await self._writer.write_async(expires=self._expires_late)
         self._after_recording()
         return cast("T", result)
 

@@ -25,6 +25,7 @@ from headwater.config.levels import WEAK, Level
 from headwater.errors import TooLarge
 from headwater.state.draft import StateView
 from headwater.state.ledger import (
+    MAX_RESULT_BYTES,
     LedgerEntries,
     RecordedEffect,
     StepCall,
@@ -252,29 +253,51 @@ class LedgerWriter:
         """What identifies the outcome of an effect in this process."""
         return self.session.agent_id, effect.key, effect.token
 
-    def write(self, edit: LedgerEdit | None = None, level: Level | None = WEAK) -> None:
-        """One change: the outcomes that are not sent yet; with ``edit``, also expiry and that."""
+    @property
+    def is_roomy(self) -> bool:
+        """Whether any result fits into the state, also before old ones have expired."""
+        return self.session.size_bytes + 2 * MAX_RESULT_BYTES < self._config.max_state_bytes
+
+    def write(
+        self,
+        edit: LedgerEdit | None = None,
+        level: Level | None = WEAK,
+        *,
+        expires: bool | None = None,
+    ) -> None:
+        """One change: the outcomes that are not sent yet, and ``edit``. By default, it ``expires``
+        old effects only with an edit.
+        """
         change = self.session.change(level=level)
         with change as state:
-            sent = self.draft(state, edit)
+            sent = self.draft(state, edit, expires=expires)
         self.note_sent(sent, change.pending)
 
-    async def write_async(self, edit: LedgerEdit | None = None, level: Level | None = WEAK) -> None:
+    async def write_async(
+        self,
+        edit: LedgerEdit | None = None,
+        level: Level | None = WEAK,
+        *,
+        expires: bool | None = None,
+    ) -> None:
         """:meth:`write` without blocking the event loop."""
         change = self.session.change(level=level)
         async with change as state:
-            sent = self.draft(state, edit)
+            sent = self.draft(state, edit, expires=expires)
         self.note_sent(sent, change.pending)
 
-    def draft(self, state: StateView, edit: LedgerEdit | None = None) -> list[OutcomeId]:
+    def draft(
+        self, state: StateView, edit: LedgerEdit | None = None, *, expires: bool | None = None
+    ) -> list[OutcomeId]:
         """What :meth:`write` does to its draft; returns the outcomes that it has added."""
         entries = LedgerEntries(state.tool_contexts)
         if self.mine.indexed_epoch != self.session.epoch:
             self._index(entries)
         unsent = sorted(self.mine.unsent.copy())
         sent = [id_ for id_ in unsent if self.add_known(entries, id_)]
-        if edit is not None:
+        if expires or (expires is None and edit is not None):
             self._expire(entries, state.step)
+        if edit is not None:
             edit(entries, state)
         self.mine.attempt.write(entries)
         return sent

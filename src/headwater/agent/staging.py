@@ -12,6 +12,7 @@ from headwater.errors import HeadwaterError
 from headwater.kafka.round_trips import RoundTrips, round_trips_of
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import agent_heads, look_many
+from headwater.recovery.checkpoints import glanced_head
 from headwater.waves import Staged, apart, in_wave, shared
 
 _LATE_S = 0.5
@@ -30,9 +31,17 @@ def glancing(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recove
     return recovery.glance(agent_id, until) or recovery.look(agent_id)
 
 
+def asking_end(recovery: Recovery, agent_id: str) -> Staged[int | None]:
+    """The end of an agent's partition; see :meth:`Recovery.followed_ends`."""
+    return shared(recovery.followed_ends, item=recovery.partition_of(agent_id))
+
+
 def reading_version(recovery: Recovery, agent_id: str) -> Staged[int]:
     """An agent's version at the end of the log; 0 if it does not exist."""
-    return shared(_versions, recovery, recovery.partition_of(agent_id), item=agent_id)
+    end = yield from asking_end(recovery, agent_id)
+    if end is not None and (head := glanced_head(recovery, agent_id, end)) is not None:
+        return head.version if head.exists else 0
+    return (yield from shared(_versions, recovery, recovery.partition_of(agent_id), item=agent_id))
 
 
 def _versions(recovery: Recovery, _partition: int, ids: Sequence[str]) -> list[int]:

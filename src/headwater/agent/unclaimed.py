@@ -12,6 +12,7 @@ from weakref import proxy
 from headwater._compat import former_members
 from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
+from headwater.agent.causality import Headers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.notes import Metadata, new_note
@@ -149,9 +150,12 @@ class UnclaimedSession(WritingSession):
         else:
             self._settle(self._appender.append("CHANGE", patch), level)
 
-    def _changing(self, draft: Callable[[StateView], None]) -> Staged[None]:
-        """:meth:`change` as a staged call, for a draft that is never empty."""
+    def _changing(self, draft: Callable[[StateView], None], alone: Headers) -> Staged[None]:
+        """:meth:`change` as a staged call, for a draft that is never empty. The session's records
+        get the headers ``alone`` unless the call is in a wave.
+        """
         if not (yield from in_wave()):
+            self._appender.headers = alone
             with self.change() as state:
                 return draft(state)
         level = self._level_of(None)

@@ -12,7 +12,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from math import inf
@@ -31,8 +31,9 @@ from headwater.kafka.leaders import LeaderSearch
 from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.outcomes import HEADER as TRANSACTION_HEADER
 from headwater.kafka.outcomes import headers_of
-from headwater.kafka.reader import OUT_OF_RANGE, read_batch
+from headwater.kafka.reader import BATCH, OUT_OF_RANGE, read_batch
 from headwater.kafka.round_trips import round_trips_of
+from headwater.log.lives import START_HEADER
 from headwater.log.past import PAST_HEADER, CausalPast, decode_past
 from headwater.log.records import StateChange, parse
 
@@ -40,16 +41,26 @@ log = logging.getLogger("headwater.follower")
 
 Notify = Callable[[], object]
 
-_PROMPT = clients.FOLLOWING_UNDECIDED | {
-    # A partition that is added waits for the fetch before it.
-    "fetch.wait.max.ms": 100,
+_QUIET = clients.FOLLOWING_UNDECIDED | {
     # A leader that was replaced, and does not know, answers each fetch: with nothing.
     "topic.metadata.refresh.interval.ms": 10_000,
 }
-_RELAXED = _PROMPT | {"fetch.min.bytes": 1 << 20, "fetch.wait.max.ms": 1000}
+_PROMPT = _QUIET | {
+    # A partition that is added waits for the fetch before it.
+    "fetch.wait.max.ms": 100,
+    # The client fetches no more while so many records are not taken; see `_pause`.
+    "queued.min.messages": 8,
+    "fetch.queue.backoff.ms": 4,
+}
+_RELAXED = _QUIET | {"fetch.min.bytes": 1 << 20, "fetch.wait.max.ms": 1000}
+_QUIET_S = 10.0
+"""After so long without a record or a new partition, brokers hold each fetch for longer."""
+_CROWD, _CROWDED_S, _PAUSE_S = 4, 0.2, 0.025
+"""Once records of so many keys have come together, fetches are paced for so long, by that pause."""
 
 _BUFFER_BYTES = 16 << 20
 _RECENT_BYTES = 4 << 20
+_BEHIND_BYTES = 512 << 10
 _PARSED_BYTES = 4096
 _OVERHEAD_BYTES = 400
 _POLL_S = 0.05
@@ -92,6 +103,7 @@ class _FollowedPartition:
     used_s: float
     buffers: dict[bytes, _KeyBuffer] = field(default_factory=dict)
     past: CausalPast = field(default_factory=CausalPast)
+    tracks_past: bool = False
     recent: list[Message] = field(default_factory=list)
     """The last records of all keys, from ``recent_since`` on: a subscription begins where a
     recovery has ended, a moment ago.
@@ -168,13 +180,16 @@ class Subscription:
 
     @property
     def past(self) -> CausalPast:
-        """What the partition's records up to :attr:`position` depend on."""
+        """What the partition's records up to :attr:`position` depend on, after :meth:`add_past`."""
         return self._partition.past
 
     def add_past(self, past: CausalPast) -> None:
-        """Add to :attr:`past` what headers do not say."""
+        """Add to :attr:`past` what headers do not say. They are decoded only from then on."""
+        partition = self._partition
         with self._follower.lock:
-            self._partition.past = self._partition.past.merged(past)
+            if not partition.tracks_past:
+                partition.past = CausalPast({}, suspended_clock(), frozenset({partition.number}))
+            partition.past, partition.tracks_past = partition.past.merged(past), True
 
     def peek(self) -> Message | None:
         """The next record, if it is buffered. Moves past offsets that have no record of the key."""
@@ -231,13 +246,17 @@ class Follower:
         self.numbers = itertools.count()
         self.ended: deque[tuple[_FollowedPartition, bytes, int]] = deque()
         self.failure: HeadwaterError | None = None
+        self.on_start: Callable[[str, str], object] = lambda *_: None
+        """Called with the id and the kind of each start that it reads. It must not block."""
+        self._starts: list[tuple[bytes, bytes]] = []
         self._partitions: dict[int, _FollowedPartition] = {}
         self._arrivals: deque[tuple[_KeyBuffer, int, int]] = deque()
         """Buffer, offset and size of each buffered record, oldest first."""
         self._size_bytes = self._recent_bytes = 0
         self._tuning = _RELAXED
         self._has_news = self._doubts_leaders = False
-        self._sweep_s = -inf
+        self._sweep_s = self._active_s = self._crowded_until_s = -inf
+        self._awaited = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
 
@@ -258,9 +277,9 @@ class Follower:
         """
         with self.lock:
             self._has_news = True
-            if not relaxed:
-                self._tuning = _PROMPT
             followed = self._partitions.get(partition)
+            if not relaxed and (self._tuning is _RELAXED or not (followed and followed.is_prompt)):
+                self._tuning, self._active_s = _PROMPT, time.monotonic()
             if followed is None:
                 followed = _FollowedPartition(partition, start, time.monotonic())
                 followed.recent_since = start
@@ -290,6 +309,7 @@ class Follower:
             if partition.position >= until or not partition.is_prompt:
                 return partition.position >= until
             partition.waiting.append((until, waiter))
+        self._awaited.set()
         if time.monotonic() < partition.markers_until_s:
             waiter.acquire(timeout=_LATE_AFTER_TRANSACTION_S)
         elif not self._arrives(partition, waiter, timeout_s):
@@ -385,6 +405,21 @@ class Follower:
         while tuning is self._tuning and self._is_needed():
             if not self._step(consumer, search) and stranded.finds(consumer):
                 return
+            self._pause()
+
+    def _pause(self) -> None:
+        """Let the records of many agents gather, unless a thread waits for one: a fetch costs
+        about the same for one record as for a hundred.
+        """
+        now_s = time.monotonic()
+        with self.lock:
+            is_crowded = now_s < self._crowded_until_s
+            if self._tuning is not _RELAXED and (is_crowded or now_s > self._active_s + _QUIET_S):
+                self._tuning = _PROMPT if is_crowded else _QUIET
+            if not is_crowded or any(each.waiting for each in self._partitions.values()):
+                return
+            self._awaited.clear()
+        self._awaited.wait(_PAUSE_S)
 
     def _is_needed(self) -> bool:
         with self.lock:
@@ -427,12 +462,21 @@ class Follower:
         if time.monotonic() >= self._sweep_s:
             self._sweep(consumer)
         if messages := read_batch(consumer, _POLL_S, _DOING):
+            self._gauge(messages)
             for number, error in self._receive(messages):
                 if error.code() in OUT_OF_RANGE:
                     self._reposition(consumer, search, number)
                 elif not is_retryable(error):
                     raise to_headwater(error, _DOING)
         return bool(messages)
+
+    def _gauge(self, messages: Sequence[Message]) -> None:
+        if keys := {each.key() for each in messages} - {None}:
+            self._active_s = time.monotonic()
+        if len(messages) >= BATCH or sum(map(len, messages)) >= _BEHIND_BYTES:
+            self._crowded_until_s = -inf  # a pause would let it fall behind
+        elif len(keys) >= _CROWD:
+            self._crowded_until_s = self._active_s + _CROWDED_S
 
     def _assign(self, consumer: Consumer) -> None:
         with self.lock:
@@ -481,20 +525,25 @@ class Follower:
                         changed[buffer] = None
             self._make_room()
             for partition in moved:
-                partition.is_prompt = self._tuning is _PROMPT
+                partition.is_prompt = self._tuning is not _RELAXED
                 partition.wake()
         if changed:
             self._notify(changed)
+        starts, self._starts = self._starts, []
+        for key, kind in starts:
+            self.on_start(key.decode(errors="replace"), kind.decode(errors="replace"))
         return errors
 
     def _take(self, partition: _FollowedPartition, message: Message) -> _KeyBuffer | None:
         offset, headers = offset_of(message), headers_of(message)
         if offset < partition.position:
             return None
-        if isinstance(value := headers.get(PAST_HEADER), bytes):
+        if partition.tracks_past and isinstance(value := headers.get(PAST_HEADER), bytes):
             with suppress(UndecodableRecord):
                 past = decode_past(value, suspended_clock(), {partition.number: offset + 1})
                 partition.past = partition.past.merged(past)
+        if isinstance(kind := headers.get(START_HEADER), bytes):
+            self._starts.append((message.key() or b"", kind))
         if TRANSACTION_HEADER in headers:
             partition.markers_until_s = time.monotonic() + _TRANSACTION_S
         partition.position = offset + 1

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from headwater.agent.causality import Headers
 from headwater.agent.claim import CLAIM_TRIPS, same_session
 from headwater.agent.context import Context
 from headwater.agent.inboxes import delete_inherited_inbox
@@ -47,7 +48,7 @@ from headwater.life.selecting import resting
 from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
-from headwater.log.lives import Duty
+from headwater.log.lives import START_HEADER, Duty
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
@@ -111,7 +112,7 @@ class AgentLives:
         """
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
-        create = partial(self._create, start, task, version, parent_version)
+        create = partial(self._create, start, task, version, parent_version, is_whole=send is None)
         found = found or (yield from glancing(context.recovery, agent_id))
         route, outcome = None, None if found.head.sequence else (yield from create(found, None))
         is_new = outcome is not None
@@ -174,9 +175,12 @@ class AgentLives:
         parent_version: ParentVersion | None,
         found: Recovered,
         route: Route | None,
+        *,
+        is_whole: bool,
     ) -> Staged[tuple[bool, Document] | None]:
         """Write the start into a new agent, or into one that never ran on a node. Returns whether
-        this call did, and the state; None if another record came first.
+        this call did, and the state; None if another record came first. A node need not wait for
+        the route of a new agent whose start ``is_whole``.
         """
         head, document = found.head, found.agent.document
         # A claim that has met the DELETE revives an id, and its process may have died.
@@ -195,7 +199,8 @@ class AgentLives:
                 first = start._replace(epoch=max(head.epoch, session.epoch - 1))
                 draft = partial(self._draft_start, session, first, task, version, spawned)
                 if isinstance(session, UnclaimedSession):
-                    yield from session._changing(draft)
+                    marks: Headers = [(START_HEADER, start.kind.encode())]
+                    yield from session._changing(draft, marks * (is_whole and not head.sequence))
                 else:
                     with session.change() as state:
                         draft(state)

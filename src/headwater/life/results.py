@@ -13,23 +13,28 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
+from headwater.agent.staging import asking_end
 from headwater.agent.steps import is_asked_again
 from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.status import STATUSES, life_of, situation_of
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lifecycle import Lifecycle
-from headwater.life.selecting import resting
-from headwater.log.fold import PATCHING, Agent, advance
-from headwater.log.lives import NO_LIFE
+from headwater.life.selecting import glanced_life, route_of_life
+from headwater.log.fold import PATCHING, Admission, Agent, Head, advance
+from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.log.records import StateChange
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_agent
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
 from headwater.state.model import Document, new_document
 from headwater.text import Content, utc
 from headwater.threads import check_cancelled, in_thread, waker
+from headwater.waves import Staged, apart
 
 log = logging.getLogger("headwater.client")
 
@@ -41,10 +46,9 @@ _DOING = {
     Situation.DOWN: "its node is down; see `headwater nodes`",
 }
 """What a route does not tell."""
-_FIRST_ROUTE_S, _ROUTE_S = 0.25, 1.0
-"""When and how often the route is checked: a quarantine is not in an agent's chain."""
-_LIFE_TRIPS, _ROUTE_TRIPS = 12, 3
-"""The requests in a row of a short life, which needs no check; and of one check."""
+_SHORT_S, _SHORT_TRIPS = 0.25, 12
+"""A wait that ends so soon needs no check of the agent's status, and folds its state."""
+_CHECK_S = 1.0
 _PACE_S, _UNPACED = 0.01, 16
 """The changes of a busy agent, one that has made so many, are read together."""
 
@@ -52,6 +56,9 @@ _PACE_S, _UNPACED = 0.01, 16
 class ResultWatch(FollowedAgent):
     """One wait for a result, which after a moment keeps only the agent's head. ``check`` raises
     once the client is closed.
+
+    A quarantine is not in the agent's chain, but a note under the same key. So the status is read
+    from the log once, and again after each note: a long wait sends no request of its own.
     """
 
     def __init__(
@@ -62,15 +69,17 @@ class ResultWatch(FollowedAgent):
         self._check = check
         self.timeout_s = math.inf if timeout is None else timeout.total_seconds()
         self._round_trips = round_trips_of(life.context.config)
-        self._deadline_s = self._route_s = time.monotonic() + self.timeout_s
-        self._first_route_s = math.inf
+        self._deadline_s = self._due_s = time.monotonic() + self.timeout_s
+        self._long_s = math.inf
         self._records = 0
         self._has_state = False
         self._done: Done | None = None
         self._route: Route | None = None
+        """As the log has it."""
+        self._knows_status = False
         self._wait: StoredWait | None = None
         self._entry = NO_LIFE
-        self._has_changed = self._is_released = self._is_late = False
+        self._has_changed = self._is_released = False
         self._was_restarted = self._has_warned = False
 
     def wait(self) -> Any:
@@ -91,29 +100,42 @@ class ResultWatch(FollowedAgent):
         wake = asyncio.Event()
         self._notify = partial(waker().wake, wake)
         with closing(self):
-            while (done := await in_thread(self._look)) is None:
-                is_quiet = True
-                while is_quiet:
-                    pause_s = self._pause_s()
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(pause_s):
-                            await wake.wait()
-                    if self._records > _UNPACED:
-                        await asyncio.sleep(_PACE_S)
-                    wake.clear()
-                    is_quiet = self._is_quiet()
+            done = await self._context.waves.join(self._beginning(), "result")
+            while done is None:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._pause_s()):
+                        await wake.wait()
+                if self._records > _UNPACED:
+                    await asyncio.sleep(_PACE_S)
+                wake.clear()
+                done = None if self._is_quiet() else await in_thread(self._look)
             return done.value
+
+    def _beginning(self) -> Staged[Done | None]:
+        """The first :meth:`_look`, for which concurrent calls share their request."""
+        self._check()
+        recovery, found = self._recovery, None
+        if (end := (yield from asking_end(recovery, self._agent_id))) is not None:
+            self.next_offset = end
+            with suppress(Unavailable):
+                found = recovery.glance(self._agent_id, end, reads_snapshots=False)
+        if found and start_of(document := found.agent.document) and not outcome_of(document):
+            self._begin()
+            self._continue_from(found)
+            return None
+        yield from apart()
+        return self._look(found)
 
     def _is_quiet(self) -> bool:
         """Take in what has arrived, without blocking; whether :meth:`_look` can be skipped."""
         with suppress(HeadwaterError):
             self._check()
             is_read = self.read_arrived() and not self._is_released
-            return is_read and time.monotonic() < self._route_s
+            return is_read and time.monotonic() < self._due_s
         return False
 
     def _pause_s(self) -> float:
-        return max(0.0, self._route_s - time.monotonic())
+        return min(max(0.0, self._due_s - time.monotonic()), _CHECK_S)
 
     def poll(self) -> Done | None:
         """The result, if the agent has one now. Raises as :meth:`wait` does."""
@@ -132,48 +154,68 @@ class ResultWatch(FollowedAgent):
         return f"agent {self._agent_id!r} has not finished{when}: {doing}{status}"
 
     def _describe(self) -> tuple[Situation | None, str]:
-        doing = _whereabouts(self._route, None if self._has_changed else self._wait)
         if self._entry.outcome:
             return None, "a message has asked for another run, which has not begun"
+        route, wait = self._route, None if self._has_changed else self._wait
+        if route is not None and route.is_asleep and self.head.owned:
+            route = replace(route, cause=None, reason="")
+        if route is not None and self.head.owned:
+            route = replace(route, node_id=self.head.node_id)
+        doing = _whereabouts(route, wait)
         try:
-            situation, report = self._statuses.describe(self.head, self._entry, self._route)
+            if route is not None and route.pending and self.head.epoch > self._entry.born_epoch:
+                # Only the route says why a node has given it back.
+                route = self._context.directory.route(self._agent_id) or route
+                doing = _whereabouts(route, wait)
+            situation, report = self._statuses.describe(self.head, self._entry, route)
         except HeadwaterError:  # the caller expects a ResultTimeout
             return None, doing
         if situation is Situation.FAILING and report is not None:
             return situation, f"its last step raised {report.last_error}"
         return situation, _DOING.get(situation, doing)
 
-    def _look(self) -> Done | None:
+    def _begin(self) -> None:
+        if self._long_s == math.inf:  # from now: the call may have waited for a thread
+            self._long_s = time.monotonic() + self._round_trips.patience_s(_SHORT_S, _SHORT_TRIPS)
+            self._look_at(self._long_s)
+
+    def _look_at(self, time_s: float) -> None:
+        self._due_s = min(self._due_s, time_s)
+
+    def _look(self, glanced: Recovered | None = None) -> Done | None:
         self._check()
+        self._begin()
         now_s = time.monotonic()
-        self._is_late = now_s >= self._deadline_s
-        if self._first_route_s == math.inf:  # from now: the call may have waited for a thread
-            self._first_route_s = now_s + self._round_trips.patience_s(_FIRST_ROUTE_S, _LIFE_TRIPS)
-            self._route_s = min(self._deadline_s, self._first_route_s)
-        if is_route_due := now_s >= self._route_s:
-            self._route_s = min(self._deadline_s, now_s + self._route_interval_s())
-            self._forget_state()
+        is_late, is_due = now_s >= self._deadline_s, now_s >= self._due_s
+        if is_due:
+            self._due_s = self._deadline_s
         try:
-            if not (self.is_loaded or is_route_due):
-                self._glance()
-            self.read_arrived(block=True)
-            has_ended = self._is_released and self._has_state and outcome_of(self.agent.document)
-            if has_ended and not self._is_asked_again(self.agent.document, self.next_offset):
-                self._context.causality.recovered(self.partition, self.next_offset)
-                self._done = self._outcome(self.agent.document)
-            elif self._is_released:
-                self._glance()
-            if self._done is None and self._may_have_ended(is_route_due=is_route_due):
+            self._read(glanced)
+            if self._done is None and self._may_have_ended(is_due=is_due, is_late=is_late):
                 self.recover()
         except Unavailable:
             self.close()
+            self._look_at(now_s + _CHECK_S)
             if time.monotonic() >= self._deadline_s:
                 raise
-        if self._done is None and self._is_late:
+        if self._done is None and is_late:
             raise self.timed_out()
-        if self._done is None and is_route_due and self._was_restarted:
-            self._warn_if_failing()
+        if self._done is None and is_due:
+            self._forget_state()
+            if self._was_restarted:
+                self._warn_if_failing()
         return self._done
+
+    def _read(self, glanced: Recovered | None) -> None:
+        if not self.is_loaded:
+            self._glance(glanced)
+        self.read_arrived(block=True)
+        has_ended = self._is_released and self._has_state and outcome_of(self.agent.document)
+        if has_ended and not self._is_asked_again(self.agent.document, self.next_offset):
+            self._context.causality.recovered(self.partition, self.next_offset)
+            self._done = self._outcome(self.agent.document)
+        elif self._is_released:
+            self._glance()
 
     def _warn_if_failing(self) -> None:
         """A wait without a timeout would never name the error."""
@@ -182,15 +224,19 @@ class ResultWatch(FollowedAgent):
             self._has_warned = True
             log.warning("waiting for the result of agent %s: %s", self._agent_id, Content(found[1]))
 
-    def _route_interval_s(self) -> float:
-        return self._round_trips.patience_s(_ROUTE_S, _ROUTE_TRIPS)
-
     def _wants_more(self) -> bool:
         return self._done is None
 
+    def _note(self, change: StateChange, admission: Admission) -> None:
+        if change.kind in ("BARRIER", "RESTORE"):
+            self._knows_status = False
+            self._look_at(self._long_s)
+
     def _take(self, change: StateChange, offset: int) -> None:
         self._records += 1
-        self._was_restarted |= change.kind == "CLAIM" and self.head.owned
+        if change.kind == "CLAIM" and self.head.owned and not self._has_warned:
+            self._was_restarted = True
+            self._look_at(time.monotonic() + _CHECK_S)  # for the heartbeat with its error
         if self._has_state and self._records <= _UNPACED:
             super()._take(change, offset)
         else:
@@ -203,48 +249,55 @@ class ResultWatch(FollowedAgent):
         if self._has_state:
             self.agent, self._has_state = Agent(self.head, new_document()), False
 
-    def _may_have_ended(self, *, is_route_due: bool) -> bool:
-        if self._is_released or (self._has_changed and self._is_late):
+    def _may_have_ended(self, *, is_due: bool, is_late: bool) -> bool:
+        if self._is_released or (self._has_changed and is_late):
             return True  # in the second case, the error names its present wait
-        if not is_route_due:
+        if self._knows_status or not is_due:
             return False
-        max_age_s = 0.0 if self._is_late else self._route_interval_s()
-        route = self._context.directory.route(self._agent_id, max_age_s)
-        if route is not None and route.status is RouteStatus.RUNNING and not route.given_up:
-            self._route = route
-        return route != self._route
+        self._read_status(glanced_life(self._recovery, self._agent_id, self.next_offset))
+        route = self._route
+        return route is not None and (route.given_up or route.status is RouteStatus.DONE)
 
-    def _glance(self) -> None:
+    def _read_status(self, glanced: tuple[Head, LifeEntry] | None = None) -> None:
+        head, life = glanced or noted_agent(self._recovery, self._agent_id)
+        self._route = route_of_life(head, life)
+        if not life.kind:  # a release of format 3 has noted no start, or there was none
+            self._route = self._context.directory.route(self._agent_id)
+        self._knows_status = True
+
+    def _glance(self, found: Recovered | None = None) -> None:
         """Take the agent from the follower, if its log alone says whether it has finished. The
         first time, that is read to the end: an earlier life of the id may have had a result.
         """
-        found = self._recovery.glance(self._agent_id, self.next_offset or None)
+        found = found or self._recovery.glance(self._agent_id, self.next_offset or None)
         if found is not None and found.head.exists:
             document = found.agent.document
             if outcome_of(document) or (start_of(document) and not self._is_released):
                 self._continue_from(found)
 
     def recover(self, until: int | None = None) -> None:
-        """Read the route and the state, and follow the agent unless they have its result."""
-        context, agent_id = self._context, self._agent_id
+        """Read the state and the status, and follow the agent unless they have its result."""
         self.close()
-        self._route = context.directory.route(agent_id)
-        found = context.recovery.look(agent_id)
+        found = self._recovery.look(self._agent_id)
         if not found.head.exists:
-            raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
+            raise AgentNotFound(f"agent {self._agent_id!r} does not exist, or was deleted")
         self._continue_from(found)
+        if self._done is None:
+            self._read_status()
+            self._done = None if self._entry.outcome else self._result_by_status(found)
 
     def _continue_from(self, found: Recovered) -> None:
         context = self._context
         context.causality.recovered(found.partition, found.next_offset)
         self._wait, self._entry = wait_of(found.agent.document), life_of(found.agent.document)
         self._has_changed = self._is_released = False
-        self._done = self._result(found)
+        document = found.agent.document
+        is_reopened = self._is_asked_again(document, found.next_offset)
+        self._done = None if is_reopened else self._outcome(document)
         if self._done is None:
             self.adopt(found)
-            self._has_state = True
-            if time.monotonic() >= self._first_route_s:
-                self._forget_state()
+            self._has_state, self._knows_status = True, False
+            self._look_at(self._long_s)
 
     def _is_asked_again(self, document: Document, until: int) -> bool:
         """Whether its outcome is about to be removed."""
@@ -257,22 +310,15 @@ class ResultWatch(FollowedAgent):
             raise failure_of(self._agent_id, document, outcome.error)
         return Done(self._context.recovery.types.load(outcome.value))
 
-    def _result(self, found: Recovered) -> Done | None:
+    def _result_by_status(self, found: Recovered) -> Done | None:
+        if (route := self._route) is None:
+            return None
         document = found.agent.document
-        if self._is_asked_again(document, found.next_offset):
-            return None
-        if (done := self._outcome(document)) is not None:
-            return done
-        route, has_start = self._route, start_of(document) is not None
-        if route is None and not has_start:
-            route = resting(self._context.recovery, self._agent_id)
-        if route is None:
-            return None
         reaction = RULES[situation_of(found.head, self._entry, route, None), LifeEvent.RESULT]
         if reaction is Reaction.WAIT or not self._lives.is_routed(found, route):
             return None
-        if reaction is Reaction.RETURN:
-            return Done()  # an agent without a start stores no outcome for DONE
+        if reaction is Reaction.RETURN:  # an agent without a start stores no outcome for DONE
+            return self._outcome(self._recovery.look(self._agent_id).agent.document) or Done()
         raise failure_of(self._agent_id, document, f"it is {route.status.lower()}: {route.reason}")
 
 
@@ -289,7 +335,7 @@ def describe_wait(wait: StoredWait) -> str:
 
 
 def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:
-    if route is None and wait is not None:
+    if (route is None or route.is_asleep) and wait is not None:
         return f"{describe_wait(wait)}; it has no node, and only a running compactor wakes it"
     if route is None or route.status is RouteStatus.DONE:
         return "it is not started"

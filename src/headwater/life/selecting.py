@@ -29,7 +29,7 @@ from headwater.log.lists import (
 )
 from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.recovery import Recovery
-from headwater.recovery.bulk import agent_lives, noted_agent, noted_life
+from headwater.recovery.bulk import agent_lives, next_life, noted_agent, noted_life
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in
 
@@ -223,9 +223,24 @@ def resting(recovery: Recovery, agent_id: str) -> Route | None:
 
 def route_by_log(recovery: Recovery, agent_id: str) -> Route | None:
     """:func:`resting`, or the route without a node that the compactor is about to write."""
-    head, life = noted_agent(recovery, agent_id)
-    derived = derived_routes(agent_id, life.awake(), head.epoch)[agent_id] if head.exists else None
+    return route_of_life(*noted_agent(recovery, agent_id))
+
+
+def route_of_life(head: Head, life: LifeEntry) -> Route | None:
+    """:func:`route_by_log` for an agent that was read."""
+    name = head.agent_id
+    derived = derived_routes(name, life.awake(), head.epoch)[name] if head.exists else None
     return resting_route(head, life) or derived
+
+
+def glanced_life(recovery: Recovery, agent_id: str, until: int) -> tuple[Head, LifeEntry] | None:
+    """:func:`noted_agent` by :meth:`Recovery.recent_events`; None if those do not tell."""
+    if (recent := recovery.recent_events(agent_id, until, lives=True)) is None:
+        return None
+    found = genesis(agent_id) if recent.entry is None else recent.entry.head, recent.life
+    for message in recent.events:
+        found = next_life(recovery, *found, message)
+    return found
 
 
 def in_batches(items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]]:

@@ -32,6 +32,8 @@ SLEEPER_KEY = b"!sleeper/"
 """Before the id of an inbox: the key of its agent's id in the index, once that has slept."""
 LIFE_HEADER = "headwater.life"
 """The header of an empty BARRIER that holds a note."""
+START_HEADER = "headwater.start"
+"""The header of a start that needs nothing but a node. Its value is the agent's kind."""
 RUNTIME_MARK = msgspec.msgpack.encode(RUNTIME)
 """A patch without these bytes has no act."""
 

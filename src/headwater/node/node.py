@@ -162,7 +162,8 @@ class Node:
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._sleepers.running, self._room = self.fleet.running, executor.room
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
-        self.host.on_stolen, self.host.routes.known = self._stolen.add, self.fleet.route
+        self.host.on_stolen, self.host.routes.known = self._stolen.add, self._starts.route
+        self.host.life.recovery.follower.on_start = self._starts.take_start
         self.watchdog = self._make_watchdog(on_alive)
         self.commands.on_open = self.watchdog.wake
         self.health = HealthEndpoint(

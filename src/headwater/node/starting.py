@@ -12,9 +12,12 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import takewhile
 
+from msgspec.structs import replace
+
 from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import back_off, jittered, suspended_clock
 from headwater.errors import HeadwaterError
+from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
 from headwater.node.commands import MOST_AGENTS
@@ -23,6 +26,7 @@ from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.places import FIRST_CHOICE_S
 from headwater.recovery import Recovered
+from headwater.state.life import start_of
 from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
@@ -46,6 +50,8 @@ class _PendingStart:
     kind: AgentKind
     seen_s: float
     attempts: int = 0
+    is_early: bool = False
+    """Whether the node has read only the start, and has derived the route for itself."""
 
 
 @dataclass(slots=True)
@@ -103,6 +109,10 @@ def start_gate(
     return may_start
 
 
+def _is_same(route: Route, derived: Route) -> bool:
+    return replace(route, updated_at=derived.updated_at) == derived
+
+
 def _patience_s(host: AgentHost, least_s: float) -> float:
     return round_trips_of(host.client.config).patience_s(least_s, CLAIM_TRIPS)
 
@@ -138,6 +148,10 @@ class PendingStarts:
         """An agent has this route without a node, or no such route any more. Thread-safe."""
         kind = None if route is None else self._host.kinds_by_name.get(route.kind)
         with self._lock:
+            early = self._known.get(agent_id)
+            if early and early.is_early and route and _is_same(route, early.route):
+                early.route, early.is_early = route, False
+                return
             if (before := self._known.pop(agent_id, None)) is not None:
                 self._lines[before.kind.name].discard(agent_id)
             if route is None or kind is None or route.needed_version > (kind.state_version or 1):
@@ -146,8 +160,30 @@ class PendingStarts:
                 self._known[agent_id] = _PendingStart(route, kind, suspended_clock())
                 self._offer(self._known[agent_id])
 
+    def take_start(self, agent_id: str, kind_name: str) -> None:
+        """The log has the start of a new agent: if it is this node's, do not wait for its route."""
+        fleet, kind = self._fleet, self._host.kinds_by_name.get(kind_name)
+        if kind is None or kind.name in self._host.places.queues or self._room() <= 0:
+            return
+        if fleet.assignment().starter(agent_id, kind_name) != self._host.client.node_id:
+            return
+        route = route_without_node(agent_id, kind_name, RouteStatus.RUNNING, 0, "")
+        with self._lock:
+            if agent_id not in self._known and fleet.route(agent_id) is None:
+                self._known[agent_id] = _PendingStart(route, kind, suspended_clock(), is_early=True)
+                self._line_up(self._known[agent_id])
+        self.wake()
+
+    def route(self, agent_id: str) -> Route | None:
+        """The last route that the node has read or, until its first claim, derived. Thread-safe."""
+        start = self._known.get(agent_id)
+        early = start.route if start and start.is_early and not start.attempts else None
+        return self._fleet.route(agent_id) or early
+
     def _offer(self, start: _PendingStart) -> None:
-        if not self._host.places.offer(start.route, start.kind):
+        if start.is_early:  # any further attempt needs the route
+            del self._known[start.route.agent_id]
+        elif not self._host.places.offer(start.route, start.kind):
             self._line_up(start)
 
     def _exempt(self, route: Route) -> None:
@@ -268,6 +304,8 @@ class PendingStarts:
         host = self._host
         # A wave starts agents partition by partition. In that order their steps share requests.
         chosen.sort(key=lambda each: each.route.updated_at)
+        young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
+        chosen = [each for each in chosen if self._is_valid(each, young.get(each.route.agent_id))]
         kinds = {each.route.agent_id: each.kind for each in chosen}
         for agent_id in kinds.keys() & host.slots.keys():
             host.publish_route(agent_id)
@@ -275,7 +313,6 @@ class PendingStarts:
         routes = (each.route for each in chosen)
         paused = {r.agent_id: (r.reason, r.cause) for r in routes if r.status is RouteStatus.PAUSED}
         why = "it was started"
-        young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
         # Only a repeated attempt waits for longer: the steps of all others wait with it.
         timeout_s = _patience_s(host, _CLAIM_S) if any(e.attempts for e in chosen) else _CLAIM_S
         for result in host.claim(
@@ -285,6 +322,19 @@ class PendingStarts:
                 log.info(
                     "agent %s was not started here: %s", result.agent_id, Content(result.error)
                 )
+
+    def _is_valid(self, start: _PendingStart, young: Recovered | None) -> bool:
+        """False for an early start that has lost to a rival, or is outdated; it is forgotten."""
+        with self._lock:
+            if not start.is_early:
+                return True
+            agent_id, first = start.route.agent_id, young and start_of(young.agent.document)
+            route = self._fleet.route(agent_id) or start.route
+            if first and first.kind == route.kind and _is_same(route, start.route):
+                return True
+            if self._known.get(agent_id) is start:
+                del self._known[agent_id]
+            return False
 
     def _glance(self, agent_ids: Iterable[str]) -> dict[str, Recovered]:
         """The agents that the follower has, without any claim. If it has missed one, the log

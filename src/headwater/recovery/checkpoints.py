@@ -101,15 +101,20 @@ def head_of(recovery: Recovery, agent_id: str) -> Head:
         _read_tail(recovery, agent_id, held, start, None)
         return held.head
 
-    if (recent := recovery.recent_events(agent_id, None)) is not None:
+    return _existing(glanced_head(recovery, agent_id, None) or recovery.from_index(agent_id, read))
+
+
+def glanced_head(recovery: Recovery, agent_id: str, until: int | None) -> Head | None:
+    """An agent's head by :meth:`Recovery.recent_events`; None if those do not tell."""
+    if (recent := recovery.recent_events(agent_id, until)) is not None:
         moving = MovingHead(genesis(agent_id) if recent.entry is None else recent.entry.head)
         with suppress(UnsupportedFormat):  # the newest index may say to skip it
             for event in recent.events:
                 if recovery.skips or moving.extend(event.value() or b"") is None:
                     for change in _parsed([event], recovery.skips):
                         moving.take(change, event.value() or b"")
-            return _existing(moving.head)
-    return _existing(recovery.from_index(agent_id, read))
+            return moving.head
+    return None
 
 
 def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:

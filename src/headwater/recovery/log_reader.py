@@ -22,6 +22,7 @@ from headwater.kafka.outcomes import TransactionOutcomes
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import partition_of
+from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.log.snapshots import POSITION_KEY, IndexEntry
 from headwater.recovery.index import (
     IndexFollower,
@@ -49,6 +50,8 @@ class RecentEvents(NamedTuple):
     earlier: Sequence[Message]
     events: Sequence[Message]
     end: int
+    life: LifeEntry = NO_LIFE
+    """As of the entry, if it was asked for."""
 
 
 class LogReader:
@@ -131,6 +134,16 @@ class LogReader:
         """The offset of the next event to be written."""
         return self.undecided.topic("events").end(partition)
 
+    def followed_ends(self, partitions: Sequence[int]) -> list[int | None]:
+        """:meth:`events_end` for glances, by one request to each leader. None for a partition that
+        the follower lacks, or whose leader has not answered.
+        """
+        ends: dict[int, int] = {}
+        if followed := {p for p in partitions if self.follower.recent_since(p) is not None}:
+            with suppress(Unavailable), self.undecided.lend() as reader:
+                ends = reader.told_ends(self.config.topic("events"), sorted(followed))
+        return [ends.get(number) for number in partitions]
+
     def events(
         self,
         partition: int,
@@ -205,7 +218,9 @@ class LogReader:
         index = index or self._read_index(partition, key)
         return index.entry(key), index.next_offset
 
-    def recent_events(self, agent_id: str, until: int | None = 0) -> RecentEvents | None:
+    def recent_events(
+        self, agent_id: str, until: int | None = 0, *, lives: bool = False
+    ) -> RecentEvents | None:
         """An agent as far as the follower has read, and at least to before ``until`` (None: to the
         end of the log, which takes one request). None if the follower lacks events of the tail.
         """
@@ -215,9 +230,9 @@ class LogReader:
         self.guard.check()
         with suppress(TerminalError):  # a full recovery reports it, if it is not past
             if self._index is None or not self._index.follows(partition):
-                index = self._polled[partition].known(key, since)
+                index = self._polled[partition].known(key, since, lives=lives)
             else:
-                index = self._index.lookup(partition, [key])
+                index = self._index.lookup(partition, [key], lives=lives)
             if index is None or index.next_offset < since:
                 return None
             until = self.events_end(partition) if until is None else until
@@ -227,7 +242,8 @@ class LogReader:
             if recent := self.recent_tail(partition, (key,), first, max(start, until)):
                 events, end = recent
                 covered = bisect_left(events, start, key=offset_of)
-                return RecentEvents(entry, events[:covered], events[covered:], end)
+                life = index.life(key) if lives else NO_LIFE
+                return RecentEvents(entry, events[:covered], events[covered:], end, life)
         return None
 
     def recent_tail(

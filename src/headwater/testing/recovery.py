@@ -100,8 +100,12 @@ class MemoryRecovery(Recovery):
         """The values of events by offset."""
         return self._cluster.values(agent_id, offsets)
 
-    def recent_events(self, agent_id: str, until: int | None = 0) -> RecentEvents:
+    def recent_events(
+        self, agent_id: str, until: int | None = 0, *, lives: bool = False
+    ) -> RecentEvents | None:
         """Only the agent's head."""
+        if lives:
+            return None
         end = len(self._cluster.records)
         return RecentEvents(_entry(self._cluster.head(agent_id)), (), (), end)
 

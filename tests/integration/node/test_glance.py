@@ -57,7 +57,7 @@ def stalled(hw):
 
 def test_a_life_needs_no_recovery(hw, monkeypatch):
     monkeypatch.setattr("headwater.kafka.follower._LATE_S", PATIENCE)
-    monkeypatch.setattr("headwater.life.results._FIRST_ROUTE_S", PATIENCE)
+    monkeypatch.setattr("headwater.life.results._SHORT_S", PATIENCE)
     eventually(lambda: hw._recovery.glance("none"), PATIENCE, "it follows", step_s=0.05)
     monkeypatch.setattr(hw._recovery, "from_index", None)
     assert hw.start("served", kind=Echo, labels={"user": "u1"})

@@ -11,7 +11,7 @@ from headwater.kafka import follower
 from headwater.kafka.outcomes import HEADER
 from headwater.recovery.agent_log import AgentLog
 from headwater.recovery.follower import Replica
-from tests.support.memory_log import AGENT, memory_process
+from tests.support.memory_log import AGENT, Record, memory_process
 from tests.support.processes import eventually
 from tests.support.sessions import append
 
@@ -129,3 +129,34 @@ def test_a_full_replica_drops_what_was_not_read_for_longest(process):
         assert "favourite" in replica
     assert "agent-29" in replica and "agent-0" not in replica
     replica.close()
+
+
+@pytest.mark.parametrize(
+    ("keys", "size_bytes", "is_awaited", "pauses"),
+    [(4, 10, False, 1), (3, 10, False, 0), (4, 10, True, 0), (4, 200_000, False, 0)],
+)
+def test_only_a_crowd_of_small_records_without_a_waiter_is_paced(
+    process, monkeypatch, keys, size_bytes, is_awaited, pauses
+):
+    monkeypatch.setattr(follower, "_CROWDED_S", 3600)
+    made, waits = follower.Follower(process.log.config), []
+    made._awaited.wait = waits.append
+    made._partitions[0] = follower._FollowedPartition(0, 0, 0.0, waiting=[(1, None)] * is_awaited)
+    made._gauge([Record(b"%d" % (n % keys), bytes(size_bytes), n) for n in range(10)])
+    made._pause()
+    assert len(waits) == pauses
+
+
+def test_a_quiet_follower_has_its_fetches_held_until_a_partition_is_added(process, monkeypatch):
+    log = process.log
+    records = AgentLog(log, AGENT, 0, 0)
+    monkeypatch.setattr(follower, "_QUIET_S", 0.01)
+    eventually(lambda: log.follower._tuning is follower._QUIET, 30, "it is quiet")
+    monkeypatch.setattr(follower, "_QUIET_S", 3600)
+    process.open()
+    followed(log)
+    assert [change.kind for _, change in records.read(block=False)] == ["CLAIM"]
+    log.follower.subscribe(0, b"same partition", 0)
+    assert log.follower._tuning is follower._QUIET
+    log.follower.subscribe(1, b"another partition", 0)
+    assert log.follower._tuning is follower._PROMPT
