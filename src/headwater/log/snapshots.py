@@ -140,7 +140,7 @@ _MATCHES = "matches"
 
 def check_payload(snapshot: Snapshot) -> None:
     """Raise :class:`InvalidState` if the payload does not match its checksum. Does not hash the
-    payload of a snapshot that this process made.
+    payload of a snapshot that this process made, or has checked before.
     """
     if _MATCHES in snapshot.__dict__:
         return
@@ -148,6 +148,7 @@ def check_payload(snapshot: Snapshot) -> None:
         raise InvalidState(
             f"snapshot {snapshot.snapshot_id!r}: payload does not match its checksum", "checksum"
         )
+    snapshot.__dict__[_MATCHES] = True
 
 
 _SKEW_MS = 10 * 60_000

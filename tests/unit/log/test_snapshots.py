@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from hashlib import sha256
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -127,3 +129,14 @@ def test_the_payload_of_a_changed_copy_is_checked() -> None:
     check_payload(made)
     with pytest.raises(InvalidState, match="checksum"):
         check_payload(replace(made, payload=made.payload[:-1] + b"x"))
+
+
+def test_a_payload_is_hashed_until_it_has_matched_once() -> None:
+    read = replace(_increment(GOOD))
+    corrupt = replace(read, payload=b"x")
+    with mock.patch("headwater.log.snapshots.sha256", wraps=sha256) as hashed:
+        for _ in range(2):
+            check_payload(read)
+            with pytest.raises(InvalidState, match="checksum"):
+                check_payload(corrupt)
+    assert [call.args[0] for call in hashed.call_args_list] == [read.payload, b"x", b"x"]
