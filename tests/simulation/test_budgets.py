@@ -1,0 +1,56 @@
+"""Budgets for what Headwater asks of Kafka. `costs.py` counts it on the simulator."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+BUDGETS = """
+                  | records | kB written | requests | kB read | services' requests | services' kB
+idle minute       |   600.0 |       55.7 |   2271.0 |    55.7 |             6212.0 |        210.8
+life              |    26.3 |       25.1 |     17.0 |    33.0 |               32.9 |         91.2
+life, three nodes |    26.5 |       25.1 |     31.8 |    45.1 |               29.5 |        144.8
+intake record     |    19.3 |       10.6 |     16.9 |    11.3 |               30.6 |         96.8
+takeover          |     9.5 |        2.5 |     47.3 |    57.5 |               50.5 |        428.1
+"""
+"""Counts as last measured. `requests` and `kB read` are those of nodes and clients."""
+MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.25}
+OTHER_MARGIN = 1.1
+"""Any change of the code gives another schedule, and so other batches."""
+
+(_, *MEASURES), *ROWS = (
+    [cell.strip() for cell in line.split("|")] for line in BUDGETS.strip("\n").splitlines()
+)
+
+
+def total(costs, case, measure):
+    return sum(costs[case][measure].values())
+
+
+def overruns(costs):
+    for case, *budgets in ROWS:
+        for measure, budget in zip(MEASURES, map(float, budgets), strict=True):
+            if (found := total(costs, case, measure)) > budget * MARGINS.get(measure, OTHER_MARGIN):
+                parts = sorted(costs[case][measure].items(), key=lambda part: -part[1])
+                listed = ", ".join(f"{name} {count:g}" for name, count in parts)
+                yield f"{case}: {measure} grew from {budget:g} to {found:.1f}: {listed}"
+
+
+def table(costs):
+    lines = [" | ".join([" " * 17, *MEASURES])]
+    for case, *_ in ROWS:
+        cells = (f"{total(costs, case, each):{len(each)}.1f}" for each in MEASURES)
+        lines.append(" | ".join([case.ljust(17), *cells]))
+    return "\n".join(lines)
+
+
+def test_counts_are_within_their_budgets(tmp_path):
+    command = [sys.executable, "-m", "tests.simulation.costs"]
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("HEADWATER_")}
+    environment["XDG_DATA_HOME"] = str(tmp_path)
+    root = Path(__file__).parents[2]
+    costs = json.loads(subprocess.check_output(command, cwd=root, env=environment))
+    print(f"\nTo accept the present counts, make this the table BUDGETS:\n{table(costs)}")
+    grown = list(overruns(costs))
+    assert not grown, "\n".join(grown)
