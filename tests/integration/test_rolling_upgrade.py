@@ -1,4 +1,4 @@
-"""The releases of formats 2 and 3 beside this one, while agents of both change their states."""
+"""Earlier releases beside this one, while agents of both change their states."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 import headwater
+from benchmarks.cluster import make_topic
 from headwater.errors import AgentNotFound, OutdatedService
+from headwater.fleet.processes import read_processes
 from headwater.kafka import clients
 from headwater.log.lives import LIFE_KEY, NO_LIFE, decode_life
 from headwater.recovery.index import read_newest
-from tests.support import ordering
+from tests.support import chatting, ordering
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.processes import environment, eventually, programs
@@ -27,7 +29,7 @@ from tests.support.typed_values import TYPES, VALUES
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).parents[2]
-FORMAT_2, FORMAT_3 = "78f022e", "eb01b89"
+FORMAT_2, FORMAT_3, FORMAT_4 = "78f022e", "eb01b89", "70ec7dc"
 PROCESSES = {
     "compactor": ["compact"],
     "detector": ["detect", "--audit-after", "1s"],
@@ -65,6 +67,13 @@ def checkout(commit, tmp_path):
     return tree
 
 
+def releases(commit, tmp_path, **variables):
+    """The variables that select that commit, and those for this tree."""
+    common = {"PYTHONSAFEPATH": "1", "XDG_DATA_HOME": str(tmp_path), **variables}
+    trees = checkout(commit, tmp_path), ROOT
+    return [common | {"PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}"} for tree in trees]
+
+
 @contextmanager
 def load(hw):
     """Changes of plain values, of which none may fail or be lost."""
@@ -99,17 +108,9 @@ def refusal(hw):
 
 
 def test_a_rolling_upgrade_under_load(headwater_kafka, tmp_path):
-    old_tree = checkout(FORMAT_2, tmp_path)
     config = fresh_config(headwater_kafka, partitions=2, lease="20s", profile="default")
     (tmp_path / "counting.py").write_text(COUNTING)
-    old, new = (
-        {
-            "PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}",
-            "PYTHONSAFEPATH": "1",
-            "XDG_DATA_HOME": str(tmp_path),
-        }
-        for tree in (old_tree, ROOT)
-    )
+    old, new = releases(FORMAT_2, tmp_path)
 
     def cli(release, *arguments):
         command = [sys.executable, "-m", "headwater", *arguments]
@@ -167,14 +168,7 @@ with headwater.connect() as hw:
 def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, tmp_path):
     config = fresh_config(headwater_kafka, partitions=2, lease="10s", profile="default")
     shutil.copy(ordering.__file__, tmp_path)
-    old, new = (
-        {
-            "PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}",
-            "PYTHONSAFEPATH": "1",
-            "XDG_DATA_HOME": str(tmp_path),
-        }
-        for tree in (checkout(FORMAT_3, tmp_path), ROOT)
-    )
+    old, new = releases(FORMAT_3, tmp_path)
     count, progress = 60, tmp_path / "progress"
     words = PROCESSES | {"node": ["node", "run", "ordering"]}
     words["backup"] = ["backup", "run", "--to", str(tmp_path / "backup"), "--interval", "2s"]
@@ -238,3 +232,90 @@ def life_in_index(hw, agent_id):
     key, partition = LIFE_KEY + agent_id.encode(), hw._recovery.partition_of(agent_id)
     value = read_newest(hw._recovery.scans, partition, key).get(key)
     return decode_life(value) if value else NO_LIFE
+
+
+@pytest.mark.timeout(900)
+def test_a_fleet_of_format_4_is_replaced_under_load(headwater_kafka, tmp_path):
+    config = fresh_config(headwater_kafka, partitions=4, lease="10s", profile="default")
+    make_topic(config, topic := f"chats-{config.prefix}in", 3)
+    for module in (chatting, ordering):
+        shutil.copy(module.__file__, tmp_path)
+    old, new = releases(FORMAT_4, tmp_path, CHATS=str(tmp_path), CHATS_TOPIC=topic)
+    node = ["node", "run", "chatting", "ordering", "--grace", "20s", "--no-supervise"]
+    # The compactor first, as documented. New nodes meet older services, and the reverse.
+    words = {
+        "compactor": PROCESSES["compactor"],
+        "node-1": node,
+        "detector": PROCESSES["detector"],
+        "node-2": node,
+        "strategies": PROCESSES["strategies"],
+        "backup": ["backup", "run", "--to", str(tmp_path / "backup"), "--interval", "2s"],
+        "retention": ["retain"],
+        "node-3": node,
+    }
+    orders, calls = 20, tmp_path / "calls"
+
+    def python(release, *arguments):
+        return subprocess.check_output(
+            [sys.executable, *arguments], env=environment(config) | release
+        )
+
+    def rounds(name):
+        return path.stat().st_size if (path := tmp_path / f"{name}.rounds").exists() else 0
+
+    def await_progress(when):
+        """All processes run, and each long chat has answered a message that was sent after that."""
+        eventually(lambda: words.keys() <= live_processes(config), 90, f"all run {when}", 1)
+        wanted = {
+            f"{name}-{way}-{number % chatting.LONG_CHATS} {number}"
+            for name, first in [(name, rounds(name) + 1) for name in clients_of]
+            for number in range(first, first + chatting.LONG_CHATS)
+            for way in ("sent", "fed")
+        }
+
+        def has_answered():
+            for each in (*clients_of.values(), *running.values()):
+                assert each.running, f"{each.name} ended {when}:\n{each.tail()}"
+            return wanted <= set(calls.read_text().splitlines())
+
+        eventually(has_answered, 90, f"all chats continue {when}", 0.3)
+
+    calls.touch()
+    python(
+        old,
+        "-c",
+        "import headwater, ordering\nwith headwater.connect() as hw: ordering.open_accounts(hw)",
+    )
+    with headwater.connect(config) as hw, programs(config, tmp_path) as started:
+        running = {n: started.start(n, "headwater", task, **old) for n, task in words.items()}
+        clients_of = {
+            name: started.start(f"client-{name}", "chatting", [name], **release)
+            for name, release in (("old", old), ("new", new))
+        }
+        await_progress("before the upgrade")
+        for name, task in words.items():
+            if name == "node-2":  # children, transactions and timers in the mixed fleet
+                progress = tmp_path / "progress"
+                sender = started.start("sender", "ordering", [str(orders), str(progress)], **old)
+                eventually(progress.exists, 90, "orders arrive")
+            running[name].end()
+            running[name] = started.start(name, "headwater", task, **new)
+            await_progress(f"after {name} was replaced")
+        (tmp_path / "stop").touch()
+        for each in (sender, *clients_of.values()):
+            each.await_status(0)
+
+        chats = chatting.expected("old", rounds("old")) | chatting.expected("new", rounds("new"))
+        assert {name: hw.result(name, timeout=60) for name in chats} == chats
+        once = [f"{name} {payload}" for name, payloads in chats.items() for payload in payloads]
+        assert sorted(calls.read_text().splitlines()) == sorted(once)
+        ordering.check_orders(hw, orders, 120)
+        await_compacted(config, hw.partitions)
+        for release in (old, new):
+            python(release, "-m", "headwater", "verify")
+        failures = python(new, "-m", "headwater", "failures", "--all", "--json")
+        assert b"STATE_CORRUPTION" not in failures
+
+
+def live_processes(config):
+    return {each.node_id for each in read_processes(config) if each.is_live}
