@@ -57,7 +57,7 @@ _WITH_LEAN_FORM = ("dbos", "restate")
 _FULL = {"warm": 50, "idle_s": 5, "single": 20, "lives": 1000, "at_once": 50, "limit_s": 30}
 _FULL |= {"slow_lives": 120, "idle_windows": 5, "window_s": 10}
 _QUICK = _FULL | {"idle_s": 3, "single": 10, "lives": 300, "limit_s": 6}
-_QUICK |= {"slow_lives": 0, "idle_windows": 2, "window_s": 5}
+_QUICK |= {"slow_lives": 0, "idle_windows": 2}
 _SETTLE_S, _RAMP_S = 2, 6
 _IDLE_KINDS = ("Produce", "Fetch", "ListOffsets", "Metadata", "ApiVersions")
 """Without the heartbeats of consumer groups, whose interval the broker sets."""
