@@ -142,9 +142,9 @@ class Copier:
         """The chain on the tier, as of the last :meth:`copy`."""
         return self._segments
 
-    def copy(self, index_end: int, asked_s: float) -> None:
+    def copy(self, index_end: int, asked_s: float, told: Offsets | None = None) -> None:
         """Copy new records; those of the index up to before ``index_end``, which was read after
-        ``asked_s`` by ``time.monotonic()``.
+        ``asked_s`` by ``time.monotonic()``. ``told`` has the other ends, if they were read after it.
 
         After a long stop, copy everything again, because Kafka may have forgotten deletions.
         """
@@ -156,7 +156,7 @@ class Copier:
         assert self._reach is not None
         asked_ms = self._clock() - round(1000 * (time.monotonic() - asked_s))
         stopped_ms = asked_ms - self._complete_ms if self._segments else 0
-        self._copy(index_end, self._reach, self._seen)
+        self._copy(index_end, self._reach, self._seen, told=told)
         if stopped_ms > _TOMBSTONES_MS:
             log.warning(
                 "partition %d: the backup was not complete for %.0f hours, in which records may "
@@ -184,16 +184,23 @@ class Copier:
         return True
 
     def _copy(
-        self, index_end: int, first: Offsets, seen: Offsets, replaced: Sequence[SegmentName] = ()
+        self,
+        index_end: int,
+        first: Offsets,
+        seen: Offsets,
+        replaced: Sequence[SegmentName] = (),
+        told: Offsets | None = None,
     ) -> None:
         source, p = self._source, self.partition
+        if told is not None and is_behind(told, seen):
+            told = None  # another instance has copied more, or a former leader has answered
         with ExitStack() as stack:
             # Both are read at once: brokers remove a record some minutes after it is superseded.
             entries = stack.enter_context(source.newest(INDEX, p, seen.indexed, index_end))
-            marks_end = source.end(CHECKPOINTS, p)
+            marks_end = told.checkpoints if told else source.end(CHECKPOINTS, p)
             marks = stack.enter_context(source.newest(CHECKPOINTS, p, seen.checkpoints, marks_end))
             self._eraser.take(marks)
-            snapshots_end = self._await_snapshots(chain(entries, self._not_erased(marks)))
+            snapshots_end = self._await_snapshots(chain(entries, self._not_erased(marks)), told)
             generation = next_generation(replaced, whole=True) if replaced else 0
             builder = Builder(self._archive, p, first, self._segment_bytes, generation)
             self._copy_snapshots(builder, seen.snapshots, snapshots_end)
@@ -372,9 +379,11 @@ class Copier:
             self._complete_ms = self._clock()  # a new backup: retention waits for its first copy
         return START if pin is None else Offsets(0, pin.snapshots, pin.checkpoints)
 
-    def _await_snapshots(self, records: Iterable[Kept]) -> int:
+    def _await_snapshots(self, records: Iterable[Kept], told: Offsets | None) -> int:
         """The end of snapshots. Waits until it includes all that the given records refer to."""
         needed = max(map(_named, records), default=-1) + 1
+        if told is not None and told.snapshots >= needed:
+            return told.snapshots
         deadline = time.monotonic() + self._source.config.read_timeout.total_seconds()
         while (end := self._source.end(SNAPSHOTS, self.partition)) < needed:
             if time.monotonic() > deadline:

@@ -15,7 +15,7 @@ from typing import Any
 
 from headwater.backup.archive import SEGMENT_BYTES, Archive
 from headwater.backup.format import INDEX
-from headwater.backup.names import Offsets
+from headwater.backup.names import START, Offsets, is_behind
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError
 from headwater.fleet.conditions import Condition
@@ -256,52 +256,59 @@ class Backup:
         asked_s = time.monotonic()
         self._passes += 1
         compare = self._passes % _IDLE_PASSES == 0
-        # A partition without new records needs no request of its own.
-        upper = self._source.all_upper_ends([copier.partition for copier in copiers])
-        unchanged = {c.partition: at for c in copiers if (at := upper.get(c.partition)) == c.seen}
-        ends = {number: at.indexed for number, at in unchanged.items() if at is not None}
-        for copier in (each for each in copiers if each.partition not in ends):
-            with trying_again(f"partition {copier.partition}", self._errors):
-                ends[copier.partition] = self._source.end(INDEX, copier.partition)
-        copied: dict[int, Copier] = {}
-        grown: list[Copier] = []
+        told = self._source.told_ends([copier.partition for copier in copiers])
+        ends, due = dict[int, Offsets](), set[int]()
         for copier in copiers:
+            with trying_again(f"partition {copier.partition}", self._errors):
+                at = ends[copier.partition] = self._ends_of(copier, told)
+                if compare or not copier.stay_idle(asked_s, at):
+                    due.add(copier.partition)
+        self._source.check_position.together(sorted(due))
+        segments = sum(copier.copies.segments for copier in copiers)
+        copied: dict[int, Copier] = {}
+        for copier in (each for each in copiers if each.partition in ends):
             if stop.is_set():
                 return
             self._busy_since_s = time.monotonic()
-            if copier.partition in ends:
-                with trying_again(f"partition {copier.partition}", self._errors):
-                    at_s, known = asked_s, unchanged.get(copier.partition)
+            with trying_again(f"partition {copier.partition}", self._errors):
+                at_s, at = asked_s, ends[copier.partition]
+                if copier.partition in due:
                     if time.monotonic() - asked_s > _FRESH_S:
-                        at_s, known = time.monotonic(), None
-                        ends[copier.partition] = self._source.end(INDEX, copier.partition)
-                    if compare or not copier.stay_idle(at_s, known):
-                        copier.copy(ends[copier.partition], at_s)
-                        grown.append(copier)
-                    copied[copier.partition] = copier
-                    self._look_at_lag(copier, known)
+                        at_s, at = time.monotonic(), self._source.ends(copier.partition)
+                    copier.copy(at.indexed, at_s, at)
+                copied[copier.partition] = copier
+        has_grown = segments < sum(copier.copies.segments for copier in copiers)
+        self._note_lags(copied, ends | self._source.told_ends(copied) if has_grown else ends)
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
             # One instance does it for all.
             noting = partial(trying_again, errors=self._errors)
-            listed = {p: each.segments if each in grown else None for p, each in copied.items()}
-            _take_moment(self._moments, self._routes, listed, noting, compare or bool(grown))
+            listed = {p: each.segments if p in due else None for p, each in copied.items()}
+            is_shared = len(copiers) < self._partitions
+            compare = compare or has_grown or bool(self._failed[0] or (due and is_shared))
+            _take_moment(self._moments, self._routes, listed, noting, compare)
         for copier in copied.values():
             if stop.is_set():
                 return
             self._busy_since_s = time.monotonic()
             with trying_again(f"partition {copier.partition}", self._errors):
-                if copier in grown:
+                if copier.partition in due:
                     copier.tidy()
                 copier.erase()
             with trying_again(f"partition {copier.partition}", self._errors):
                 copier.reencrypt(asked_s + self._interval_s)
 
-    def _look_at_lag(self, copier: Copier, known: Offsets | None) -> None:
-        ends, seen = known or self._source.ends(copier.partition), copier.seen
-        if seen is not None:
-            lag = sum(max(0, end - at) for end, at in zip(ends, seen, strict=True))
-            with self._lock:
-                self._lags[copier.partition] = lag
+    def _ends_of(self, copier: Copier, told: dict[int, Offsets]) -> Offsets:
+        at = told.get(copier.partition)
+        if at is not None and is_behind(at, copier.seen or START):
+            self._source.check_position.guard.doubt()
+        return at or self._source.ends(copier.partition)
+
+    def _note_lags(self, copied: dict[int, Copier], ends: dict[int, Offsets]) -> None:
+        with self._lock:
+            for number, copier in copied.items():
+                if copier.seen is not None:
+                    pairs = zip(ends[number], copier.seen, strict=True)
+                    self._lags[number] = sum(max(0, end - at) for end, at in pairs)
 
     def _report(self) -> None:
         stats = self.stats()

@@ -71,10 +71,11 @@ class MomentTaker:
         places = [place for p in range(source.partitions) if (place := self._place(p, copied))]
         if len(places) < source.partitions:
             return False
+        firsts = source.first_events()
         for p, (reach, position) in enumerate(places):
             if p not in copied and reach == START and self._has_index(p):
                 return False  # its first copy is under way; the tail would be the whole log
-            if position < source.first_event(p):
+            if position < firsts[p]:
                 self._give_up(p)
                 return False
         cut = find_cut(source)
@@ -127,8 +128,10 @@ class MomentTaker:
         if any(cut.end < cut.position for cut in moment.cuts):
             raise Unavailable("the log ends before the compactor's position; trying again")
         there, needed = tail_names(self._archive), set[TailName]()
+        firsts = self._source.first_events()
         for p, cut in enumerate(moment.cuts):
-            needed.update(self._copy_tail(p, cut, [n for n in there if n.partition == p]))
+            own = [name for name in there if name.partition == p]
+            needed.update(self._copy_tail(p, firsts[p], cut, own))
         crash_point("backup.before_moment")
         save_moment(self._archive, moment)
         crash_point("backup.after_moment")
@@ -137,11 +140,13 @@ class MomentTaker:
                 self._archive.tier.delete(name.key)
         self._last = moment
 
-    def _copy_tail(self, p: int, cut: PartitionCut, there: Sequence[TailName]) -> list[TailName]:
+    def _copy_tail(
+        self, p: int, first: int, cut: PartitionCut, there: Sequence[TailName]
+    ) -> list[TailName]:
         """Copy the events that the files ``there`` lack, and return the files to keep. One that
         begins too early is replaced, because it may have records of an erased agent.
         """
-        first, start = self._source.first_event(p), -1
+        start = -1
         names = [name for name in there if name.after > cut.position]
         while start != (start := max(first, tail_start(names, cut.position))):
             names = [name for name in {*there, *names} if name.first >= start]

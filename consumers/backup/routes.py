@@ -114,12 +114,14 @@ class RouteCopier:
 
     def _ends(self) -> tuple[tuple[int, ...], list[int]]:
         source = self._source
-        routes = tuple(source.end_of("routes", p) for p in range(_PARTITIONS))
-        return routes, [source.end(INDEX, p) for p in range(source.partitions)]
+        routes = tuple(source.ends_of("routes", _PARTITIONS))
+        return routes, source.ends_of("index", source.partitions)
 
     def _is_current(self, read: _RoutesProgress) -> bool:
-        ends, index_ends = self._ends()
-        return ends == read.offsets and (index_ends == self._index_ends or not self._unseen)
+        source = self._source
+        if tuple(source.ends_of("routes", _PARTITIONS)) != read.offsets:
+            return False
+        return not self._unseen or source.ends_of("index", source.partitions) == self._index_ends
 
     def _compare(
         self, records: NewestRecords, index_ends: Sequence[int]

@@ -5,26 +5,26 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
-from functools import cached_property
 
 from confluent_kafka import Message
-from confluent_kafka.admin import AdminClient, ClusterMetadata
+from confluent_kafka.admin import ClusterMetadata
 from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
-from headwater.backup.format import INDEX, TOPICS, Kept
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Kept
 from headwater.backup.names import MANIFEST_KEY, Manifest, Offsets, encode_manifest
 from headwater.backup.newest import NewestRecords, newest_records
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin, read_pin
 from headwater.config import Config
 from headwater.encryption.local import temporary_cipher
-from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable
+from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable, Unprovable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.layout import topics_created_at
-from headwater.kafka.offsets import LATEST, list_offsets, offset_of, told_offsets
+from headwater.kafka.offsets import LATEST, list_offsets, offset_of
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.writer import OnDemandWriter, Writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
@@ -38,7 +38,6 @@ log = logging.getLogger("headwater.backup")
 
 # Partitions are read one after the other, each only as far as it has grown.
 _TUNING = clients.SCANS | {"queued.max.messages.kbytes": 16 * 1024}
-_SOON_S = 0.25
 _COPIED = (POSITION_KEY, POLICY_KEY, LIFE_KEY)
 
 
@@ -51,7 +50,8 @@ class Source:
         self._readers = ReaderPool(config, _TUNING)
         self._readers.kept = 1  # or each pass would connect anew
         self._log = LogReader(config, partitions)
-        self.check_position = PositionCheck(self._readers, self._log.undecided)
+        self._survey = OffsetSurvey(config)
+        self.check_position = PositionCheck(self._readers, self._log.undecided, self._survey)
 
     def end(self, topic: int, partition: int) -> int:
         """The last stable offset, below which no transaction is open."""
@@ -61,15 +61,16 @@ class Source:
         """The last stable offset of any topic, by its name."""
         return self._readers.topic(topic).end(partition)
 
-    def upper_ends(self, topic: str, partitions: Iterable[int]) -> dict[int, int]:
-        """The ends of partitions, with open transactions, by one request to each leader; without
-        those whose leaders do not answer soon. Nothing can be read at or above them.
-        """
-        return told_offsets(self._admin, self.config.topic(topic), partitions, LATEST, _SOON_S)
+    def ends_of(self, topic: str, partitions: int) -> list[int]:
+        """As :meth:`end_of`, for all partitions of a topic that has so many."""
+        told = self._survey.ends(topic, range(partitions))
+        return [told[p] if p in told else self.end_of(topic, p) for p in range(partitions)]
 
-    def all_upper_ends(self, partitions: Collection[int]) -> dict[int, Offsets]:
-        """As :meth:`upper_ends`, for the three topics of each partition."""
-        found = [self.upper_ends(topic, partitions) for topic in TOPICS]
+    def told_ends(self, partitions: Collection[int]) -> dict[int, Offsets]:
+        """As :meth:`ends`, by shared requests; without partitions whose leaders answer late."""
+        order = INDEX, CHECKPOINTS, SNAPSHOTS  # see `copier`
+        told = {topic: self._survey.ends(TOPICS[topic], partitions) for topic in order}
+        found = [told[topic] for topic in sorted(told)]
         known = (p for p in partitions if all(p in ends for ends in found))
         return {p: Offsets(*(ends[p] for ends in found)) for p in known}
 
@@ -85,25 +86,33 @@ class Source:
         """The records from ``start`` to before ``until`` that a backup includes."""
         if start >= until:
             return
-        source = self._readers.topic(TOPICS[topic])
-        # At the very start missing records are no problem, because compaction deletes some.
-        first = source.range(partition)[0] if start else 0
-        if first > start:
-            log.error(
-                "%s[%d]: offsets %d to %d were deleted before the backup copied them",
-                source.name, partition, start, first - 1,
-            )  # fmt: skip
-        for message in source.scan(partition, max(start, first) or None, until):
+        for message in self._existing(TOPICS[topic], partition, start, until):
             key = message.key() or b""
             # Owners of partitions and the progress of backups concern this cluster only.
             if not key.startswith(b"!") or (topic == INDEX and key.startswith(_COPIED)):
                 yield Kept(topic, offset_of(message), message.timestamp()[1], key, message.value())
 
+    def _existing(self, name: str, partition: int, start: int, until: int) -> Iterator[Message]:
+        """The records of a range, whose beginning may have been deleted."""
+        topic, has_begun = self._readers.topic(name), False
+        try:
+            for message in topic.scan(partition, start, until):
+                has_begun = True
+                yield message
+        except Unprovable:
+            if has_begun or (first := topic.range(partition)[0]) <= start:
+                raise
+            # At the very start missing records are no problem, because compaction deletes some.
+            if start and name in TOPICS:
+                log.error(
+                    "%s[%d]: offsets %d to %d were deleted before the backup copied them",
+                    topic.name, partition, start, first - 1,
+                )  # fmt: skip
+            yield from topic.scan(partition, first, until)
+
     def routes(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """The records of routes that exist from ``start`` to before ``until``."""
-        if start < until:
-            routes = self._readers.topic("routes")
-            yield from routes.scan(partition, max(start, routes.range(partition)[0]), until)
+        return self._existing("routes", partition, start, until)
 
     def routes_id(self) -> str | None:
         """The id of the topic of routes, which may be created again; None if it does not exist."""
@@ -117,19 +126,20 @@ class Source:
         """The offset at which a partition of events begins."""
         return self._readers.topic("events").range(partition)[0]
 
+    def first_events(self) -> list[int]:
+        """The same for each partition."""
+        told = self._survey.firsts("events", range(self.partitions))
+        return [told[p] if p in told else self.first_event(p) for p in range(self.partitions)]
+
     def stable_events(self) -> list[int]:
         """The last stable offset of each partition of events."""
-        return [self._readers.topic("events").end(p) for p in range(self.partitions)]
+        return self.ends_of("events", self.partitions)
 
     def event_ends(self) -> list[int]:
         """The end of each partition of events, with open transactions, from parallel requests."""
         topic, timeout_s = self.config.topic("events"), self.config.read_timeout.total_seconds()
-        ends = list_offsets(self._admin, topic, range(self.partitions), LATEST, timeout_s)
+        ends = list_offsets(self._survey.admin, topic, range(self.partitions), LATEST, timeout_s)
         return [ends[p] for p in range(self.partitions)]
-
-    @cached_property
-    def _admin(self) -> AdminClient:
-        return clients.admin(self.config)
 
     def newest(
         self, topic: int, partition: int, start: int, until: int
@@ -174,6 +184,7 @@ class Source:
         """Disconnect."""
         self._readers.close()
         self._log.close()
+        self._survey.close()
 
 
 def local_place(config: Config, partitions: int) -> str:

@@ -34,6 +34,7 @@ from headwater.fleet.feed import Sender
 from headwater.fleet.records import FailureEvent, FailureType, Route
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.kafka.survey import OffsetSurvey
 from headwater.log.snapshots import PROOF_ERRORS, Pointer, prove_chain
 from headwater.loops import LoopThreads
 from headwater.recovery import Failed, Recovery
@@ -59,6 +60,7 @@ from .state_corruption import (
     undeclared_transition,
     validate_snapshot,
 )
+from .verified import LOOK_S, VerifiedAgents
 
 log = logging.getLogger("headwater.detectors")
 
@@ -104,6 +106,8 @@ class StateAuditor:
         self._doubted: dict[Topic, float] = {}
         self._short_since: dict[int, float] = {}
         self._cursors = IndexCursors(self._recovery)
+        self._passed = VerifiedAgents(OffsetSurvey(config), self._recovery.scans)
+        self._look_s = 0.0
         self._mine: frozenset[int] = frozenset()
 
     def start(self) -> None:
@@ -113,6 +117,7 @@ class StateAuditor:
     def close(self) -> None:
         """Stop the thread."""
         self._loops.stop(None)
+        self._passed.close()
         self._recovery.close()
 
     def findings(self, of: FailureType) -> list[Finding]:
@@ -140,10 +145,10 @@ class StateAuditor:
                         again_s = 0.0
                     if time.monotonic() >= again_s:
                         again_s = _throttled(self._recheck, verifier)
-                    if time.monotonic() >= next_s:
-                        next_s = _throttled(self._audit_changed, verifier)
                     if time.monotonic() >= sweep_s:
                         sweep_s = _throttled(self._sweep, verifier, _SWEEP_REST_TIMES)
+                    if time.monotonic() >= next_s:
+                        next_s = _throttled(self._audit_changed, verifier)
                 except RetryableError as error:
                     log.info("verifying agents failed, retrying: %s", error)
                     self._stop.wait(1.0)
@@ -165,23 +170,46 @@ class StateAuditor:
 
     def _audit_changed(self, verifier: CopyVerifier) -> None:
         if self.scope.partitions:
-            self._round(*self._cursors.next_changed(self.scope.partitions), verifier)
+            number, ids = self._cursors.next_changed(self.scope.partitions)
+            self._passed.of(number).difference_update(ids)
+            self._round(number, ids, verifier)
 
     def _sweep(self, verifier: CopyVerifier) -> None:
         """Also takes agents with open failures, which would otherwise wait for a whole sweep."""
-        if self.scope.partitions:
-            number, ids = self._cursors.next_of_all(self.scope.partitions)
-            reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
-            here = {each for each in reported if self._recovery.partition_of(each) == number}
-            self._round(number, sorted({*ids, *here}), verifier)
+        if not (partitions := self.scope.partitions):
+            return
+        if (now_s := time.monotonic()) >= self._look_s:
+            self._look_s = now_s + min(LOOK_S, len(partitions) * _LEAST_REST_S)
+            self._cursors.sweep_again(self._passed.look(partitions, now_s))
+        if has_failures := bool(self.scope.open or self._found):
+            self._cursors.sweep_again(partitions)
+        number, ids = self._cursors.next_of_all(partitions)
+        if has_failures:
+            self._passed.of(number).clear()
+        reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
+        here = {each for each in reported if self._recovery.partition_of(each) == number}
+        self._round(number, sorted({*ids, *here}), verifier)
 
     def _round(self, number: int, ids: Sequence[str], verifier: CopyVerifier) -> None:
-        if not ids:
-            return
+        """The sweep returns to agents that have not passed, and to those on nodes."""
+        passed = self._passed.of(number)
+        try:
+            if ids:
+                self._verify(number, ids, passed, verifier)
+        finally:
+            is_hosted = any(route and route.needs_node for route in map(self._route, ids))
+            if is_hosted or not passed.issuperset(ids):
+                self._cursors.sweep_again([number])
+
+    def _verify(
+        self, number: int, ids: Sequence[str], passed: set[str], verifier: CopyVerifier
+    ) -> None:
         began_ms, replayed = wall_ms(), dict[str, ReplayResult]()
-        wrong = self._wrong(number, ids, replayed)
-        self._suspects |= dict.fromkeys(wrong, time.monotonic() + _SUSPECT_S)
-        self._check_transitions(number, ids, replayed, began_ms)
+        if new := [each for each in ids if each not in passed]:
+            wrong = self._wrong(number, new, replayed)
+            self._suspects |= dict.fromkeys(wrong, time.monotonic() + _SUSPECT_S)
+            self._check_transitions(number, new, replayed, began_ms)
+            passed.update(set(new).difference(wrong))
         self._report_copies(verifier.verify_next(number, ids, self.scope))
         if self._log_due.allow() is not None:
             counts, self._verified = self._verified, Counter()

@@ -27,6 +27,8 @@ from headwater.kafka import clients
 _WORST = 8
 _STEP = 0.25
 _HALVING_BEATS = 10
+_UNUSED_S = 2.0
+"""No longer, or the note of formats on a canary would expire."""
 
 
 class LocalHealth:
@@ -144,17 +146,20 @@ class CanarySender:
         }
         self.note: Callable[[float], FormatNote | None] = lambda _: None
         """See `FormatWitness`."""
+        self.unused: set[int] = set()
+        """Partitions in which no silence has to be proved. They get fewer canaries."""
 
     def next_s(self) -> float:
         """When the next regular canary is due."""
-        return min(map(self._due_s, self.each.values()))
+        return min(map(self._due_s, self.each))
 
-    def _due_s(self, canary: Canary) -> float:
-        return next_in_phase(canary.sent_s, self._interval_s)
+    def _due_s(self, number: int) -> float:
+        least_s = _UNUSED_S if number in self.unused else 0.0
+        return next_in_phase(self.each[number].sent_s, max(least_s, self._interval_s))
 
     def send_due(self, now_s: float) -> None:
         """Send the canaries that are due, and handle delivery reports."""
-        self.send((n for n, c in self.each.items() if now_s >= self._due_s(c)), now_s)
+        self.send((number for number in self.each if now_s >= self._due_s(number)), now_s)
         self._producer.poll(0)
 
     def send(self, partitions: Iterable[int], now_s: float) -> None:

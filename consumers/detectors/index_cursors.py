@@ -15,7 +15,7 @@ RECORDS_A_ROUND = 8192
 
 class IndexCursors:
     """Two offsets in each partition of the index: one follows its end, and one sweeps it from the
-    start, again and again. Changes that the first one skips are left to the sweep. For one thread.
+    start. Changes that the first one skips are left to the sweep. For one thread.
     """
 
     def __init__(self, log: LogReader) -> None:
@@ -23,10 +23,18 @@ class IndexCursors:
         self._changed: dict[int, int] = {}
         self._unswept: dict[int, range] = {}
         self._changed_last = self._swept_last = -1
+        self._resting: set[int] = set()
+        """Partitions whose present sweep is the last one, until :meth:`sweep_again`."""
+
+    def sweep_again(self, partitions: Collection[int]) -> None:
+        """Have another sweep of these partitions begin after this call."""
+        self._resting.difference_update(partitions)
 
     def next_changed(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and agents that have changed since its last turn."""
         number = self._changed_last = _after(self._changed_last, partitions)
+        if number in self._resting and self._index.end(number) == self._changed.get(number):
+            return number, []
         first, end = self._index.range(number)
         start = max(first, min(self._changed.get(number, 0), end), end - RECORDS_A_ROUND)
         ids, self._changed[number] = self._read(number, start, end)
@@ -35,12 +43,17 @@ class IndexCursors:
     def next_of_all(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and its next agents, whether they have changed or not."""
         number = self._swept_last = _after(self._swept_last, partitions)
+        begins = not self._unswept.get(number)
+        if begins and number in self._resting:
+            return number, []
         first, end = self._index.range(number)
         # A sweep ends where the partition did at its start: the index may grow faster.
         left = self._unswept.get(number) or range(first, end)
         end = min(end, left.stop)
         ids, after = self._read(number, max(first, left.start), end)
         self._unswept[number] = range(after, end)
+        if begins:
+            self._resting.add(number)
         return number, ids
 
     def _read(self, number: int, start: int, end: int) -> tuple[list[str], int]:

@@ -8,6 +8,7 @@ partition it owns.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -146,7 +147,7 @@ class DetectionService:
         self._earlier = self._heartbeats.positions.copy()
         self._lost_clients: dict[bytes, NodeProcess] = {}
         # Routes count only for a node that has been silent for a lease, and for a failure's end.
-        self._routes = Routes(config, delay_s=self._interval_s / 2)
+        self._routes = Routes(config, via, delay_s=routes_delay_s(config))
         self._journal = FailureLog(config, via)
         self._canaries = CanarySender(config)
         self._formats = FormatWitness(config, self._heartbeats.positions)
@@ -205,6 +206,7 @@ class DetectionService:
         return [
             PeriodicTask("ownership", self._tend, self._tend_s),
             PeriodicTask("unseen processes", self._report_unseen, _UNSEEN_S),
+            PeriodicTask("canaries", self._find_unused, _UNSEEN_S),
             PeriodicTask("round trip", self._sample_round_trip, SAMPLE_S),
             PeriodicTask("metrics", self._read_metrics, _METRICS_S),
             PeriodicTask("open failures", self._list_open, _LOOK_S),
@@ -317,6 +319,7 @@ class DetectionService:
 
     def _take(self, beat: ReceivedHeartbeat, now_s: float) -> None:
         record = beat.record
+        self._canaries.unused.discard(beat.partition)
         self._lost_clients.pop(record.incarnation, None)
         self._auditor.transitions.take(record)
         if self._heartbeats.is_replaced(record.incarnation):
@@ -430,6 +433,21 @@ class DetectionService:
             if now_s - process.read_s > _FORGET_AFTER_S and not self._routes.on(node_id):
                 process.agents, process.kinds, process.peers = {}, {}, {}
                 self._nodes.forget(node_id)
+
+    def _find_unused(self, now_s: float) -> None:
+        """All partitions need canaries while a process may have died unseen, and while agents run:
+        canaries also measure the brokers' share in slow steps.
+        """
+        table = self._heartbeats
+        known = [*table.latest.values(), *table.others.values()]
+        needs_all = (
+            not self._ready()
+            or any(each.agents for each in known)
+            or any(lost_clients(self._lost_clients.values(), math.inf))
+            or any(unseen_nodes(self._routes, table.latest, self._journal.last, math.inf))
+        )
+        unused = self._canaries.each.keys() - {each.partition for each in known}
+        self._canaries.unused = set() if needs_all else unused
 
     def _report_unseen(self, now_s: float) -> None:
         proven_s = min(c.proven_s - c.allowance_s(now_s) for c in self._canaries.each.values())

@@ -64,7 +64,6 @@ _END_S = 3.0
 _WATCH_S = 1.0
 _AGAIN_S = 0.5
 _UNKNOWN = sys.maxsize
-_TUNING = clients.FOLLOWING | {"fetch.wait.max.ms": 250}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -231,7 +230,7 @@ class RecoveryService:
             STRATEGIES.group_id(self._config),
             self._topic,
             # Without a committed offset, read from the beginning.
-            _TUNING | {"auto.offset.reset": "earliest"},
+            clients.FOLLOWING | {"auto.offset.reset": "earliest"},
             on_assign=self._on_assign,
             on_revoke=self._on_revoke,
             on_lost=self._on_lost,
@@ -248,6 +247,7 @@ class RecoveryService:
             return
         self._shared.polled_s = suspended_clock()
         self._read()
+        self._fleet.is_recovering = not all(each.is_idle for each in self._live.values())
         for number in self._new & self._live.keys():
             # The previous owner's outcomes must be read first.
             self._live[number].await_outcomes(self._outcomes_end(number))

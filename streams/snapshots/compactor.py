@@ -43,7 +43,7 @@ from .idle import QUIET_S, EventWatch
 from .isolation import IsolatedNodes
 from .lag import Lag
 from .ledger import Ledger
-from .partition import LONG_S, SHORT_S, Bounds, Partition, Timing
+from .partition import LONG_S, MOST_TURNS, SHORT_S, Bounds, Partition, Timing
 from .planner import Limits
 from .reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
@@ -59,6 +59,8 @@ _FULL_LOOK_S = 0.002
 _REPORT_S = 30.0
 _LAG_S, _RESTING_LAG_S = 1.0, 3.0
 _POLL_S = 0.2
+_COMMITS_A_TURN = 3
+"""No fewer, because detectors judge the duration of commits only in windows that have five."""
 _FIRST_S = 0.5
 _ENDS_S = 1.0
 _AGAIN_S = 0.5
@@ -119,6 +121,8 @@ class Compactor:
         if self._timing.commit_s is None and config.max_compactor_lag.total_seconds() < 3 * LONG_S:
             # Its alert lasts until the lag is half of that.
             self._timing = replace(self._timing, commit_s=SHORT_S)
+        lag_turns = int(config.max_compactor_lag.total_seconds() / (3 * LONG_S))
+        self._most_turns = min(MOST_TURNS, lag_turns)
         self._bounds = bounds
         self._isolated = IsolatedNodes(config)
         self._writing = CommitSettings(
@@ -178,7 +182,8 @@ class Compactor:
         self._lag.ask = self._ends_of
         log.info(
             "compactor %s started: %d partitions, commits within %g ms",
-            self._config.node_id, self._partitions, (self._timing.commit_s or LONG_S) * 1000,
+            self._config.node_id, self._partitions,
+            (self._timing.commit_s or LONG_S * self._most_turns) * 1000,
         )  # fmt: skip
         self._isolated.start()
         self.reconciler = Reconciler(self._config, self._partitions, self._ledgers, self._told_ends)
@@ -327,8 +332,15 @@ class Compactor:
         if self._live and self._is_lag_due(now):
             self._lag_s = now
             self._update_lag()
+            self._pace()
         if self._live and self._report.allow() is not None:
             self._log_progress()
+
+    def _pace(self) -> None:
+        """The more partitions are busy, the less often each commits a short tail."""
+        busy = sum(ledger.has_pending for ledger in self._ledgers().values())
+        for partition in self._live.values():
+            partition.turns = max(1, min(self._most_turns, busy // _COMMITS_A_TURN))
 
     def _switch_consumers(self, now: float) -> None:
         """While there is nothing to read, the watch fetches in place of the group's consumer."""

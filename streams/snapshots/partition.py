@@ -32,6 +32,9 @@ _BUSY_S = 0.1
 _FIRST_COMMIT_S = 0.05
 SHORT_S, LONG_S = 0.25, 2.0
 """The time between commits, unless one is set: short for a long tail, or if it is awaited."""
+MOST_TURNS = 3
+"""A short tail that keeps growing is committed at least at every third of its turns."""
+_GROWING_S = 1.0
 _TAIL_EVENTS, _TAIL_BYTES = 500, 256 << 10
 """From here on, a tail is long."""
 _BACKLOG = 1000
@@ -131,6 +134,9 @@ class Partition:
         self._due = 0.0
         self._slot: float | None = None
         """When a short tail is committed; None while nothing is pending."""
+        self.turns = 1
+        """While events keep coming, only one of so many turns is used."""
+        self._events, self._grown = 0, 0.0
         self._is_behind = False
         self._reminder = Throttle(_PARKED_REMINDER_S)
         self._load()
@@ -292,6 +298,12 @@ class Partition:
         """Partitions take turns: commits side by side would slow each other down."""
         return now + LONG_S - (now - LONG_S * self.number / self._partitions) % LONG_S
 
+    def _passes_turn(self, now: float, slot: float) -> bool:
+        """Never for the first commit after a takeover or a pause."""
+        turn = round(slot / LONG_S - self.number / self._partitions) + self.number
+        is_steady = self.counts.commits > 0 and slot + LONG_S <= self._due + self.turns * LONG_S
+        return is_steady and turn % self.turns > 0 and now < self._grown + _GROWING_S
+
     def _start_commit(self, now: float) -> None:
         ledger, store = self._ledger, self._store
         if ledger is None or store is None:
@@ -302,7 +314,11 @@ class Partition:
         if not (ledger.has_pending or empty):
             return
         if self._slot is None:
-            self._slot = self._next_slot(now)
+            self._slot, self._events = self._next_slot(now), 0
+        if ledger.pending_events > self._events:
+            self._events, self._grown = ledger.pending_events, now
+        if now >= self._slot and self._passes_turn(now, self._slot):
+            self._slot += LONG_S
         if now < self._commit_due and ledger.pending_bytes < self._bounds.commit_bytes:
             return
         self._due, self._slot = now + (self._timing.parked_s if empty else self._commit_s), None

@@ -72,9 +72,9 @@ class MemorySource(Source):
         """Those of the rig's log."""
         return iter(self._rig.store.events[start:until])
 
-    def first_event(self, partition: int) -> int:
+    def first_events(self) -> list[int]:
         """Where retention has left them."""
-        return self.events_start
+        return [self.events_start]
 
     def event_ends(self) -> list[int]:
         """The end of the rig's log."""

@@ -33,6 +33,7 @@ from headwater.fleet.records import NodeMode
 from headwater.kafka import clients
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import mapped, to_headwater
+from headwater.kafka.leaders import LeaderSearch
 from headwater.kafka.quotas import Throttling, quota_clause
 from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
@@ -104,10 +105,18 @@ class LeaseClock:
 
 class Heartbeats:
     """Sends a process's heartbeats from a thread of its own. Where the process ends in order, the
-    last one says so. ``properties`` are for its producer.
+    last one says so. ``properties`` are for its producer. With a ``carrier``, it uses that one's
+    thread, producer and partition.
     """
 
-    def __init__(self, config: Config, clock: Clock = suspended_clock, **properties: Any) -> None:
+    def __init__(
+        self,
+        config: Config,
+        clock: Clock = suspended_clock,
+        *,
+        carrier: HeartbeatCarrier | None = None,
+        **properties: Any,
+    ) -> None:
         self.config = config
         self.node_id = config.node_id
         self.report: Callable[[bool], Mapping[str, Any]] | None = None
@@ -124,7 +133,7 @@ class Heartbeats:
         self.lease_ms = config.timing.lease_ms
         self.clock = LeaseClock(self.lease_ms / 1000, clock)
         self._topic = config.topic("heartbeats")
-        self._partition = heartbeat_partition(self.node_id)
+        self._partition: int = heartbeat_partition(self.node_id)
         self._sequence = 0
         self._failure: KafkaError | None = None
         """Why the last heartbeat was not acknowledged."""
@@ -141,22 +150,32 @@ class Heartbeats:
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal's handler
         self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self.throttling = Throttling()
+        self.throttling: Throttling = Throttling()
         # Its own client and client id: neither a backlog of changes nor their quota must hold a
         # heartbeat up. One that is not delivered within a lease is worth nothing.
         self._client_id = f"headwater-{self.node_id}-lease"
+        self._carrier = carrier
+        self._producer: clients.LastingProducer
+        self._search: LeaderSearch
+        if carrier is not None:
+            self._producer, self._search = carrier._producer, carrier._search
+            self._partition, self._waiting = carrier._partition, carrier._waiting
+            self.throttling = carrier.throttling
+            return
         self._producer = clients.LastingProducer(
             config,
             client_id=self._client_id,
-            linger_ms=0,
             message_timeout_ms=max(self.lease_ms, 1000),
             throttle_cb=self.throttling,
-            **properties,
+            **{"linger_ms": 0} | properties,
         )
         self._search = clients.leader_search(config, self._producer)
 
     def begin(self) -> None:
         """Start the heartbeats if they are not running."""
+        if self._carrier is not None:
+            self._carrier.add(self)
+            return
         with self._start_lock:
             if self._thread is None:
                 self._thread = threading.Thread(
@@ -196,8 +215,10 @@ class Heartbeats:
         self._wake.put(None)
         if self._thread is not None:
             self._thread.join()
-            if in_order:
-                self._send_last()
+        if self._carrier is not None:
+            self._carrier.remove(self)
+        if in_order and (self._thread or self._carrier):
+            self._send_last()
         self._producer.flush(0.1)
 
     def _heartbeat(self, kind: str, *, detailed: bool = True) -> bytes:
@@ -315,6 +336,36 @@ class Heartbeats:
             self._producer.flush(_LAST_S)
         except (BufferError, KafkaException) as error:
             log.warning("the last heartbeat was not sent: %s", error)
+
+
+class HeartbeatCarrier(Heartbeats):
+    """Sends the heartbeats of one process's services in one request, and none of its own. Not for
+    owners of agents: claimers find their partition by their name.
+    """
+
+    def __init__(self, config: Config, **properties: Any) -> None:
+        super().__init__(config, linger_ms=_LINGER_MS, **properties)
+        self._services: list[Heartbeats] = []
+        self._sending = threading.Lock()
+
+    def add(self, service: Heartbeats) -> None:
+        """Send its heartbeats, the first one at once."""
+        with self._sending:
+            self._services.append(service)
+        self.begin()
+        self.beat_soon()
+
+    def remove(self, service: Heartbeats) -> None:
+        """Send none of its heartbeats after this call."""
+        with self._sending, suppress(ValueError):
+            self._services.remove(service)
+
+    def _beat(self) -> None:
+        with self._sending:
+            for service in self._services:
+                if service.may_beat():
+                    service._beat()
+        self._producer.flush(_POLL_S)
 
 
 class Lease(Heartbeats):

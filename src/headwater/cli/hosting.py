@@ -32,7 +32,7 @@ def services(names: tuple[str, ...], socket_fd: int | None) -> None:
     """
     from headwater.kafka.checked import checking_once
     from headwater.process.hosting import hosting
-    from headwater.process.program import exit_after, stop_on_signal
+    from headwater.process.program import beating_together, exit_after, stop_on_signal
     from headwater.process.supervise import connect_to_supervisor
 
     alive = connect_to_supervisor() or (lambda: None)
@@ -53,7 +53,7 @@ def services(names: tuple[str, ...], socket_fd: int | None) -> None:
             node_id = f"{config.node_id}-{name}"
             runs[name] = bind(name, default_options(name), HEADWATER_NODE_ID=node_id)
     later = _PATIENT if "compactor" in runs else ()
-    with stop_on_signal() as stop, checking_once(), hosting(runs, later):
+    with stop_on_signal() as stop, checking_once(), beating_together(config), hosting(runs, later):
         while not stop.wait(_ALIVE_S):
             alive()
         exit_after(_STOP_S)

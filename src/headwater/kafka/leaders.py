@@ -36,6 +36,8 @@ class KnownLeaders:
         self.round_trips = round_trips
         self._leaders: dict[str, dict[int, int]] = {}
         self._connected: set[int] = set()
+        self.trusted_until_s: dict[str, float] = {}
+        """By topic: until when requests for offsets need no look-up, unless one fails."""
         self.is_cut_off = False
         """Whether the last look-up found no connection, so that no request is under way."""
 

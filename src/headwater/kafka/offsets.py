@@ -1,7 +1,7 @@
 """Where partitions begin and end, and moving where they begin: what only their leaders can tell.
 
 An admin client asks whom it last knew as a leader, for as long as it was told to wait, and hands
-out whatever comes back; it does not learn from that. So leaders are looked up each time, first
+out whatever comes back; it does not learn from that. So leaders are looked up often, first
 attempts are short, and partitions whose leader was none are asked for again.
 """
 
@@ -34,6 +34,7 @@ from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, RoundTrips
 EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _FIRST_S = 1.0
+_TRUSTED_S = 25.0
 _AGAIN_S, _LONGEST_AGAIN_S = 0.05, 0.25
 
 _Answers = Mapping[TopicPartition, Future[Any]]
@@ -88,11 +89,19 @@ def told_offsets(
     committed: bool = False,
 ) -> dict[int, int]:
     """The same of those partitions whose leaders tell within ``timeout_s`` and their round trips.
-    With ``committed``, the latest offset is the last stable one.
+    With ``committed``, the latest offset is the last stable one. For regular callers: while all
+    leaders answer, they are looked up only now and then.
     """
     timeout_s = max(timeout_s, _leaders_of(admin).patience_s(timeout_s, trips=2))
     places = [TopicPartition(topic, p) for p in partitions]
-    found, _ = _of_leaders(admin, _listing(admin, spec, committed=committed), places, timeout_s)
+    trusted, now_s = _leaders_of(admin).trusted_until_s, time.monotonic()
+    is_trusted = now_s < trusted.get(topic, -inf)
+    ask = _listing(admin, spec, committed=committed)
+    found, _ = _of_leaders(admin, ask, places, timeout_s, is_trusted=is_trusted)
+    if len(found) < len(places):
+        trusted.clear()
+    elif found and not is_trusted:
+        trusted[topic] = now_s + _TRUSTED_S
     return {partition: answer.offset for partition, answer in found.items()}
 
 
@@ -125,7 +134,12 @@ def _listing(admin: AdminClient, spec: OffsetSpec, *, committed: bool = False) -
 
 
 def _of_leaders(
-    admin: AdminClient, ask: _Ask, places: list[TopicPartition], timeout_s: float
+    admin: AdminClient,
+    ask: _Ask,
+    places: list[TopicPartition],
+    timeout_s: float,
+    *,
+    is_trusted: bool = False,
 ) -> tuple[dict[int, Any], KafkaException | None]:
     """Each partition's answer; and an error that is final, or the last, where one is missing."""
     began = time.monotonic()
@@ -138,9 +152,10 @@ def _of_leaders(
         # Never below 0, which would be for ever.
         left_s = max(_AGAIN_S, began + timeout_s - time.monotonic())
         try:
-            refusal = known.look_up(admin, places[0].topic, min(left_s, REQUEST_TIMEOUT_S)).error
-            if refusal is not None:
-                raise KafkaException(refusal)
+            if failed is not None or not is_trusted:
+                topic = known.look_up(admin, places[0].topic, min(left_s, REQUEST_TIMEOUT_S))
+                if topic.error is not None:
+                    raise KafkaException(topic.error)
             left_s = max(_AGAIN_S, min(next(timeouts), began + timeout_s - time.monotonic()))
             answers = ask(list(left.values()), left_s)
         except KafkaException as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from itertools import pairwise
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from confluent_kafka import Message
 from headwater.clock import suspended_clock
 from headwater.errors import (
     InvalidState,
+    RetryableError,
     Unavailable,
     UndecodableRecord,
     Unprovable,
@@ -27,6 +28,7 @@ from headwater.kafka.guard import advice_for
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of, transactional_id
 from headwater.kafka.reader import ReaderPool, Topic
+from headwater.kafka.survey import OffsetSurvey
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
 
@@ -77,11 +79,13 @@ def next_offset_in(position: Message) -> int:
 class PositionCheck:
     """Compares a partition's position with its logs: at its first use in a process, after a doubt,
     and every few seconds while it is used. ``points`` reads committed records, ``undecided`` all.
-    Thread-safe.
+    With a ``survey``, several partitions share their requests. Thread-safe.
     """
 
-    def __init__(self, points: ReaderPool, undecided: ReaderPool) -> None:
-        self._points, self._undecided = points, undecided
+    def __init__(
+        self, points: ReaderPool, undecided: ReaderPool, survey: OffsetSurvey | None = None
+    ) -> None:
+        self._points, self._undecided, self._survey = points, undecided, survey
         self.guard = points.guard
 
     def __call__(self, partition: int) -> None:
@@ -98,9 +102,46 @@ class PositionCheck:
     def afresh(self, partitions: Iterable[int]) -> None:
         """Check ids and positions by new requests, before something that cannot be undone."""
         self.guard.check(now=True)
-        for partition in partitions:
+        numbers = set(partitions)
+        for partition in sorted(numbers - self.together(numbers)):
             self.guard.doubt_position(partition)
             self(partition)
+
+    def together(self, partitions: Collection[int]) -> set[int]:
+        """Check by shared requests, and return the partitions that pass. The others are judged at
+        their next use.
+        """
+        checked, now_s, passed = self.guard.positions_checked_s, suspended_clock(), set[int]()
+        if self._survey is not None and len(partitions) > 1:
+            with suppress(RetryableError, *_UNREADABLE):
+                passed = self._passing(self._survey, partitions)
+        checked.update(dict.fromkeys(passed, now_s))
+        return passed
+
+    def _passing(self, survey: OffsetSurvey, partitions: Collection[int]) -> set[int]:
+        ends = survey.ends("index", partitions)
+        spans = {p: (max(0, end - _FIRST_LOOK), end) for p, end in ends.items()}
+        positions: dict[int, Message] = {}
+        passed = {p for p, (start, _) in spans.items() if not start}
+        for p, batch, _ in self._points.topic("index").scan_many(spans):
+            positions.update((p, each) for each in batch if each.key() == POSITION_KEY)
+        passed -= positions.keys()
+        events, firsts = survey.upper_ends("events", positions), survey.firsts("events", positions)
+        snapshots, anchors = survey.upper_ends("snapshots", positions), dict[int, Anchor]()
+        for p in sorted(events.keys() & firsts.keys() & snapshots.keys()):
+            anchor = anchor_in(positions[p])
+            reached = max(next_offset_in(positions[p]), anchor.offset + 1)
+            if events[p] < reached or snapshots[p] < anchor.snapshots_end:
+                continue
+            if anchor.offset < firsts[p]:
+                passed.add(p)
+            else:
+                anchors[p] = anchor
+        spans = {p: (each.offset, each.offset + 1) for p, each in anchors.items()}
+        for p, batch, _ in self._points.topic("events").scan_many(spans):
+            if [each.timestamp()[1] for each in batch] == [anchors[p].timestamp]:
+                passed.add(p)
+        return passed
 
     def _compare(self, partition: int) -> None:
         if (position := last_position(self._points.topic("index"), partition)) is not None:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from headwater.agent.lease import Heartbeats
+from headwater.agent.lease import HeartbeatCarrier, Heartbeats
 from headwater.clock import PolledTimeout
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
@@ -29,6 +29,7 @@ log = logging.getLogger("headwater")
 _LEAST_IDLE_MS = 6000
 _AGAIN_S = 2.0
 _EXIT_POLL_S = 0.1
+_carriers: list[HeartbeatCarrier] = []
 
 
 def run_program(name: str, run: Callable[[], object]) -> int:
@@ -107,6 +108,23 @@ def stop_on_signal(given: threading.Event | None = None) -> Iterator[threading.E
         yield stop
 
 
+def _idle_ms(config: Config) -> int:
+    """Heartbeats need one leader. Brokers would close the other connections after ten minutes."""
+    return max(_LEAST_IDLE_MS, 2 * config.timing.lease_ms)
+
+
+@contextmanager
+def beating_together(config: Config) -> Iterator[None]:
+    """The services that run within the block share one request for their heartbeats. Their settings
+    must be ``config``, but for their names.
+    """
+    _carriers.append(HeartbeatCarrier(config, connections_max_idle_ms=_idle_ms(config)))
+    try:
+        yield
+    finally:
+        _carriers.pop().stop(in_order=False)
+
+
 @contextmanager
 def heartbeats_of(
     config: Config, role: ProcessRole, monitor: Monitor | None = None
@@ -115,9 +133,8 @@ def heartbeats_of(
     an exception ends the block, detectors report a failure.
     """
     connect_topics(config)
-    # It needs one leader. Brokers would close its other connections, too, after ten minutes.
-    idle_ms = max(_LEAST_IDLE_MS, 2 * config.timing.lease_ms)
-    heartbeats = Heartbeats(config, connections_max_idle_ms=idle_ms)
+    carrier = next(reversed(_carriers), None)
+    heartbeats = Heartbeats(config, carrier=carrier, connections_max_idle_ms=_idle_ms(config))
     address = "" if monitor is None else monitor.address
     heartbeats.report = lambda _: {"role": role.value, "address": address}
     if monitor is not None:

@@ -42,11 +42,8 @@ class LabelSource:
     def routes_id(self):
         return self.id
 
-    def end_of(self, topic, partition):
-        return 0 if partition else len(self.records)
-
-    def end(self, topic, partition):
-        return len(self.entries)
+    def ends_of(self, topic, partitions):
+        return [len(self.records if topic == "routes" else self.entries), *[0] * (partitions - 1)]
 
     def routes(self, partition, start, until):
         self.read_records += max(0, until - start)

@@ -52,6 +52,7 @@ def test_recent_changes_are_taken_once_without_reading_older_entries():
 def test_a_sweep_reaches_every_agent_and_begins_again_although_the_index_grows_faster():
     index, rounds = ListedIndex("abcd!!!!!!ef"), []
     for _ in range(4):
+        index.cursors.sweep_again({0})
         rounds.append(index.swept())
         index.keys += "x" * 10
     assert rounds == ["abc", "d", "ef", "abc"]
