@@ -144,7 +144,7 @@ class Copier:
 
     def copy(self, index_end: int, asked_s: float, told: Offsets | None = None) -> None:
         """Copy new records; those of the index up to before ``index_end``, which was read after
-        ``asked_s`` by ``time.monotonic()``. ``told`` has the other ends, if they were read after it.
+        ``asked_s`` by ``time.monotonic()``. ``told`` has the other ends, read after that one.
 
         After a long stop, copy everything again, because Kafka may have forgotten deletions.
         """

@@ -5,7 +5,8 @@ Each round takes up to 500 agents of one partition. It verifies their snapshots,
 events and compares the results, checks their changes of status, and verifies some copies on nodes.
 Rounds of agents that have changed use at most 5 % of a core, and a sweep over all agents 1 %: each
 round is followed by a pause in proportion to its CPU time. New snapshots are checked at once
-(:mod:`.new_snapshots`). Suspect agents are checked again before a failure is reported.
+(:mod:`.new_snapshots`), and the sweep skips what has just passed (:mod:`.verified`). Suspect agents
+are checked again before a failure is reported.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from itertools import filterfalse
 
 from headwater.clock import wall_ms
 from headwater.config import Config
@@ -167,6 +169,8 @@ class StateAuditor:
             self._mine, self._found, self._over = mine, {}, {}
             self._doubted.clear()
         fresh.follow(mine)
+        self._cursors.expect_changes(fresh.grown)
+        fresh.grown.clear()
 
     def _audit_changed(self, verifier: CopyVerifier) -> None:
         if self.scope.partitions:
@@ -180,7 +184,11 @@ class StateAuditor:
             return
         if (now_s := time.monotonic()) >= self._look_s:
             self._look_s = now_s + min(LOOK_S, len(partitions) * _LEAST_REST_S)
-            self._cursors.sweep_again(self._passed.look(partitions, now_s))
+            had_agents = set(filter(self._passed.of, partitions))
+            doubted = self._passed.look(partitions, now_s)
+            self._cursors.sweep_first(doubted & had_agents)
+            self._cursors.sweep_again(doubted)
+            self._cursors.expect_changes(list(filterfalse(self._passed.is_unchanged, partitions)))
         if has_failures := bool(self.scope.open or self._found):
             self._cursors.sweep_again(partitions)
         number, ids = self._cursors.next_of_all(partitions)

@@ -27,8 +27,7 @@ from headwater.kafka import clients
 _WORST = 8
 _STEP = 0.25
 _HALVING_BEATS = 10
-_UNUSED_S = 2.0
-"""No longer, or the note of formats on a canary would expire."""
+_UNUSED_S = 10.0
 
 
 class LocalHealth:

@@ -23,26 +23,42 @@ class IndexCursors:
         self._changed: dict[int, int] = {}
         self._unswept: dict[int, range] = {}
         self._changed_last = self._swept_last = -1
+        self._unchanged: set[int] = set()
+        self._first: set[int] = set()
         self._resting: set[int] = set()
         """Partitions whose present sweep is the last one, until :meth:`sweep_again`."""
+
+    def expect_changes(self, partitions: Collection[int]) -> None:
+        """These partitions may have grown. Others are not asked once they were read to the end."""
+        self._unchanged.difference_update(partitions)
 
     def sweep_again(self, partitions: Collection[int]) -> None:
         """Have another sweep of these partitions begin after this call."""
         self._resting.difference_update(partitions)
 
+    def sweep_first(self, partitions: Collection[int]) -> None:
+        """The same; partitions whose sweep has ended do not wait for their turn."""
+        self._first |= {p for p in partitions if p in self._resting and not self._unswept.get(p)}
+        self.sweep_again(partitions)
+
     def next_changed(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and agents that have changed since its last turn."""
         number = self._changed_last = _after(self._changed_last, partitions)
-        if number in self._resting and self._index.end(number) == self._changed.get(number):
+        if number in self._unchanged:
             return number, []
         first, end = self._index.range(number)
         start = max(first, min(self._changed.get(number, 0), end), end - RECORDS_A_ROUND)
         ids, self._changed[number] = self._read(number, start, end)
+        if self._changed[number] == end:
+            self._unchanged.add(number)
         return number, ids
 
     def next_of_all(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and its next agents, whether they have changed or not."""
-        number = self._swept_last = _after(self._swept_last, partitions)
+        if urgent := self._first.intersection(partitions):
+            self._first.remove(number := _after(self._swept_last, urgent))
+        else:
+            number = self._swept_last = _after(self._swept_last, partitions)
         begins = not self._unswept.get(number)
         if begins and number in self._resting:
             return number, []

@@ -21,7 +21,6 @@ from .state_corruption import agent_of, validate_snapshot
 log = logging.getLogger("headwater.detectors")
 
 _BATCH = 200
-_DELAY_S = 0.5
 _SHARE = 0.1
 _SAVED_S = 2.0
 
@@ -36,11 +35,13 @@ class NewSnapshotChecker:
     def __init__(self, recovery: Recovery) -> None:
         self._recovery = recovery
         self._topic = recovery.config.topic("snapshots")
-        tuning = clients.FOLLOWING | clients.in_batches(_DELAY_S)
+        tuning = clients.FOLLOWING | clients.LONG_FETCHES
         self._consumer = AssignedConsumer(recovery.config, tuning, "following snapshots")
         self._partitions: frozenset[int] = frozenset()
         self._budget_s = _SAVED_S
         self._paid_s = time.monotonic()
+        self.grown: set[int] = set()
+        """Partitions that had new records. The caller removes them."""
         self.checked = 0
         self.skipped = 0
 
@@ -75,6 +76,7 @@ class NewSnapshotChecker:
             elif not is_retryable(error) and error.code() != KafkaError._PARTITION_EOF:
                 raise to_headwater(error, "following snapshots")
             return None
+        self.grown.add(message.partition() or 0)
         if key is None or value is None or key.startswith(b"!") or is_chunk_key(key):
             return None
         if self._budget_s <= 0:

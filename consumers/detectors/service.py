@@ -147,7 +147,7 @@ class DetectionService:
         self._earlier = self._heartbeats.positions.copy()
         self._lost_clients: dict[bytes, NodeProcess] = {}
         # Routes count only for a node that has been silent for a lease, and for a failure's end.
-        self._routes = Routes(config, via, delay_s=routes_delay_s(config))
+        self._routes = Routes(config, delay_s=self._interval_s)
         self._journal = FailureLog(config, via)
         self._canaries = CanarySender(config)
         self._formats = FormatWitness(config, self._heartbeats.positions)

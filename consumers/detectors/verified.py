@@ -31,6 +31,7 @@ class _VerifiedPartition:
     agents: set[str] = field(default_factory=set)
     spans: _Spans = ()
     records: int | None = None
+    is_unchanged: bool = False
     until_s: float = math.inf
 
 
@@ -48,6 +49,10 @@ class VerifiedAgents:
         known = self._partitions[number]
         return known.agents if known.spans else set()
 
+    def is_unchanged(self, number: int) -> bool:
+        """Whether a partition had the same offsets at the last two looks."""
+        return self._partitions[number].is_unchanged
+
     def look(self, partitions: Collection[int], now_s: float) -> set[int]:
         """Forget the agents of partitions that may have lost records, or have got some that the
         index does not show, and return those partitions. Reads the ones that have not grown: the
@@ -64,6 +69,7 @@ class VerifiedAgents:
         for p in known.keys() - kept:
             del known[p]
         for p, found in spans.items():
+            known[p].is_unchanged = known[p].spans == found
             known[p].spans, known[p].records = found, counts.get(p)
             known[p].until_s = min(known[p].until_s, now_s + VALID_S)
         return set(partitions) - kept

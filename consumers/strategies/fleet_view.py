@@ -45,6 +45,10 @@ _REPLIES_MAX = 20_000
 _STARTS_KEPT = 4
 _METRICS_MS = 300_000
 _DAY_MS = 86_400_000
+_BATCH_S, _BATCHED_LEASE_MS = 0.5, 3000
+"""A shorter lease leaves no time to end the batches before a failure is reported."""
+_OVERDUE_LEASES = 0.6
+_CALM_AFTER_S, _LOOK_S = 10.0, 0.1
 _LOST_LEASES = 5
 _SILENT_LEASES = 3
 _NODES = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
@@ -60,6 +64,11 @@ class StartedAgent:
     kind: str
     at_ms: int
     read_s: float
+
+
+def _is_overdue(process: NodeProcess, now_s: float) -> bool:
+    least = _OVERDUE_LEASES if process.beat.lease_ms >= _BATCHED_LEASE_MS else 0.0
+    return least * process.lease_s <= now_s - process.read_s < _SILENT_LEASES * process.lease_s
 
 
 class FleetView:
@@ -94,7 +103,7 @@ class FleetView:
         self.exists: Callable[[str], bool] = lambda agent_id: False
         self.resting: Callable[[str], Route | None] = lambda agent_id: None
         self._rested: dict[str, Route | None] = {}
-        self._rested_s = 0.0
+        self._rested_s = self._calm_s = self._looked_s = 0.0
         self.on_receipt: Callable[[str], None] = lambda key: None
 
     def start(self) -> None:
@@ -110,7 +119,24 @@ class FleetView:
             "metrics": now - _METRICS_MS,
         }
         self._tables.follow(self._config, starts).catch_up()
+        self.hurry()
+        if lease_ms >= _BATCHED_LEASE_MS:
+            self._tables.read_in_batches(_BATCH_S, self._is_calm)
         self._tables.start()
+
+    def hurry(self) -> None:
+        """Read each record at once for a while, because a recovery runs or may begin soon."""
+        self._calm_s = suspended_clock() + _CALM_AFTER_S
+
+    def _is_calm(self) -> bool:
+        """A process is overdue before its failure is reported, so no takeover waits for a batch."""
+        now_s, table = suspended_clock(), self._heartbeats
+        if now_s >= self._looked_s + _LOOK_S:
+            self._looked_s = now_s
+            processes = (*tuple(table.latest.values()), *tuple(table.others.values()))
+            if any(_is_overdue(each, now_s) for each in processes):
+                self.hurry()
+        return now_s >= self._calm_s
 
     def check(self) -> None:
         """Raise the error that ended the thread: decisions need tables that are up to date."""

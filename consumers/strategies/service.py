@@ -247,7 +247,6 @@ class RecoveryService:
             return
         self._shared.polled_s = suspended_clock()
         self._read()
-        self._fleet.is_recovering = not all(each.is_idle for each in self._live.values())
         for number in self._new & self._live.keys():
             # The previous owner's outcomes must be read first.
             self._live[number].await_outcomes(self._outcomes_end(number))
@@ -277,6 +276,8 @@ class RecoveryService:
 
     def _poll(self) -> list[Message]:
         is_idle = not self._new and all(each.is_idle for each in self._live.values())
+        if not is_idle:
+            self._fleet.hurry()
         return self._member.read(_IDLE_POLL_S if is_idle else _POLL_S, _BATCH)
 
     def _read(self) -> None:

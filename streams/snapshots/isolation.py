@@ -18,7 +18,6 @@ from headwater.kafka.errors import mapped
 log = logging.getLogger("headwater.compactor")
 
 _READ_S = 0.5
-_HOLD_S = 2.0
 _AGAIN_S = 30.0
 
 
@@ -73,7 +72,7 @@ class IsolatedNodes:
 
     def _follow(self) -> None:
         tables = TopicTables({"outcomes": self._take}, keep_records=False)
-        with closing(tables.follow(self._config, {"outcomes": "beginning"}, hold_s=_HOLD_S)):
+        with closing(tables.follow(self._config, {"outcomes": "beginning"}, long_fetches=True)):
             while not self._stop.is_set():
                 tables.read(_READ_S)
 

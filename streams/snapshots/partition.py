@@ -207,7 +207,7 @@ class Partition:
     def idle_s(self, now: float) -> float:
         """The time until :meth:`tend` has something to do, unless records arrive."""
         if self.phase is Phase.LOADING or self._commit is not None:
-            return _LOOK_AGAIN_S
+            return _BUSY_S if self._may_wait else _LOOK_AGAIN_S
         ledger = self._ledger
         longest_s = _BUSY_S if ledger and ledger.has_more_due else _IDLE_S
         if self.phase is Phase.RUNNING and not (ledger and ledger.has_pending):

@@ -68,6 +68,7 @@ class HeartbeatReader:
         self.tracker = HeartbeatTracker(clock)
         self._pulse = HeartbeatFeed(config, clock)
         self.tracker.start()
+        self._pulse.detailed = ""
 
     def read(self, timeout_s: float) -> None:
         """Take in what has come, waiting up to ``timeout_s`` for something."""

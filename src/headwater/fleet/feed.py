@@ -23,9 +23,10 @@ from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.identity import TopicWatch
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.reader import Reader
-from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.kafka.shared_consumer import SharedConsumer, TopicQueue
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.kafka.writer import Headers
 from headwater.log.chain import partition_of
@@ -91,6 +92,7 @@ class Feed:
         via: SharedConsumer | None = None,
         *,
         delay_s: float = 0.0,
+        long_fetches: bool = False,
     ) -> None:
         self._topic = config.topic(topic)
         self._count = partitions_of(topic)
@@ -99,6 +101,9 @@ class Feed:
         self.generation = 0
         self._watch = TopicWatch(config, topic) if topic == _DERIVED else None
         self._via = via
+        self._next: TopicQueue | None = None
+        self._repeated: dict[int | None, int] = {}
+        """By partition: the offset below which ``via`` repeats what its own consumer has read."""
         reader = Reader(config, clients.POINT_READS)
         try:
             ranges = {p: reader.range(self._topic, p) for p in range(self._count)}
@@ -112,6 +117,7 @@ class Feed:
             self._fetch = via.follow(self._topic, self.positions).read
             return
         tuning = _TUNING | clients.in_batches(delay_s) if delay_s else _TUNING
+        tuning = tuning | clients.LONG_FETCHES if long_fetches else tuning
         self._consumer = AssignedConsumer(config, tuning, self._where)
         self._fetch = self._consumer.read
         self._consumer.assign(
@@ -136,10 +142,14 @@ class Feed:
         """New messages, in order for each partition; waits up to ``timeout_s`` for the first."""
         if self._watch is not None and self._watch.is_replaced():
             self._begin_again()
+        if self._via is not None and self._consumer is not None and self.caught_up:
+            self._move(self._consumer, self._via)
         good: list[Message] = []
         for message in self._fetch(timeout_s):
             error = message.error()
             partition, offset = message.partition(), message.offset()
+            if self._repeated and self._is_repeated(message):
+                continue
             if error is None:
                 good.append(message)
                 self.positions[partition or 0] = (offset or 0) + 1
@@ -153,15 +163,38 @@ class Feed:
                     raise problem
         return good
 
+    def share(self, via: SharedConsumer) -> None:
+        """Give up its own consumer for ``via``, once it has caught up and that one fetches all
+        partitions. So no record waits for the change, and its backlog delays no other topic.
+        """
+        self._via = via
+
+    def _move(self, own: AssignedConsumer, via: SharedConsumer) -> None:
+        if self._next is None:
+            self._next = via.follow(self._topic, self.positions)
+        elif not self._next.unfetched:
+            starts = {place.partition: place.offset for place in self._next.places}
+            self._repeated = {p: at for p, at in self.positions.items() if at > starts[p]}
+            self._fetch, self._consumer, self._next = self._next.read, None, None
+            own.close()
+
+    def _is_repeated(self, message: Message) -> bool:
+        if message.error() is not None or (end := self._repeated.get(message.partition())) is None:
+            return False
+        if offset_of(message) + 1 >= end:
+            del self._repeated[message.partition()]
+        return offset_of(message) < end
+
     def _begin_again(self) -> None:
         log.warning("%s was created again; reading it from its beginning", self._topic)
         self.generation += 1
         self.positions.update(dict.fromkeys(self.positions, 0))
         self._ends = dict.fromkeys(self._ends, math.inf)
-        if self._via is not None:
-            self._fetch = self._via.follow(self._topic, self.positions).read
-        elif self._consumer is not None:
+        self._next, self._repeated = None, {}
+        if self._consumer is not None:
             self._consumer.replace([TopicPartition(self._topic, p, 0) for p in self.positions])
+        elif self._via is not None:
+            self._fetch = self._via.follow(self._topic, self.positions).read
 
     def read_all(self) -> Iterator[Message]:
         """Everything that the topic held when this was created. Raises :class:`Unavailable` if the

@@ -405,6 +405,10 @@ class HeartbeatFeed(NodeTable):
         self._clock = clock
         self._feed = Feed(config, "heartbeats", start if history_s > 0 else "end", via)
 
+    def share(self, via: SharedConsumer) -> None:
+        """See :meth:`Feed.share`."""
+        self._feed.share(via)
+
     @property
     def positions(self) -> dict[int, int]:
         """The next offset to read, by partition."""

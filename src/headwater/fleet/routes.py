@@ -242,6 +242,10 @@ class Routes(RouteTable):
         """How often the topic was replaced."""
         return self._feed.generation
 
+    def share(self, via: SharedConsumer) -> None:
+        """See :meth:`Feed.share`."""
+        self._feed.share(via)
+
     def has_read(self, partition: int, end: int) -> bool:
         """Whether all records of a partition below the offset ``end`` were applied. Thread-safe."""
         return self._applied.get(partition, 0) >= end

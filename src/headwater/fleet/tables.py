@@ -28,6 +28,7 @@ from headwater.fleet.records import (
     Route,
 )
 from headwater.fleet.routes import FINISHED_KEPT, RouteTable
+from headwater.kafka import clients
 from headwater.kafka.shared_consumer import SharedConsumer
 
 log = logging.getLogger("headwater.fleet")
@@ -41,7 +42,7 @@ _RECORDS = {
     "replies": CommandReply,
     "metrics": Metric,
 }
-_READ_S = 0.2
+_READ_S, _SHARED_READ_S = 0.2, 0.5
 _LOOK_S = 0.1
 
 
@@ -94,7 +95,12 @@ class TopicTables:
         self._thread: threading.Thread | None = None
 
     def follow(
-        self, config: Config, starts: Mapping[str, FeedStart], via: SharedConsumer | None = None
+        self,
+        config: Config,
+        starts: Mapping[str, FeedStart],
+        via: SharedConsumer | None = None,
+        *,
+        long_fetches: bool = False,
     ) -> Self:
         """Connect to these topics, with one consumer. A single topic may be read ``via`` the
         caller's.
@@ -102,7 +108,10 @@ class TopicTables:
         self._timeout_s = config.read_timeout.total_seconds()
         if len(starts) != 1:
             via = self._consumer = shared_consumer(config)
-        self._feeds = {topic: Feed(config, topic, start, via) for topic, start in starts.items()}
+        self._feeds = {
+            topic: Feed(config, topic, start, via, long_fetches=long_fetches)
+            for topic, start in starts.items()
+        }
         self._incomplete = set(starts)
         self.nodes.live_since_s = math.inf
         for topic in starts:
@@ -110,6 +119,12 @@ class TopicTables:
         if self._consumer is not None:
             self._consumer.start()
         return self
+
+    def read_in_batches(self, delay_s: float, may_wait: Callable[[], bool]) -> None:
+        """Let the records of its several topics be up to ``delay_s`` late while ``may_wait()``."""
+        if self._consumer is not None:
+            batches = clients.in_batches(delay_s)
+            self._consumer.overrides = lambda: batches if may_wait() else {}
 
     @property
     def caught_up(self) -> bool:
@@ -203,7 +218,7 @@ class TopicTables:
     def _run(self) -> None:
         while not self._stop.is_set() and self.fault is None:
             try:
-                self.read(_READ_S)
+                self.read(_READ_S if self._consumer is None else _SHARED_READ_S)
             except RetryableError as error:
                 log.warning("reading the fleet's topics failed, retrying: %s", error)
                 self._stop.wait(_READ_S)
@@ -242,6 +257,8 @@ class TopicTables:
     def close(self) -> None:
         """Stop reading; the tables stay."""
         self._stop.set()
+        if self._consumer is not None:
+            self._consumer.arrived.set()
         if self._thread is not None:
             self._thread.join()
         for feed in self._feeds.values():

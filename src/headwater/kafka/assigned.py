@@ -45,7 +45,9 @@ class AssignedConsumer:
     def read(self, timeout_s: float, most: int = BATCH) -> list[Message]:
         """As :func:`read_batch`."""
         messages = read_batch(self.client, timeout_s, self._doing, most)
-        if not messages and self._stranded.finds(self.client):
+        if messages and messages[0].error() is None:
+            self._stranded.reset()
+        elif not messages and self._stranded.finds(self.client):
             self.replace()
         return messages
 
@@ -57,8 +59,19 @@ class AssignedConsumer:
             starts = [start if place.offset < 0 else place for start, place in reached]
             starts = [*(start for start in starts if start.topic not in topics), *anew]
             self.client = clients.consumer(self._config, self._tuning)
+            # Or the first fetch lacks the topics that the client has yet to look up.
+            search = clients.leader_search(self._config, self.client)
+            for topic in sorted({start.topic for start in starts}):
+                if not search.known.is_cut_off:
+                    search.ask(topic)
             self.assign(starts)
             old.close()
+
+    def retune(self, tuning: dict[str, Any]) -> None:
+        """Continue with a new client, if these are other settings."""
+        if tuning != self._tuning:
+            self._tuning = tuning
+            self.replace()
 
     def close(self) -> None:
         """Disconnect."""

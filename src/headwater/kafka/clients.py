@@ -91,14 +91,16 @@ FOLLOWING = {
     "queued.min.messages": 1000,
     "queued.max.messages.kbytes": 2048,
 }
+# Where a partition with a new leader may wait so long for the fetch that this one holds.
+LONG_FETCHES = {"fetch.wait.max.ms": 2000}
 FOLLOWING_UNDECIDED = FOLLOWING | {"isolation.level": "read_uncommitted"}
 
 
 def in_batches(wait_s: float) -> dict[str, Any]:
-    """Added to a tuning for following: the broker collects records for up to ``wait_s``, half a
-    second at most, where it would answer once for each.
+    """Added to a tuning for following: the broker collects records for up to ``wait_s``, a second
+    at most, where it would answer once for each.
     """
-    return {"fetch.min.bytes": 64 << 10, "fetch.wait.max.ms": min(500, round(wait_s * 1000))}
+    return {"fetch.min.bytes": 64 << 10, "fetch.wait.max.ms": min(1000, round(wait_s * 1000))}
 
 
 def _properties(config: Config, kind: ClientKind, *layers: dict[str, Any]) -> dict[str, Any]:

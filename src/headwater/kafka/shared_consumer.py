@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 import threading
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import Any
 
-from confluent_kafka import Message, TopicPartition
+from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TerminalError
@@ -34,6 +34,8 @@ class TopicQueue:
 
     def __init__(self, places: list[TopicPartition]) -> None:
         self.places = places
+        self.unfetched: set[int | None] = {place.partition for place in places}
+        """The partitions of which neither a record nor the end has come."""
         self.size_bytes = 0
         self._batches: deque[tuple[list[Message], int]] = deque()
         self._changed = threading.Condition(threading.Lock())
@@ -42,6 +44,8 @@ class TopicQueue:
     def put(self, batch: list[Message]) -> None:
         """Add messages."""
         size_bytes = sum(map(len, batch)) + _MESSAGE_BYTES * len(batch)
+        if self.unfetched:
+            self.unfetched -= {each.partition() for each in batch if _was_fetched(each)}
         with self._changed:
             self._batches.append((batch, size_bytes))
             self.size_bytes += size_bytes
@@ -68,6 +72,11 @@ class TopicQueue:
         return found
 
 
+def _was_fetched(message: Message) -> bool:
+    error = message.error()
+    return error is None or error.code() == KafkaError._PARTITION_EOF
+
+
 class SharedConsumer:
     """Fills a queue for each topic, from :meth:`start` until :meth:`close`. A topic is paused while
     its queue is full, so a slow reader delays no other. Only its own thread calls the consumer.
@@ -78,6 +87,8 @@ class SharedConsumer:
     ) -> None:
         self.arrived = threading.Event()
         """Set whenever a queue gets messages or an error."""
+        self.overrides: Callable[[], dict[str, Any]] = dict
+        """Returns what is added to the tuning for now. Each change costs a new client."""
         self._config = config
         self._tuning = tuning
         self._queued_bytes = queued_bytes
@@ -131,6 +142,7 @@ class SharedConsumer:
             with mapped(_DOING):
                 self._adjust(consumer, queues)
             client = consumer.client
+            consumer.retune(self._tuning | self.overrides())
             messages = consumer.read(_POLL_S)
         except RetryableError as error:
             log.warning("%s; retrying", error)

@@ -280,6 +280,7 @@ class CommandFeed:
         commands.restore(reply for reply in found if reply is not None)
         self._commands = commands
         self._feed = Feed(config, "commands", since_ms)
+        self.share = self._feed.share
 
     def read(self) -> None:
         """Add the commands that have arrived."""

@@ -12,7 +12,7 @@ from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
 from headwater.fleet.assignment import Assignment
-from headwater.fleet.feed import decoded
+from headwater.fleet.feed import decoded, shared_consumer
 from headwater.fleet.nodes import FleetNode, HeartbeatFeed, NodeProcess, NodeTable
 from headwater.fleet.placement import is_crowded
 from headwater.fleet.records import LEAVING, Heartbeat, NodeMode, ProcessRole, Route, RouteStatus
@@ -40,6 +40,8 @@ class FleetFollower:
         self._config = config
         self._node_id = config.node_id
         self._incarnation = incarnation
+        self.consumer = shared_consumer(config)
+        """Of heartbeats, routes and commands. The node starts and closes it."""
         self._crashed: NodeProcess | None = None
         self._nodes = NodeTable()
         self._routes: Routes | None = None
@@ -64,6 +66,7 @@ class FleetFollower:
         """Read heartbeats until the event is set."""
         lease_s = self._config.timing.lease.total_seconds()
         feed = HeartbeatFeed(self._config, history_s=max(_HISTORY_S, lease_s))
+        feed.share(self.consumer)
         feed.detailed = self._node_id
         try:
             self.heartbeats.start()
@@ -86,6 +89,7 @@ class FleetFollower:
             routes.wait()
             self._adopt(routes)
             self.routes_read.set()
+            routes.share(self.consumer)
             while not stop.is_set():
                 for route in routes.read(0.25):
                     if not route.node_id:

@@ -245,6 +245,7 @@ class Node:
     def start(self) -> None:
         """Start the threads and the heartbeats, and claim the agents of the previous process."""
         loops = self._loops
+        self.fleet.consumer.start()
         loops.start("heartbeats", self.fleet.follow_heartbeats)
         loops.start("routes", self._follow_routes)
         loops.start("health", self.health.run)
@@ -353,6 +354,7 @@ class Node:
         self.outbox.flush()
         self.client.close()
         self._sender.close()
+        self.fleet.consumer.close()
         if self._store is not None:
             self._store.close()
 
@@ -395,6 +397,7 @@ class Node:
             while not (stop.is_set() or needed.wait(0.1)):
                 pass
         feed = CommandFeed(self.config, self.commands)
+        feed.share(self.fleet.consumer)
         try:
             while not stop.is_set():
                 feed.read()

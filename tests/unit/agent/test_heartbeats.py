@@ -97,6 +97,9 @@ class SlowFeed:
     def read(self, timeout_s: float) -> list[ReceivedHeartbeat]:
         raise RuntimeError("read far enough")
 
+    def share(self, via):
+        pass
+
     def close(self) -> None:
         pass
 

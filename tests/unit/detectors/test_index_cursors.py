@@ -45,6 +45,8 @@ def test_recent_changes_are_taken_once_without_reading_older_entries():
     index = ListedIndex("z" * 1000 + "ab!cd")
     assert [index.changed() for _ in range(3)] == ["abc", "d", ""]
     index.keys += "aa"
+    assert index.changed() == ""
+    index.cursors.expect_changes({0})
     assert index.changed() == "a"
     assert index.records == 8
 
