@@ -20,6 +20,8 @@ BENCHES = (
     *("request", "footprint", "monitoring", "langgraph"),
     *("messages", "year", "lives", "intake", "encryption", "slow", "tables", "scale"),
 )
+_OWNERS = {"engine": "lives", "part": "scale"}
+_OWNERS |= dict.fromkeys(("phase", "against", "rounds"), "failover")
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -59,13 +61,21 @@ def _two_sizes(text: str) -> tuple[int, int]:
     multiple=True,
     help="scale: run only this part; may be repeated.",
 )
+@click.option(
+    "--phase",
+    type=click.Choice(["nodes", "thousand", "compactor", "leader"]),
+    multiple=True,
+    help="failover: run only this phase; may be repeated.",
+)
+@click.option("--against", metavar="COMMIT", help="failover: a commit or checkout to compare with.")
+@click.option("--rounds", type=click.IntRange(1), help="failover: kills in each phase.")
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure; one that
     could not be measured is, with exit status 1.
     """
     given = {option: value for option, value in options.items() if value}
     for option in given:
-        if name != (owner := {"engine": "lives", "part": "scale"}.get(option, "year")):
+        if name != (owner := _OWNERS.get(option, "year")):
             raise click.UsageError(f"only {owner} has --{option}")
     # Brokers and compactors end with their blocks, so blocks have to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

@@ -98,6 +98,8 @@ class Admission:
                 self._begun += 1
                 return True
             self._queue[slot] = None
+            if not (slot.steps or slot.restarts):  # it has stood still since its last node failed
+                self._queue.move_to_end(slot, last=False)
             return False
 
     def claims(self, wanted: int) -> int:

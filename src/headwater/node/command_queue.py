@@ -28,6 +28,8 @@ _MAX_AGE_S = 60.0
 
 _REMEMBER_S = 3600.0
 _PARALLEL = 64
+_GATHER_S = 0.25
+"""Between partial replies to a START: each costs as much as the claims of a whole partition."""
 _AUDITED_AGENTS = 20
 _NODE_COMMANDS = (CommandKind.DRAIN, CommandKind.READ_ONLY, CommandKind.READ_WRITE)
 
@@ -120,6 +122,7 @@ class QueuedCommand:
     command: Command
     reply: ReplyStream
     agents: frozenset[str]
+    flushed_s: float = 0.0
     blockers: int = 0
     dependents: list[QueuedCommand] = field(default_factory=list)
 
@@ -189,7 +192,8 @@ class CommandQueue:
         if command.expires_at and wall_ms() > command.expires_at:
             reply.finish("the command had expired when the node received it")
             return
-        queued = QueuedCommand(command, reply, frozenset(a.agent_id for a in command.agents))
+        agents = frozenset(each.agent_id for each in command.agents)
+        queued = QueuedCommand(command, reply, agents, suspended_clock())
         with self._lock:
             blockers = [each for each in self._open if queued.must_follow(each)]
             self._open.append(queued)
@@ -202,8 +206,14 @@ class CommandQueue:
 
     def flush(self) -> None:
         """Send new results. Call this every few milliseconds."""
+        now_s = suspended_clock()
         for queued in list(self._open):
-            queued.reply.flush()
+            if (
+                queued.command.kind is not CommandKind.START
+                or now_s >= queued.flushed_s + _GATHER_S
+            ):
+                queued.flushed_s = now_s
+                queued.reply.flush()
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until all commands are done; whether they were in time."""

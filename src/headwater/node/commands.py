@@ -173,8 +173,10 @@ class CommandExecutor:
         timeout_s = number(command.arguments, "timeout_s", _CLAIM_S)
         if command.arguments.get("claim") == "steal":
             self._request_release(wanted, command, timeout_s)
+        # In this order, neighbours share requests: for first steps, and if they are claimed again.
+        in_order = sorted(wanted, key=self._host.life.recovery.partition_of)
         results = self._host.claim(
-            wanted,
+            {agent_id: wanted[agent_id] for agent_id in in_order},
             timeout_s,
             paused=paused,
             reason=command.reason,

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable
 from itertools import islice
 from operator import attrgetter
 from typing import Any
 
-from headwater.clock import Clock, suspended_clock
+from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.fleet.records import (
     STORED_WAITING,
     AgentMode,
@@ -40,6 +40,9 @@ _STRAINED_S = 2.0
 _STEPPED = 100
 # A complete heartbeat lists so many waiting agents: all of a full node within a minute.
 _WAITING = 250
+# More agents are spread over the heartbeats of a second: on a busy node, listing a thousand at once
+# can take longer than a short lease allows.
+_AT_ONCE, _LARGEST_PORTION = 250, 1000
 # The numbers in an AgentReport, in Avro.
 _NUMBERS_BYTES = 64
 _CAUSE_BYTES = 40
@@ -59,6 +62,10 @@ class HeartbeatReporter:
         self._clock = clock
         self._next_complete_s = 0.0
         self._listed_through = ""
+        interval_s = host.client.config.timing.heartbeat.total_seconds()
+        self._beats = max(1, int(_COMPLETE_S / interval_s) - 1)
+        self._portions: deque[list[str]] = deque()
+        """The agents that the last complete heartbeat has left to each of the next ones."""
         self.address = ""
         self.saturated = False
         self.resources: Resources | None = None
@@ -84,6 +91,8 @@ class HeartbeatReporter:
         reports.add_from(host.removed, but=host.slots)
         reports.add_from(host.changed)
         if now_s < self._next_complete_s + (_STRAINED_S if host.strained() else 0.0):
+            if self._portions:
+                reports.add(filter(None, map(host.slots.get, self._portions.popleft())))
             reports.add_from(host.stepped, _STEPPED)
             return required | {"agents": reports.records()}
         # Rather half a heartbeat early than one late.
@@ -128,8 +137,19 @@ class HeartbeatReporter:
         after = self._listed_through
         left = slots[bisect_right(slots, after, key=attrgetter("agent_id")) :]
         waiting = (number for number, slot in enumerate(left) if slot.waiting)
-        listed = reports.add(left[: next(islice(waiting, _WAITING, None), None)])
-        if listed < len(slots) and len(awake := [s for s in slots if not s.waiting]) < len(slots):
+        page = left[: next(islice(waiting, _WAITING, None), None)]
+        awake = [slot for slot in slots if not slot.waiting]
+        most = max(_AT_ONCE, math.ceil(len(awake) / self._beats))
+        is_spread = len(awake) > most and most <= _LARGEST_PORTION
+        listed = reports.add(page[:most] if is_spread else page)
+        if is_spread:
+            now_ms = wall_ms()  # detectors count a late step only in complete heartbeats
+            reports.add(s for s in awake if 0 < s.deadline_from < now_ms - s.kind.deadline_s * 1000)
+            # Those after the page come first: late heartbeats may leave the last portion out.
+            in_turn = (*left[listed:], *slots[: len(slots) - len(left)])
+            rest = [slot.agent_id for slot in in_turn if not slot.waiting]
+            self._portions = deque(rest[at : at + most] for at in range(0, len(rest), most))
+        elif listed < len(slots) and len(awake) < len(slots):
             reports.add(awake)  # their turn comes too rarely among many waiting ones
         self._listed_through = left[listed - 1].agent_id if 0 < listed < len(left) else ""
         return {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import queue
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -380,8 +381,18 @@ class Recovery(LogReader):
             if (followed := self._followed_tails(p, groups[p], stops[p])) is not None:
                 del groups[p]
                 yield followed
-        if groups:
+        if len(groups) > 1 and stops:
+            yield from self._read_ahead(self._read_tails(groups, stops))
+        elif groups:
             yield from self._read_tails(groups, stops)
+
+    def _read_ahead(self, read: Iterator[list[Tail]]) -> Iterator[list[Tail]]:
+        """On another thread, or the consumer would fetch without pause while the caller works."""
+        arrived: queue.SimpleQueue[list[Tail] | None] = queue.SimpleQueue()
+        work = self.submit(list, map(arrived.put, read))
+        work.add_done_callback(lambda _: arrived.put(None))
+        yield from iter(arrived.get, None)
+        work.result()
 
     def _read_tails(
         self, groups: dict[int, dict[bytes, Recovered]], stops: Mapping[int, int]

@@ -113,6 +113,18 @@ def test_every_agent_gets_its_turn_however_late_heartbeats_are(agents, seconds):
     assert max(steps.values()) <= 2
 
 
+def test_the_first_step_on_a_node_does_not_queue_behind_others():
+    stage = Stage(100)
+    stage.run(1)
+    stage.lease.late_s = 5.0
+    stage.run(5)
+    slot = stage.host.slots["taken"] = AgentSlot("taken", KIND, stage.clock)
+    slot.admit = stage.admission.step
+    start_run(slot)
+    stage.schedule(slot)
+    assert stage.run(1)[0] == "taken"
+
+
 def test_a_late_heartbeat_of_an_idle_node_does_not_lead_to_the_lowest_limit():
     stage = Stage()
     stage.lease.late_s = 0.3

@@ -75,7 +75,7 @@ class FakeClient:
 
     def __init__(self) -> None:
         self.errors: dict[str, HeadwaterError] = {}
-        self._life = SimpleNamespace()
+        self._life = SimpleNamespace(recovery=SimpleNamespace(partition_of=len))
 
     _inboxes = SimpleNamespace(prefetch=lambda *_: None)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
+from headwater import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, NodeMode
 from headwater.node.agent_slot import AgentRun, AgentSlot
@@ -30,7 +32,9 @@ class FakeSession:
 class FakeHost:
     """The part of a host that heartbeats report."""
 
-    def __init__(self, agents: int) -> None:
+    def __init__(self, agents: int, heartbeat: str = "1s") -> None:
+        config = Config(bootstrap_servers="nowhere:9092", heartbeat=heartbeat)
+        self.client = SimpleNamespace(config=config)
         kind: AgentKind = kind_of(Worker)
         self.kinds = self.kinds_by_name = {kind.name: kind}
         self.mode = NodeMode.RUNNING
@@ -110,6 +114,24 @@ def test_complete_heartbeats_are_rarer_while_heartbeats_are_slow() -> None:
     host.strain = False
     now[0] += 1.0
     assert beat(reporter).agents_complete
+
+
+def test_frequent_heartbeats_share_the_listing_of_each_second():
+    host, now = FakeHost(1000, "200ms"), [10.0]
+    reporter = HeartbeatReporter(host, clock=lambda: now[0])
+    process = NodeProcess("n", bytes(16), 0, 0.0, 0.0, None)
+    for _ in range(4):
+        beats = []
+        for _ in range(5):
+            beats.append(beat(reporter))
+            process.take(beats[-1], now[0])
+            now[0] += 0.2
+        assert max(len(each.agents) for each in beats) == 250
+        assert {agent.agent_id for each in beats for agent in each.agents} == host.slots.keys()
+    assert process.all_listed
+    assert len(process.agents) == 1000
+    host.slots["a999"].step_started_at = 1
+    assert "a999" in {agent.agent_id for agent in beat(reporter).agents}
 
 
 def process_after(reporter: HeartbeatReporter, beats: int, now: list[float]) -> NodeProcess:
