@@ -44,6 +44,7 @@ from headwater.log.pages import (
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
+from headwater.threads import ElasticThreads
 from headwater.wire import codec
 
 from .paging import PageWriter
@@ -185,6 +186,8 @@ class Readers:
         self.damaged: set[int] = set()
         """The partitions of which a page or a record was missing."""
         self.rebuilding = threading.Lock()
+        self.threads = ElasticThreads(2 * partitions, "compactor-reads")
+        """For the reads of a takeover that need not wait for its fencing."""
         self.points = ReaderPool(config, clients.POINT_READS)
         self.runs = ReaderPool(config, _RUNS)
         self.scans = ReaderPool(config, clients.SCANS)
@@ -199,6 +202,7 @@ class Readers:
 
     def close(self) -> None:
         """Close them."""
+        self.threads.retire()
         self.points.close()
         self.runs.close()
         self.scans.close()
@@ -303,10 +307,13 @@ class KafkaStore:
         """Fence a former writer, and read what it committed since the root of the pages. Builds
         pages and lists anew if they cannot be continued.
         """
+        index, threads = self._readers.scans.topic("index"), self._readers.threads
+        checked = threads.submit(self._check, self._partition)
+        ends = threads.submit(index.range, self._partition)
         self._writer.take_over(self._index)
+        checked.result()
         until = self._write_marker() + 1
-        index = self._readers.scans.topic("index")
-        first, _ = index.range(self._partition)
+        first, _ = ends.result()
         start = find_tail(index, self._partition, first, until)
         if start is not None and self._partition not in self._readers.damaged:
             with suppress(KeyError, UndecodableRecord):

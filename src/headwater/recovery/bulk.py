@@ -147,7 +147,7 @@ def recover_many(
     """
     # A thread that reads ahead would share Python's lock with the proof, which costs more than it
     # saves. Kafka's client has threads without that lock.
-    reads = (_isolated(recovery, *part) for part in recovery.by_partition(agent_ids))
+    reads = (_isolated(recovery, *part) for part in _checked_early(recovery, agent_ids))
     for portion in _begun_early(reads):
         for found in _recover(recovery, portion, asked_for=agent_ids is not None):
             # Inboxes are not agents, but one that is damaged has to be reported.
@@ -165,6 +165,20 @@ def look_many(
     for part in recovery.by_partition(agent_ids):
         for portion in _isolated(recovery, *part, glancing=glancing):
             yield from _recover(recovery, portion, asked_for=True, missing_ok=True)
+
+
+def _checked_early(
+    recovery: Recovery, agent_ids: Iterable[str] | None
+) -> Iterator[tuple[int, set[bytes] | None]]:
+    """:meth:`Recovery.by_partition`. While one is read, the position of the next is checked, which
+    is mostly waiting. If that fails, its own read checks again, and raises.
+    """
+    parts = list(recovery.by_partition(agent_ids))
+    for part, (following, _) in pairwise(parts):
+        check = recovery.submit(recovery.check_position, following)
+        yield part
+        check.exception()
+    yield from parts[-1:]
 
 
 def _begun_early(reads: Iterable[Iterator[_Portion]]) -> Iterator[_Portion]:
