@@ -21,7 +21,7 @@ BENCHES = (
     *("messages", "year", "lives", "intake", "encryption", "slow", "tables", "scale"),
 )
 _OWNERS = {"engine": "lives", "part": "scale"}
-_OWNERS |= dict.fromkeys(("phase", "against", "rounds"), "failover")
+_OWNERS |= dict.fromkeys(("phase", "against", "rounds", "brokers"), "failover")
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -69,6 +69,9 @@ def _two_sizes(text: str) -> tuple[int, int]:
 )
 @click.option("--against", metavar="COMMIT", help="failover: a commit or checkout to compare with.")
 @click.option("--rounds", type=click.IntRange(1), help="failover: kills in each phase.")
+@click.option(
+    "--brokers", type=click.Choice([1, 3]), help="failover: 1 for a machine that three overload."
+)
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure; one that
     could not be measured is, with exit status 1.

@@ -58,6 +58,12 @@ STEADY_BROKERS = {
 }
 """Kafka's defaults, for the phases that kill only nodes. With timeouts of 400 ms on busy cores, the
 brokers fence each other and expel the services from their groups, and nodes lose their leases."""
+SHORT_SESSIONS = STEADY_BROKERS | {
+    "group.consumer.session.timeout.ms": "500",
+    "group.consumer.heartbeat.interval.ms": "100",
+}
+"""The group decides when a compactor is dead."""
+_AT_ONCE = 100
 TARGETS = {
     "takeover_p50_ms": Target(at_most=1000),
     "takeover_p99_ms": Target(at_most=2000),
@@ -89,8 +95,10 @@ class MeasuredTree(NamedTuple):
         report.add(**{self.prefix + name: value for name, value in figures.items()})
 
 
-def run(*, quick: bool, phase: Sequence[str] = (), against: str = "", rounds: int = 0) -> Report:
-    """The chosen phases, one after the other, on clusters of three brokers."""
+def run(
+    *, quick: bool, phase: Sequence[str] = (), against: str = "", rounds: int = 0, brokers: int = 3
+) -> Report:
+    """The chosen phases, one after the other, with ``brokers``; a leader is one of three."""
     phases = phase or [name for name in PHASES if not (quick and name == "thousand")]
     rounds = rounds or (QUICK_ROUNDS if quick else ROUNDS)
     report = Report(
@@ -99,7 +107,13 @@ def run(*, quick: bool, phase: Sequence[str] = (), against: str = "", rounds: in
         quick=quick,
         targets=TARGETS | RATIOS if against else TARGETS,
         left_out={target for name in PHASES.keys() - phases for target in PHASES[name]},
-        setup={"brokers": 3, "nodes": NODES, "agents": AGENTS, "rounds": rounds, "profile": "fast"},
+        setup={
+            "brokers": brokers,
+            "nodes": NODES,
+            "agents": AGENTS,
+            "rounds": rounds,
+            "profile": "fast",
+        },
     )
     report.setup |= {"phases": list(phases), "against": against or None}
     with tempfile.TemporaryDirectory(prefix="headwater-bench-") as scratch:
@@ -107,13 +121,14 @@ def run(*, quick: bool, phase: Sequence[str] = (), against: str = "", rounds: in
         if against:  # last, so that it has the warmer brokers
             trees.append(MeasuredTree(tree_of(against, Path(scratch)), "against", "against_"))
         # Brokers of their own: what the fleets did to theirs must not count for the others.
-        for properties, group in (
-            (STEADY_BROKERS, {"nodes": _third, "thousand": _thousand}),
-            ({}, {"compactor": _compactors, "leader": _leaders}),
+        for count, properties, group in (
+            (brokers, STEADY_BROKERS, {"nodes": _third, "thousand": _thousand}),
+            (brokers, SHORT_SESSIONS, {"compactor": _compactors}),
+            (3, {}, {"leader": _leaders}),
         ):
             if chosen := [measure for name, measure in group.items() if name in phases]:
-                say("starting three brokers")
-                with LocalKafka(NODES, properties=properties) as kafka:
+                say(f"starting brokers: {count}")
+                with LocalKafka(count, properties=properties) as kafka:
                     for measure in chosen:
                         with _noting_failure(report):
                             measure(report, kafka, trees, rounds)
@@ -167,8 +182,9 @@ def _thousand(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], roun
     """Kill a node with all agents, large ones; a fleet of its own each time."""
     fleets: dict[MeasuredTree, list[Found]] = {}
     for tree in trees * min(rounds, LARGE_ROUNDS):
-        found = _kills(report, kafka, tree, 0, "LargeCounter", LARGE_AGENTS)
-        fleets.setdefault(tree, []).append(found)
+        with _noting_failure(report):
+            found = _kills(report, kafka, tree, 0, "LargeCounter", LARGE_AGENTS)
+            fleets.setdefault(tree, []).append(found)
     for tree, all_found in fleets.items():
         takeovers = [ms for each in all_found for ms in each.takeovers_ms]
         tree.add(
@@ -262,9 +278,7 @@ def _kills(
         for node in ids:
             _start_node(processes, node, kind)
         _until(lambda: _heard(config) >= set(ids), "all nodes beat")
-        share = {n: names[i::NODES] for i, n in enumerate(ids)} if rounds else {ids[0]: names}
-        place(config, share, kind)
-        _until(lambda: watcher.epochs.keys() >= set(names), "each agent has made a change")
+        _populate(config, watcher, ids if rounds else ids[:1], names, kind)
         for number in range(rounds + 1):
             say(f"{tree.name}, {kind}: round {number or 1 - bool(rounds)}")
             settle_brokers(config, kafka)
@@ -285,6 +299,19 @@ def _kills(
         logs = (path.read_text() for path in scratch.glob("node-*.log"))
         found.expired_leases = sum(log.count("the lease expired") for log in logs)
     return found
+
+
+def _populate(
+    config: Config, watcher: Watcher, nodes: list[str], names: list[str], kind: str
+) -> None:
+    """Start agents in portions, so that their first states do not overload the machine."""
+    for start in range(0, len(names), _AT_ONCE):
+        some = range(start, min(start + _AT_ONCE, len(names)))
+        shares = {
+            node: [names[n] for n in some if n % len(nodes) == i] for i, node in enumerate(nodes)
+        }
+        place(config, shares, kind)
+        _until(lambda: len(watcher.epochs) >= some.stop, "each agent has made a change")  # noqa: B023
 
 
 def _start_node(processes: BenchmarkProcesses, node: str, kind: str) -> None:
