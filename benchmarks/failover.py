@@ -2,7 +2,7 @@
 
 All in the fast profile, with the settings under which `tests/fault/test_false_alarms.py` raises no
 alarm. Times are those at which this process reads what was committed. Against another commit, its
-fleets and this checkout's take turns on the same brokers, with the same agents and observer.
+fleets and this checkout's take turns on the same brokers, with the same observer.
 """
 
 from __future__ import annotations

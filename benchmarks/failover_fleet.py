@@ -60,7 +60,9 @@ class BenchmarkProcesses(ChildProcesses):
     def start(self, name: str, *arguments: str, **variables: str) -> None:
         """Start ``headwater ARGUMENTS`` under a node id, with further environment variables."""
         environment = child_environment(self.config, name, checkout_environment() | variables)
-        environment["PYTHONPATH"] = f"{self._tree / 'src'}{os.pathsep}{environment['PYTHONPATH']}"
+        paths = map(str, (self._tree / "src", self._tree, environment["PYTHONPATH"]))
+        # Or the services of the working directory would come before those of the tree.
+        environment |= {"PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"}
         self.spawn(name, headwater_command(*arguments), {**environment, NOTES_ENV: str(self.notes)})
 
 

@@ -180,3 +180,28 @@ def test_many_partitions_are_read_over_a_slow_line() -> None:
         ]
         reader.close()
         assert len(found) == 4 * count
+
+
+@pytest.mark.parametrize(
+    ("wanted", "seeks"),
+    [(range(510, 4010, 50), 1), (range(510, 4010, 300), 1), ([520, 800, 3700, 3900], 2)],
+)
+def test_a_pick_seeks_only_beyond_what_has_arrived(config, topic, monkeypatch, wanted, seeks):
+    producer = clients.producer(config, linger_ms=5000, compression_type="none")
+    for start in range(10, 4010, 500):  # a batch each, but the first is split
+        for number in range(start, start + 500):
+            producer.produce(topic, b"%d" % number, None, 0)
+        assert producer.flush(10) == 0
+    with closing(Reader(config, clients.POINT_READS)) as reader:
+        scan, starts = reader.scan, []
+        monkeypatch.setattr(reader, "scan", lambda *span: starts.append(span[2]) or scan(*span))
+        found = [int(m.value()) for batch in reader.pick(topic, 0, wanted) for m in batch]
+    assert found == list(wanted)
+    assert len(starts) == seeks
+
+
+def test_a_pick_leaves_out_deleted_records_and_those_beyond_the_end(config, topic):
+    delete_before(clients.admin(config), topic, {0: 5}, 10)
+    with closing(Reader(config, clients.POINT_READS)) as reader:
+        batches = reader.pick(topic, 0, [1, 3, 5, 8, 1000])
+        assert [int(m.value()) for batch in batches for m in batch] == [5, 8]

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 
 import headwater
 from headwater import AgentOwned, Client, Config
+from headwater.agent import claim
+from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.lease import heartbeat_partition
 from headwater.agent.session import Session
+from headwater.client.hosting import claim_many
 from headwater.errors import SessionClosed, Unavailable
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import Command, CommandKind
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import connect_fleet
+from headwater.recovery.agent_log import AgentLog
+from headwater.recovery.follower import StandbyAgents
+from tests.support.processes import eventually
 from tests.support.sessions import append
 
 pytestmark = pytest.mark.kafka
@@ -262,3 +270,69 @@ def test_only_agents_of_the_named_owner_are_taken_over(config: Config, hw: Clien
     assert isinstance(found["taken"].error, AgentOwned)
     found["left"].session.release()
     assert all(session.ended for session in sessions.values())
+
+
+def test_a_warm_agent_is_claimed_while_others_are_read(hw, monkeypatch):
+    is_claimed, look_many = threading.Event(), claim.look_many
+
+    def after_the_claim(*arguments):
+        assert is_claimed.wait(20)
+        yield from look_many(*arguments)
+
+    monkeypatch.setattr(claim, "look_many", after_the_claim)
+    replicas, order = {"is-warm": hw._recovery.look("is-warm")}, []
+    for each in hw._open_many(["is-cold", "is-warm"], replicas=replicas, timeout=0):
+        is_claimed.set()
+        order.append(each.session.agent_id)
+    assert order == ["is-warm", "is-cold"]
+
+
+def test_a_probe_says_nothing_about_a_later_claim(hw, other, monkeypatch):
+    """The owner is back and has claimed again, and the claimer reads no further heartbeats."""
+    session = other.open("came-back")
+    before = hw._recovery.look("came-back")
+    session.release()
+    session = other.open("came-back")
+    tracker, offsets = HeartbeatTracker(lambda: -100.0), itertools.count()
+    tracker.start()
+    tracker.take([], {heartbeat_partition(other.node_id): 1})
+    monkeypatch.setattr(hw.lease, "send_probe", lambda _: next(offsets))
+    replicas = {"came-back": before}
+    (each,) = hw._open_many(replicas, replicas=replicas, heartbeats=tracker, timeout=1)
+    assert isinstance(each.error, AgentOwned)
+    assert hw.recover("came-back").head.epoch == session.epoch
+
+
+@pytest.mark.parametrize("is_follower_late", [False, True])
+def test_inboxes_come_with_their_replicas(hw, other, monkeypatch, is_follower_late):
+    names = [f"mail-{is_follower_late}-{number}" for number in range(12)]
+    for name, session in opened(other, names).items():
+        other.send(name, "early")
+        session.release()
+    if is_follower_late:
+        monkeypatch.setattr(hw._recovery.follower, "_receive", lambda _: [])
+    with closing(StandbyAgents(hw._recovery, 1 << 20)) as standby:
+        assert len(list(standby.load(names))) == len(standby) == 12
+        replicas = standby.take(names)
+        assert standby._size_bytes == 0
+    for name in names:
+        other.send(name, "late")
+    monkeypatch.setattr(hw._recovery, "read_tail", lambda *_: pytest.fail("it was read anew"))
+    monkeypatch.setattr(AgentLog, "_fetch", lambda *_: pytest.fail("it was read by itself"))
+    claimed = claim_many(hw, names, names, (), replicas=replicas)
+    inboxes = {each.session: each.session._inbox.feed for each in claimed}.values()
+    with hw._inboxes._changed:  # all in one round
+        for each in inboxes:
+            each.is_ready()
+    eventually(lambda: all(each._read_until >= 0 for each in inboxes), 20, "all are loaded")
+    assert [len(each.copy.messages) for each in inboxes] == [2] * 12
+    monkeypatch.undo()
+
+
+def test_an_inbox_leaves_with_the_replica_of_its_agent(hw, other):
+    session = opened(other, ["outgrown"])["outgrown"]
+    with closing(StandbyAgents(hw._recovery, 2000)) as standby:
+        list(standby.load(["outgrown"]))
+        assert len(standby._held) == 2
+        append(session, "x" * 3000)
+        eventually(lambda: not standby._held, 20, "both are dropped")

@@ -69,11 +69,13 @@ class Admission:
         self._clock = lease.clock.now
         self._interval_s = lease.config.timing.heartbeat.total_seconds()
         self.rate = math.inf
-        """The limit per second for steps; and separately for claims, starts and deliveries."""
+        """The limit per second for steps; and separately for claims, starts, deliveries, and the
+        first steps of agents that come from another node."""
         self._lock = threading.Lock()
         self._queue: OrderedDict[AgentSlot, None] = OrderedDict()
         self._steps = TokenBucket(_STEP_BURST_S)
         self._claims, self._starts, self._deliveries = (TokenBucket(_BURST_S) for _ in range(3))
+        self._moved = TokenBucket(_BURST_S)
         self._round_trips: deque[float] = deque(maxlen=_USUAL_BEATS)
         self._since_s, self._begun, self._late_s = self._clock(), 0, 0.0
         """Since the rate was last set: the steps that began, and the longest delay."""
@@ -94,11 +96,16 @@ class Admission:
     def step(self, slot: AgentSlot) -> bool:
         """Whether a step may begin now. If not, the slot is scheduled again in its turn."""
         with self._lock:
-            if not self._queue and self._steps.take(1, self.rate, self._clock()):
+            # It has stood still since it left its last node, and has waited long enough.
+            is_moved, now_s = not (slot.steps or slot.restarts) and slot.epoch > 1, self._clock()
+            if (is_moved and self._moved.take(1, self.rate, now_s)) or (
+                not self._queue and self._steps.take(1, self.rate, now_s)
+            ):
+                self._queue.pop(slot, None)
                 self._begun += 1
                 return True
             self._queue[slot] = None
-            if not (slot.steps or slot.restarts):  # it has stood still since its last node failed
+            if is_moved:
                 self._queue.move_to_end(slot, last=False)
             return False
 

@@ -118,11 +118,14 @@ def test_the_first_step_on_a_node_does_not_queue_behind_others():
     stage.run(1)
     stage.lease.late_s = 5.0
     stage.run(5)
-    slot = stage.host.slots["taken"] = AgentSlot("taken", KIND, stage.clock)
-    slot.admit = stage.admission.step
-    start_run(slot)
-    stage.schedule(slot)
-    assert stage.run(1)[0] == "taken"
+    stage.steps, rate = [], int(stage.admission.rate)
+    for number in range(rate + 1):
+        slot = AgentSlot(f"taken-{number}", KIND, stage.clock)
+        slot.admit = stage.admission.step
+        start_run(slot, epoch=2)
+        stage.schedule(slot)
+    assert len(stage.steps) == rate
+    assert stage.run(1)[0] == f"taken-{rate}"
 
 
 def test_a_late_heartbeat_of_an_idle_node_does_not_lead_to_the_lowest_limit():

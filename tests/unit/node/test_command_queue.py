@@ -13,6 +13,7 @@ from headwater.clock import wall_ms
 from headwater.errors import ConfigError
 from headwater.fleet.audit import audit_record
 from headwater.fleet.records import AgentResult, Command, CommandAgent, CommandKind, CommandReply
+from headwater.node import command_queue
 from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandQueue, ReplyStream
 from headwater.node.commands import failed
@@ -229,3 +230,17 @@ def test_results_are_sent_in_replies_that_fit_into_a_message() -> None:
     assert max(len(r.encode()) for r in replies) < 500_000
     assert [r.final for r in replies] == [False] * (len(replies) - 1) + [True]
     assert not replies[-1].ok
+
+
+def test_the_results_of_a_start_are_gathered(monkeypatch):
+    stage, now_s = Stage(), 0.0
+    monkeypatch.setattr(command_queue, "suspended_clock", lambda: now_s)
+    gate = stage.block("c")
+    stage.add("c", "a", kind=CommandKind.START)
+    for number in range(1, 9):
+        now_s = number / 16
+        stage.queue._replies["c"].add(AgentResult(agent_id=str(number), ok=True))
+        stage.queue.flush()
+    sizes = [len(reply.results) for reply in stage.outbox.replies]
+    gate.set()
+    assert sizes == [4, 4]
