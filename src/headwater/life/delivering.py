@@ -91,10 +91,6 @@ class Deliveries:
         self._context = context
         self._lives = lives
 
-    def send(self, agent_id: str, first: FirstStart, *message: Any) -> int:
-        """:meth:`sending` by itself."""
-        return alone(self.sending(agent_id, first, *message))
-
     def sending(
         self,
         agent_id: str,
@@ -123,7 +119,7 @@ class Deliveries:
         letters: Sequence[tuple[StoredMessage, SourcePosition]],
         labels: Mapping[str, Any] | None = None,
     ) -> Staged[int]:
-        """:meth:`send` for several messages in order, in as few records as possible. Returns how
+        """:meth:`sending` for several messages in order, in as few records as possible. Returns how
         many of the first are stored now or were before: all, unless the inbox is full.
 
         After an error some of the first may be stored, and the same call can be made again. If one

@@ -518,3 +518,14 @@ def test_an_oversized_result_or_input_is_not_copied(process):
         assert tracemalloc.get_traced_memory()[1] < 8 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_an_idempotent_call_writes_one_record_in_which_earlier_ones_expire(process):
+    session = process.open()
+    for step in range(3):
+        before = session.version
+        make(session, str, step, idempotent=True)
+        assert session.version == before + 1
+        assert [each.step for each in session._peek_ledger()[0].effects()] == [step]
+        with session.change() as state:
+            state.step += 1
