@@ -33,6 +33,7 @@ from headwater.kafka.membership import GroupMember
 from headwater.kafka.offsets import EARLIEST, LATEST, offset_of, told_offsets
 from headwater.kafka.reader import MISSING, OUT_OF_RANGE
 from headwater.kafka.round_trips import round_trips_of
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
 from headwater.recovery.chains import SnapshotCache
@@ -232,7 +233,6 @@ class Compactor:
         return self._member.consumer
 
     def _open_store(self, partition: int) -> SnapshotStore:
-        self._readers.points.guard.doubt_position(partition)
         return KafkaStore(self._config, partition, self._readers, self._readers.check_position)
 
     def _told_ends(self, topic: str, numbers: Iterable[int]) -> dict[int, int]:
@@ -406,6 +406,8 @@ class Compactor:
         self._active_s = time.monotonic()
 
     def _on_assign(self, consumer: Consumer, assigned: list[TopicPartition]) -> None:
+        numbers = [tp.partition for tp in assigned if tp.partition < self._partitions]
+        self._readers.check_together(numbers, OffsetSurvey(self._config, self._admin))
         # Paused until the takeover has read the partition's position. The offset must be absolute:
         # the client asks the broker about a logical one, and the answer can override a later seek.
         # And it must exist: if a fetch before the pause fails, the client ignores later seeks.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,13 +19,14 @@ from confluent_kafka import Message, Producer
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.errors import Unavailable, UndecodableRecord
+from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.positions import ANCHOR_HEADER, Anchor, PositionCheck, anchor_in
 from headwater.kafka.reader import ReaderPool, runs
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import connect_topics
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.deadletters import MESSAGE_BYTES
@@ -56,6 +58,8 @@ log = logging.getLogger("headwater.compactor")
 
 TRANSACTION_TIMEOUT_MS = 60_000
 _ATTEMPTS = 6
+_TOGETHER_S = 1.0
+"""A partition without a leader holds up the takeovers of the others for no longer."""
 # Reading up to so many records that are not needed is cheaper than starting again after them.
 _GAP = 16
 # From more records than this on, reading far ahead pays.
@@ -186,15 +190,30 @@ class Readers:
         self.damaged: set[int] = set()
         """The partitions of which a page or a record was missing."""
         self.rebuilding = threading.Lock()
-        self.threads = ElasticThreads(2 * partitions, "compactor-reads")
+        self.threads = ElasticThreads(2 * partitions + 1, "compactor-reads")
         """For the reads of a takeover that need not wait for its fencing."""
         self.points = ReaderPool(config, clients.POINT_READS)
         self.runs = ReaderPool(config, _RUNS)
         self.scans = ReaderPool(config, clients.SCANS)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
         self.check_position = PositionCheck(self.points, self.undecided)
+        self._together: dict[int, Future[set[int]]] = {}
         self.last_events: dict[int, tuple[int, int]] = {}
         """Offset and timestamp of the last event that was read, by partition."""
+
+    def check_together(self, partitions: Collection[int], survey: OffsetSurvey) -> None:
+        """Begin the checks for the takeovers of several partitions, by shared requests."""
+        work = self.threads.submit(
+            PositionCheck(self.points, self.undecided, survey).together, partitions
+        )
+        self._together |= dict.fromkeys(partitions, work)
+
+    def doubt_position(self, partition: int) -> None:
+        """Have a position checked anew, unless it passes :meth:`check_together` soon."""
+        with suppress(KeyError, TimeoutError, HeadwaterError):
+            if partition in self._together.pop(partition).result(_TOGETHER_S):
+                return
+        self.points.guard.doubt_position(partition)
 
     def note_read(self, event: Message) -> None:
         """The next position of the event's partition is anchored at it."""
@@ -308,7 +327,7 @@ class KafkaStore:
         pages and lists anew if they cannot be continued.
         """
         index, threads = self._readers.scans.topic("index"), self._readers.threads
-        checked = threads.submit(self._check, self._partition)
+        checked = threads.submit(self._check_anew)
         ends = threads.submit(index.range, self._partition)
         self._writer.take_over(self._index)
         checked.result()
@@ -320,6 +339,10 @@ class KafkaStore:
                 return self._continue(self._read_index(start, until))
         with self._readers.rebuilding if until - first > _LARGE else nullcontext():
             return self._rebuild(self._read_index(first, until))
+
+    def _check_anew(self) -> None:
+        self._readers.doubt_position(self._partition)
+        self._check(self._partition)
 
     def anchor_at(self, anchor: Anchor) -> None:
         """After a takeover: anchor the next positions at records that this store has not seen."""

@@ -18,10 +18,10 @@ class OffsetSurvey:
     which waits. Topics are named without the prefix.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, admin: AdminClient | None = None) -> None:
         self._config = config
         self._stranded = clients.stranded_check(config)
-        self._admin: AdminClient | None = None
+        self._admin = admin
 
     @property
     def admin(self) -> AdminClient:
