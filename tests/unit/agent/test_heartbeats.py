@@ -117,6 +117,7 @@ class FakeFeed:
         return [
             SimpleNamespace(
                 topic=str,
+                key=lambda: b"n",
                 headers=list,
                 value=lambda v=v: v,
                 partition=lambda: 0,

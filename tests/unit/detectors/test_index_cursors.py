@@ -63,3 +63,10 @@ def test_a_sweep_reaches_every_agent_and_begins_again_although_the_index_grows_f
 def test_partitions_take_turns():
     cursors = ListedIndex("a").cursors
     assert [cursors.next_changed({1, 5})[0] for _ in range(3)] == [1, 5, 1]
+
+
+def test_a_swept_partition_rests_and_comes_first_once_it_is_doubted():
+    cursors, numbers = ListedIndex("a").cursors, range(3)
+    assert [cursors.next_of_all(numbers)[1] for _ in range(6)] == [["a"]] * 3 + [[]] * 3
+    cursors.sweep_first({2})
+    assert [cursors.next_of_all(numbers) for _ in range(2)] == [(2, ["a"]), (0, [])]

@@ -122,12 +122,13 @@ def test_commits_are_an_interval_apart(end: int | None) -> None:
     assert life.partition.idle_s(2.0) <= 0.25
 
 
-def commit_times(commit_s, records):
-    """When commits begin, in tenths of a second, if ``records`` come in each for five seconds."""
+def commit_times(commit_s, records, turns=1, seconds=5):
+    """When commits begin, in tenths of a second, if ``records`` come in each of them."""
     life, times = Life(commit_s=commit_s), []
     life.partition.tend(0.0)
     life.write(life.author.claim())
-    for tick in range(1, 51):
+    life.partition.turns = turns
+    for tick in range(1, seconds * 10 + 1):
         life.write(*records(life.author))
         life.read()
         before = len(life.store.commits)
@@ -139,6 +140,15 @@ def commit_times(commit_s, records):
 def test_a_short_tail_is_committed_every_two_seconds() -> None:
     """But soon after a takeover."""
     assert commit_times(None, lambda author: [author.say("1")]) == [1, 20, 40]
+
+
+def test_a_growing_tail_passes_turns_but_not_after_a_pause_or_its_last_event():
+    ticks = iter(range(1, 1000))
+
+    def records(author):
+        return [] if 125 < next(ticks) < 245 else [author.say("1")]
+
+    assert commit_times(None, records, turns=3, seconds=31) == [1, 60, 120, 140, 260, 300]
 
 
 @pytest.mark.parametrize(

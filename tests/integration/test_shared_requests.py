@@ -1,0 +1,123 @@
+"""Readers, checks and heartbeats that share their requests give the same results."""
+
+from contextlib import closing
+from itertools import count
+from unittest.mock import Mock
+
+import pytest
+
+from consumers.backup.source import Source
+from consumers.detectors import auditor
+from consumers.detectors.data_inconsistency import AuditScope
+from headwater.errors import TopicsReplaced
+from headwater.fleet.feed import Feed, Sender, shared_consumer
+from headwater.fleet.nodes import HeartbeatFeed
+from headwater.fleet.records import ProcessRole, Route
+from headwater.kafka import clients
+from headwater.kafka.offsets import delete_before
+from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
+from headwater.kafka.topics import connect_fleet
+from headwater.process.program import beating_together, heartbeats_of
+from tests.support.clusters import fresh_config
+from tests.support.processes import eventually
+from tests.support.stage import Stage, compacting
+
+pytestmark = pytest.mark.kafka
+
+
+@pytest.fixture
+def stage(headwater_kafka, monkeypatch):
+    monkeypatch.setattr("headwater.kafka.survey._SOON_S", 30)
+    with closing(Stage(fresh_config(headwater_kafka, partitions=2))) as made:
+        with compacting(made.config):
+            for name in "abcdef":
+                made.say(name, "1")
+            made.await_end()
+        yield made
+
+
+def test_a_feed_returns_each_record_once_while_its_consumer_changes(config):
+    connect_fleet(config)
+    numbers, found = count(), []
+
+    def exchange():
+        sender.put("metrics", str(next(numbers)), None, by="one partition")
+        found.extend(int(each.key()) for each in feed.read(0.05))
+
+    with (
+        closing(shared_consumer(config)) as via,
+        closing(Sender(config)) as sender,
+        closing(Feed(config, "metrics", "end")) as feed,
+    ):
+        feed.share(via)
+        eventually(lambda: exchange() or len(found) > 3, 60, "records by its own consumer")
+        via.start()
+        eventually(lambda: exchange() or feed._consumer is None, 60, "the move")
+        via.overrides = Mock(return_value=clients.in_batches(0.05))
+        eventually(lambda: exchange() or via.overrides.call_count > 4, 60, "a new client")
+        least = len(found) + 3
+        eventually(lambda: exchange() or len(found) > least, 60, "records in batches")
+    assert found == list(range(len(found)))
+
+
+def test_services_that_beat_together_end_and_fall_silent_separately(config):
+    connect_fleet(config := config.with_(profile="fast"))
+
+    def beats(name):
+        return heartbeats_of(config.with_(node_id=name), ProcessRole.BACKUP)
+
+    def await_beats(service, more):
+        def sequence():
+            feed.read(0.05)
+            process = feed.others.get(service.incarnation)
+            return process.beat.sequence if process else 0
+
+        least = service._sequence + more
+        eventually(lambda: sequence() >= least, 60, "heartbeats")
+
+    with closing(HeartbeatFeed(config)) as feed, beating_together(config), beats("a") as lasting:
+        with pytest.raises(ZeroDivisionError), beats("b") as crashed, beats("c") as ended:
+            await_beats(ended, 1)
+            ended.stop()
+            raise ZeroDivisionError
+        with beats("d") as hung:
+            hung.may_beat = lambda: False
+            await_beats(lasting, 1)
+            sent = hung._sequence, crashed._sequence
+            await_beats(lasting, 2)
+            assert (hung._sequence, crashed._sequence) == sent
+        assert ended.incarnation not in feed.others
+        assert len({feed.others[each.incarnation].partition for each in (lasting, crashed)}) == 1
+
+
+def test_positions_that_are_checked_together_fail_separately(stage):
+    producer = clients.producer(stage.config)
+    with closing(Source(stage.config, 2)) as source:
+        check, position = source.check_position, last_position(source._readers.topic("index"), 1)
+        assert check.together([0, 1]) == {0, 1}
+        for wrong in ({"snapshots_end": 1000}, {"offset": 1000}, {"timestamp": 1}):
+            headers = [(ANCHOR_HEADER, anchor_in(position)._replace(**wrong).encode())]
+            producer.produce(position.topic(), position.value(), position.key(), 1, headers=headers)
+            producer.flush(30)
+            assert check.together([0, 1]) == {0}
+        with pytest.raises(TopicsReplaced):
+            check.afresh([0, 1])
+
+
+@pytest.mark.long
+def test_the_sweep_replays_unchanged_agents_only_after_a_loss(stage, monkeypatch):
+    """It keeps comparing the copies of an agent on a node."""
+    routes = {"a": Route(agent_id="a", kind="K", node_id="n")}
+    copies = Mock(**{"verify_next.return_value": ()})
+    monkeypatch.setattr(auditor, "verify", verify := Mock(wraps=auditor.verify))
+    monkeypatch.setattr(auditor, "LOOK_S", 0)
+    with closing(auditor.StateAuditor(stage.config, 2, routes.get)) as audit:
+        audit.scope = AuditScope(partitions=frozenset({0, 1}))
+        for _ in range(6):
+            audit._sweep(copies)
+        assert (verify.call_count, copies.verify_next.call_count) == (2, 4)
+        assert not audit._suspects
+        other = 1 - audit._recovery.partition_of("a")
+        delete_before(clients.admin(stage.config), stage.config.topic("events"), {other: 1}, 30)
+        audit._sweep(copies)
+        assert verify.call_count == 3
