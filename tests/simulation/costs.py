@@ -1,7 +1,7 @@
 """Counts what a life, an intake record, a takeover and an idle minute cost Kafka.
 
-``python -m tests.simulation.costs [SEED]`` prints the counts as JSON. The run has default settings and no
-faults. It does not import ``world``, which shrinks the product's pages and caches.
+``python -m tests.simulation.costs [SEED]`` prints the counts as JSON. The run has default settings
+and no faults. It does not import ``world``, which shrinks the product's pages and caches.
 """
 
 # ruff: noqa: E402 - the project is imported after its surroundings were replaced
@@ -178,7 +178,7 @@ def ids(prefix, count=AGENTS):
 
 async def until(condition):
     async with asyncio.timeout(60):
-        while not condition():
+        while not condition():  # noqa: ASYNC110 - other processes change it
             await asyncio.sleep(0.02)
 
 
