@@ -1,14 +1,22 @@
-"""Which agents may have crashed the node's previous process."""
+"""Which agents may have crashed the node's previous process, and what it knows of its peers."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from headwater.clock import suspended_clock
 from headwater.config import Config
+from headwater.fleet import nodes as nodes_module
+from headwater.fleet.assignment import Assignment
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.records import AgentReport, NodeMode, Route, RouteStatus
+from headwater.fleet.routes import RouteTable
+from headwater.node import replicas
 from headwater.node.fleet import FleetFollower
-from tests.support.fleetlings import ONE, TWO, beat
+from tests.support.fleetlings import ONE, TWO, beat, has, kind
+from tests.support.fleetlings import agent as report
 
 
 def process(incarnation: bytes, mode: NodeMode = NodeMode.RUNNING, **steps: int) -> NodeProcess:
@@ -56,3 +64,62 @@ def test_without_a_crash_no_agent_is_suspected(before: NodeProcess | None) -> No
     fleet = follower(before)
     assert not fleet.follows_crash
     assert not fleet.may_have_caused_crash(route("a"))
+
+
+def following():
+    fleet = follower(None)
+    fleet.kinds, fleet._nodes.detailed, fleet._routes = frozenset("K"), "n", RouteTable()
+    fleet.heartbeats_read.set()
+    return fleet
+
+
+def receive(fleet, name, **fields):
+    usual = {"agents_complete": True, "kinds": [kind(kind="K")], "saturated": False}
+    record = beat(name, incarnation=name.encode().ljust(16), lease_ms=600_000, **usual | fields)
+    value, headers = record.to_message()
+    message = SimpleNamespace(key=name.encode, value=lambda: value, headers=lambda: headers)
+    message.partition = message.offset = int
+    fleet._nodes.take_message(message, suspended_clock())
+
+
+def test_only_the_first_heartbeat_of_a_peer_is_decoded_whole(monkeypatch):
+    fleet = following()
+    receive(fleet, "n", agents=[report()])
+    receive(fleet, "m", agents=[report()], resources=has())
+    assert (list(fleet.peer("n").agents), fleet.peer("m").agents) == (["a"], {})
+    assert {fleet.assignment().starter(name, "K") for name in "abcdefgh"} == {"m", "n"}
+    monkeypatch.delattr(nodes_module, "decoded")
+    receive(fleet, "m", saturated=True, hosted=7, resources=has(memory=0.5))
+    assert {fleet.assignment().starter(name, "K") for name in "abcdefgh"} == {"n"}
+    (peer,) = fleet.peer_details()
+    assert (peer.agents, peer.resources, peer.kinds) == (7, has(memory=0.5), {"K"})
+
+
+def test_a_node_is_crowded_only_beside_nodes_that_could_take_its_agents():
+    fleet = following()
+    receive(fleet, "full", hosted=1, saturated=True)
+    receive(fleet, "apart", hosted=0, kinds=[kind(kind="Other")])
+    assert not fleet.is_crowded(1000)
+    receive(fleet, "m", hosted=100)
+    assert fleet.is_crowded(1000) and not fleet.is_crowded(300)
+
+
+def test_standbys_are_computed_only_for_new_routes_or_nodes(monkeypatch):
+    fleet, asked, standby = following(), [], Assignment.standby
+    monkeypatch.setattr(replicas, "lifecycle_of", lambda _: SimpleNamespace(recovery=None))
+    monkeypatch.setattr(Assignment, "standby", lambda *a: asked.append(a[1]) or standby(*a))
+    kept = replicas.WarmReplicas(SimpleNamespace(node_id="n"), fleet, 100, 1000)
+
+    def host(names, of="K"):
+        for name in names:
+            fleet._routes.take(name, Route(agent_id=name, kind=of, node_id="m", epoch=1))
+            fleet.on_hosted(name)
+
+    receive(fleet, "m")
+    host("abcdefgh")
+    assert kept._wanted() == list("abcdefgh")
+    host("i", "OnlyThere")
+    fleet._routes.take("a", None)
+    assert (kept._wanted(), asked) == (list("bcdefghi"), list("abcdefghi"))
+    receive(fleet, "third")
+    assert 0 < len(kept._wanted()) < 8
