@@ -39,6 +39,7 @@ from headwater.wire.added import FIELDS_HEADER
 
 FORMAT_HEADER = "format"
 _UNANNOUNCED_FORMAT = 2
+_LARGE_BYTES = 2048
 _PRESENT_LEASES = 3.0
 _KEPT_S = 600.0
 """How long a client or a service that has gone silent is kept."""
@@ -62,7 +63,7 @@ def brief_heartbeat(message: Message) -> Heartbeat | None:
     avro, value = codec("Heartbeat"), message.value()
     if value is not None and value.startswith(avro.header):
         with suppress(UndecodableRecord, msgspec.DecodeError):
-            record = avro.decode_start(value, "agents_complete")
+            record = avro.decode_start(value, "agents_through")
             if added := headers_of(message).get(FIELDS_HEADER):
                 record |= msgspec.structs.asdict(msgspec.msgpack.decode(added, type=_NodeLoad))
             return Heartbeat.from_record(record)
@@ -339,6 +340,37 @@ class NodeTable:
     def take_message(self, message: Message, now_s: float) -> ReceivedHeartbeat | None:
         """Apply a message of the topic that was read at ``now_s``; returns its record, if any."""
         is_brief = self.detailed is not None and message.key() != self.detailed.encode()
+        return self._take_message(message, now_s, is_brief)
+
+    def take_messages(self, messages: Sequence[Message], clock: Clock) -> list[ReceivedHeartbeat]:
+        """Apply messages in order. It skips the details that a later one replaces, so that a reader
+        that has fallen behind a large fleet catches up.
+        """
+        replaced = set() if self.detailed is not None else self._superseded(messages)
+        beats = (
+            self._take_message(each, clock(), True)
+            if at in replaced
+            else self.take_message(each, clock())
+            for at, each in enumerate(messages)
+        )
+        return list(filter(None, beats))
+
+    def _superseded(self, messages: Sequence[Message]) -> set[int]:
+        """The indexes of a node's large heartbeats between two that list all of its agents."""
+        whole: dict[bytes, list[int]] = {}
+        for at, each in enumerate(messages):
+            beat = brief_heartbeat(each) if len(each.value() or b"") > _LARGE_BYTES else None
+            if beat is None or beat.role is not ProcessRole.NODE or not beat.agents_complete:
+                continue
+            if not (beat.agents_after or beat.agents_through):
+                known = self.latest.get(beat.node_id)
+                is_listed = known and known.incarnation == beat.incarnation and known.all_listed
+                whole.setdefault(beat.incarnation, [-1] if is_listed else []).append(at)
+        return {at for each in whole.values() for at in each[1:-1]}
+
+    def _take_message(
+        self, message: Message, now_s: float, is_brief: bool
+    ) -> ReceivedHeartbeat | None:
         record = brief_heartbeat(message) if is_brief else decoded(Heartbeat, message)
         if record is None:
             return None
@@ -422,7 +454,7 @@ class HeartbeatFeed(NodeTable):
     def read(self, timeout_s: float) -> list[ReceivedHeartbeat]:
         """New heartbeats and PROBEs; waits up to ``timeout_s`` for the first."""
         messages = self._feed.read(timeout_s)
-        beats = [beat for each in messages if (beat := self.take_message(each, self._clock()))]
+        beats = self.take_messages(messages, self._clock)
         if self.live_since_s == math.inf and self.caught_up:
             self.live_since_s = self._clock()
         return beats

@@ -11,7 +11,7 @@ from headwater.config import Config
 from headwater.fleet import nodes as nodes_module
 from headwater.fleet.assignment import Assignment
 from headwater.fleet.nodes import NodeProcess, NodeTable
-from headwater.fleet.records import AgentReport, NodeMode, Route, RouteStatus
+from headwater.fleet.records import AgentReport, KindReport, NodeMode, Route, RouteStatus
 from headwater.fleet.routes import RouteTable
 from headwater.node import replicas
 from headwater.node.fleet import FleetFollower
@@ -73,13 +73,29 @@ def following():
     return fleet
 
 
-def receive(fleet, name, **fields):
-    usual = {"agents_complete": True, "kinds": [kind(kind="K")], "saturated": False}
+def message_of(name, **fields):
+    usual = {"agents_complete": True, "kinds": [kind()], "saturated": False}
     record = beat(name, incarnation=name.encode().ljust(16), lease_ms=600_000, **usual | fields)
     value, headers = record.to_message()
     message = SimpleNamespace(key=name.encode, value=lambda: value, headers=lambda: headers)
     message.partition = message.offset = int
-    fleet._nodes.take_message(message, suspended_clock())
+    return message
+
+
+def receive(fleet, name, **fields):
+    fleet._nodes.take_message(message_of(name, **fields), suspended_clock())
+
+
+def test_a_reader_that_is_behind_skips_lists_that_later_ones_replace():
+    lists = [[report(f"agent-{n}", step=at) for n in range(at, at + 200)] for at in range(5)]
+    messages = [message_of("m", agents=each) for each in lists[:4]]
+    messages.append(message_of("m", agents=lists[4], agents_after="z"))
+    table, slow = NodeTable(), NodeTable()
+    beats = table.take_messages(messages, float)
+    assert [len(each.record.agents) for each in beats] == [200, 0, 0, 200, 200]
+    for each in messages:
+        slow.take_message(each, 0.0)
+    assert table.latest["m"].agents == slow.latest["m"].agents
 
 
 def test_only_the_first_heartbeat_of_a_peer_is_decoded_whole(monkeypatch):
@@ -98,7 +114,7 @@ def test_only_the_first_heartbeat_of_a_peer_is_decoded_whole(monkeypatch):
 def test_a_node_is_crowded_only_beside_nodes_that_could_take_its_agents():
     fleet = following()
     receive(fleet, "full", hosted=1, saturated=True)
-    receive(fleet, "apart", hosted=0, kinds=[kind(kind="Other")])
+    receive(fleet, "apart", hosted=0, kinds=[KindReport(kind="Other")])
     assert not fleet.is_crowded(1000)
     receive(fleet, "m", hosted=100)
     assert fleet.is_crowded(1000) and not fleet.is_crowded(300)
