@@ -215,11 +215,9 @@ async def as_task_call(submit: Callable[[], Future[T]]) -> T:
     """Like :func:`in_thread`, for a call that ``submit`` hands to a thread with its context."""
     cancelled, context = threading.Event(), copy_context()
     context.run(_cancelled.set, cancelled)
-    ended = asyncio.wrap_future(future := context.run(submit))
-    if (stopped := await _finished(ended, cancelled, future.cancel)) is None:
+    ended = context.run(submit)
+    if (stopped := await _finished(ended, cancelled)) is None:
         return ended.result()
-    if not ended.cancelled():
-        ended.exception()  # or asyncio would log it
     raise stopped
 
 
@@ -268,47 +266,41 @@ async def _run(
     options: Mapping[str, Any] = MappingProxyType({}),
     undo: Callable[[T], object] | None = None,
 ) -> T:
-    loop = asyncio.get_running_loop()
     cancelled, caller = threading.Event(), current_caller()
-    starts = [True]  # taken by the thread, or by a cancellation that comes before it
 
     def run() -> T:
-        starts.pop()
         _cancelled.set(cancelled)
         _acting_for.set(caller)
         return call(*args, **options)
 
-    def withdraw() -> bool:
-        with contextlib.suppress(IndexError):
-            return starts.pop()
-        return False
-
-    ended = loop.run_in_executor(threads, copy_context().run, run)
-    stopped = await _finished(ended, cancelled, withdraw)
+    ended = threads.submit(copy_context().run, run)
+    stopped = await _finished(ended, cancelled)
     if stopped is None:
         return ended.result()
     succeeded = not ended.cancelled() and ended.exception() is None
     if succeeded and undo is not None:
-        await _finished(loop.run_in_executor(threads, undo, ended.result()), threading.Event())
+        await _finished(undone := threads.submit(undo, ended.result()), None)
+        raise stopped from undone.exception()
     raise stopped
 
 
 async def _finished(
-    call: asyncio.Future[Any],
-    cancelled: threading.Event,
-    withdraw: Callable[[], bool] = lambda: False,
+    call: Future[Any], cancelled: threading.Event | None
 ) -> asyncio.CancelledError | None:
-    """Wait until a call has ended; the cancellation that came meanwhile."""
-    stopped = None
-    while not call.done():
+    """Wait until a call has ended; the cancellation that came meanwhile. That sets ``cancelled``,
+    and withdraws a call that no thread has begun. Without the event, the call is always made.
+    """
+    stopped, has_ended, wake = None, asyncio.Event(), waker().wake
+    call.add_done_callback(lambda _: wake(has_ended))
+    while not has_ended.is_set():
         try:
-            await asyncio.wait((call,))
+            await has_ended.wait()
         except asyncio.CancelledError as error:
             stopped = error
-            cancelled.set()
-            if withdraw():
-                call.cancel()  # no thread was free for it yet
-                return stopped
+            if cancelled is not None:
+                cancelled.set()
+                if call.cancel():
+                    break
     return stopped
 
 

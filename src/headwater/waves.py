@@ -31,7 +31,7 @@ WAVE_SIZE = 256
 _THREADS = 32
 _LEAST_SIZE, _WAVE_S = 16, 2.0
 """On a slow machine waves shrink to take so long, or the reconciler would join in their work."""
-_GATHER_S = 0.02
+_GATHER_S = 0.1
 """While a wave is under way, the next one begins so long after it."""
 
 

@@ -30,7 +30,7 @@ NOT_SENT = (BufferError, HeadwaterError, CallCancelled)
 
 _STEP_S = 0.01
 _TURN_S, _LIMITED_TURN_S = 0.001, 0.02
-_CROWD, _CROWD_S = 4, 0.002
+_CROWD, _CROWD_S = 4, 0.04
 # Only where no caller waits, or so many that one request serves them better: see `hurried`.
 _LINGER_MS = 20
 
@@ -63,9 +63,14 @@ class Publisher:
         """
         self._flushing: threading.Lock | None = None
         """Locked until the flush in progress has ended."""
-        self._sent = 0
+        self._sent, self._crowded_until_s = 0, 0.0
         self._thread = threading.Thread(target=self._run, name="headwater-publisher", daemon=True)
         self._thread.start()
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether so many tasks wait for acknowledgements, or just did, that records linger."""
+        return len(self.hurried) > _CROWD or time.monotonic() < self._crowded_until_s
 
     def send(
         self,
@@ -226,6 +231,8 @@ class Publisher:
         finally:
             timeout.cancel()
             hurry.cancel()
+            if len(self.hurried) > 2 * _CROWD:  # they resume together, and soon wait again
+                self._crowded_until_s = time.monotonic() + _CROWD_S
             self.hurried.discard(pending)
 
     def _hurry_for(self, pending: Pending) -> None:
@@ -261,9 +268,9 @@ class Publisher:
                 log.exception("a delivery report was not handled")
 
     def _serve(self) -> None:
-        if len(self.hurried) > _CROWD:
+        if self.hurried and self.is_crowded:
             # Brokers take a request of many records about as fast as one of a single record.
-            self._producer.poll(_CROWD_S)
+            self._producer.poll(_STEP_S / 2)
         elif self.hurried:
             self._producer.flush(_STEP_S)
         else:

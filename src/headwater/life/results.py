@@ -46,7 +46,7 @@ _DOING = {
     Situation.DOWN: "its node is down; see `headwater nodes`",
 }
 """What a route does not tell."""
-_SHORT_S, _SHORT_TRIPS = 0.25, 12
+_SHORT_S, _SHORT_TRIPS = 1.0, 12
 """A wait that ends so soon needs no check of the agent's status, and folds its state."""
 _CHECK_S = 1.0
 _PACE_S, _UNPACED = 0.01, 16

@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -36,6 +36,8 @@ MOST_LABELLED = 100_000
 
 _CHECK_S, _HELD_BACK_S = 0.25, 0.1
 _BATCH = 500
+_GATHER_S, _GATHER_STEP_S, _ENOUGH = 0.25, 0.02, 64
+"""While many steps wait for acknowledgements, starts gather for so long."""
 _RESERVED_SHARE = 0.1
 """Of a node's places, so many are not for kinds whose steps wait for permits or threads."""
 _CLAIM_S = 0.5
@@ -140,7 +142,7 @@ class PendingStarts:
         self._lines = OrderedDict((kind.name, _StartLine()) for kind in host.kinds_by_name.values())
         """The kind that was served last comes last."""
         self._retries: list[tuple[float, str]] = []
-        self._congested = -math.inf, set[str]()
+        self._congested, self._attempted_s = (-math.inf, set[str]()), -math.inf
         self._lock, self._requested = threading.Lock(), threading.Event()
         host.places.on_granted, host.places.on_exempt = self._requested.set, self._exempt
 
@@ -207,11 +209,23 @@ class PendingStarts:
             self._requested.wait(_CHECK_S)
             self._requested.clear()
             if self._fleet.heartbeats_read.is_set() and (chosen := self._choose()):
+                if self._gathers(chosen):
+                    stop.wait(_GATHER_STEP_S)
+                    self._requested.set()
+                    continue
                 if admitted := self._admit(len(chosen)):
+                    self._attempted_s = suspended_clock()
                     self._attempt(chosen[:admitted])
                 if admitted < len(chosen):
                     stop.wait(_HELD_BACK_S)
                 self._requested.set()
+
+    def _gathers(self, chosen: Sequence[_PendingStart]) -> bool:
+        """Whether to let begun work go first: agents that start together share their requests."""
+        if len(chosen) >= _ENOUGH or suspended_clock() >= self._attempted_s + _GATHER_S:
+            return False
+        has_place = any(each.kind.name in self._host.places.queues for each in chosen)
+        return not has_place and self._host.life.context.publisher.is_crowded
 
     def room_for(self, kind: AgentKind) -> int:
         """How many more agents of a kind the node accepts now. Thread-safe."""
@@ -302,8 +316,7 @@ class PendingStarts:
 
     def _start(self, chosen: list[_PendingStart]) -> None:
         host = self._host
-        # A wave starts agents partition by partition. In that order their steps share requests.
-        chosen.sort(key=lambda each: each.route.updated_at)
+        chosen.sort(key=self._order)
         young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
         chosen = [each for each in chosen if self._is_valid(each, young.get(each.route.agent_id))]
         kinds = {each.route.agent_id: each.kind for each in chosen}
@@ -322,6 +335,12 @@ class PendingStarts:
                 log.info(
                     "agent %s was not started here: %s", result.agent_id, Content(result.error)
                 )
+
+    def _order(self, start: _PendingStart) -> tuple[int, int]:
+        """Async steps begin partition by partition, so that they share requests; others by age."""
+        host, route = self._host, start.route
+        is_free = start.kind.is_async and start.kind.name not in host.places.queues
+        return host.life.recovery.partition_of(route.agent_id) if is_free else -1, route.updated_at
 
     def _is_valid(self, start: _PendingStart, young: Recovered | None) -> bool:
         """False for an early start that has lost to a rival, or is outdated; it is forgotten."""
