@@ -4,6 +4,7 @@ import math
 import threading
 from collections import Counter
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -246,7 +247,7 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
         config=Config(bootstrap_servers="nowhere:9092"),
     )
     host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
-    host.life = SimpleNamespace(recovery=SimpleNamespace(glance=lambda _: None))
+    host.life = SimpleNamespace(recovery=SimpleNamespace(glance=lambda _: None, partition_of=len))
     host.places, host.max_agents = Places(None, {}, float), 100
     fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready)
     fleet.assignment = lambda: SimpleNamespace(starter=lambda *_: "n")
@@ -255,3 +256,24 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
         starts.take(route.agent_id, route)
     starts.run(stop)
     assert claimed == ["a0", "a1", "a2"]
+
+
+@pytest.mark.parametrize(
+    ("is_crowded", "count", "since_s", "queues", "gathers"),
+    [
+        (True, 3, 0.1, (), True),
+        (False, 3, 0.1, (), False),
+        (True, 64, 0.1, (), False),
+        (True, 3, 0.3, (), False),
+        (True, 3, 0.1, (KIND.name,), False),
+    ],
+)
+def test_only_a_busy_node_gathers_starts_and_only_briefly(
+    monkeypatch, is_crowded, count, since_s, queues, gathers
+):
+    monkeypatch.setattr("headwater.node.starting.suspended_clock", lambda: since_s)
+    host = Mock(kinds_by_name={})
+    host.places.queues, host.life.context.publisher.is_crowded = queues, is_crowded
+    starts = PendingStarts(host, None, int, int)
+    starts._attempted_s = 0.0
+    assert starts._gathers([SimpleNamespace(kind=KIND)] * count) is gathers
