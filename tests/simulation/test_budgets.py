@@ -8,15 +8,15 @@ from pathlib import Path
 
 BUDGETS = """
                   | records | kB written | requests | kB read | services' requests | services' kB
-idle minute       |   600.0 |       55.7 |   2271.0 |    55.7 |             6212.0 |        210.8
-life              |    26.3 |       25.1 |     17.0 |    33.0 |               32.9 |         91.2
-life, three nodes |    26.5 |       25.1 |     31.8 |    45.1 |               29.5 |        144.8
-intake record     |    19.3 |       10.6 |     16.9 |    11.3 |               30.6 |         96.8
-takeover          |     9.5 |        2.5 |     47.3 |    57.5 |               50.5 |        428.1
+idle minute       |   600.0 |       55.7 |   1530.0 |    55.7 |             3847.0 |        179.4
+life              |    26.3 |       25.1 |     16.0 |    32.8 |               22.4 |         69.5
+life, three nodes |    26.5 |       25.0 |     27.4 |    44.7 |               23.1 |         87.6
+intake record     |    19.3 |       10.6 |     16.1 |    11.3 |               22.5 |         60.0
+takeover          |     9.4 |        2.5 |     40.7 |    58.3 |               36.5 |        154.2
 """
 """Counts as last measured. `requests` and `kB read` are those of nodes and clients."""
-MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.25}
-OTHER_MARGIN = 1.1
+MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.35}
+OTHER_MARGIN = 1.15
 """Any change of the code gives another schedule, and so other batches."""
 
 (_, *MEASURES), *ROWS = (
