@@ -37,6 +37,8 @@ _FULL = {"rounds": 3, "waiting": 60, "warm": 60, "lives": 400, "at_once": 50, "w
 _QUICK = _FULL | {"rounds": 1, "lives": 200, "window_s": 4}
 _NODES, _IMITATED_NODES, _IMITATED_AGENTS = 4, 49, 200
 _SOURCE_PARTITIONS = 12
+_LIGHT_AT_ONCE = 4
+"""So few lives share no requests, on one node or on four."""
 _SETTLE_S = 2
 _TOPICS = ("events", "index", "routes", "heartbeats", "snapshots")
 
@@ -86,6 +88,7 @@ def figures(one: Mapping[str, float], four: Mapping[str, float]) -> dict[str, fl
     return {
         "log_reads": four["nodes_fetched_kb_events"] / four["written_kb_events"],
         "cpu_4_over_1": four["cpu_ms_worker"] / one["cpu_ms_worker"],
+        "light_cpu_4_over_1": four["light_cpu_ms_worker"] / one["light_cpu_ms_worker"],
         "largest_share": four["most_lives_of_a_worker"] * _NODES / four["lives"],
     }
 
@@ -180,7 +183,9 @@ def measure_fleet(params: dict[str, Any]) -> dict[str, Any]:
                     fleet.restart_in_turn()
                 engine.ask("lives", f"warm-{number}", params["warm"], params["at_once"], PATIENCE_S)
                 time.sleep(_SETTLE_S)
-            found[size].append(fleet.load(f"load-{number}", params["lives"], params["at_once"]))
+            load = fleet.load(f"load-{number}", params["lives"], params["at_once"])
+            light = fleet.load(f"light-{number}", params["lives"] // 3, _LIGHT_AT_ONCE)
+            found[size].append(load | {"light_cpu_ms_worker": light["cpu_ms_worker"]})
         engine.ask("finish_waiting")
     return {"one": found[1], "four": found[_NODES]}
 
