@@ -184,11 +184,7 @@ class StateAuditor:
             return
         if (now_s := time.monotonic()) >= self._look_s:
             self._look_s = now_s + min(LOOK_S, len(partitions) * _LEAST_REST_S)
-            had_agents = set(filter(self._passed.of, partitions))
-            doubted = self._passed.look(partitions, now_s)
-            self._cursors.sweep_first(doubted & had_agents)
-            self._cursors.sweep_again(doubted)
-            self._cursors.expect_changes(list(filterfalse(self._passed.is_unchanged, partitions)))
+            self._look(partitions, now_s)
         if has_failures := bool(self.scope.open or self._found):
             self._cursors.sweep_again(partitions)
         number, ids = self._cursors.next_of_all(partitions)
@@ -197,6 +193,16 @@ class StateAuditor:
         reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
         here = {each for each in reported if self._recovery.partition_of(each) == number}
         self._round(number, sorted({*ids, *here}), verifier)
+
+    def _look(self, partitions: frozenset[int], now_s: float) -> None:
+        """Find the partitions that need further rounds."""
+        passed, cursors = self._passed, self._cursors
+        had_agents = set(filter(passed.of, partitions))
+        doubted = passed.look(partitions, now_s)
+        cursors.sweep_first(doubted & had_agents)
+        cursors.sweep_again(doubted)
+        cursors.expect_changes(set(filterfalse(passed.is_unchanged, partitions)))
+        cursors.pass_over(set(filter(passed.is_unused, partitions - had_agents)))
 
     def _round(self, number: int, ids: Sequence[str], verifier: CopyVerifier) -> None:
         """The sweep returns to agents that have not passed, and to those on nodes."""

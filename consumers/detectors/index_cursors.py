@@ -32,6 +32,11 @@ class IndexCursors:
         """These partitions may have grown. Others are not asked once they were read to the end."""
         self._unchanged.difference_update(partitions)
 
+    def pass_over(self, partitions: Collection[int]) -> None:
+        """These partitions have no agents yet."""
+        self._unchanged.update(partitions)
+        self._resting.update(partitions)
+
     def sweep_again(self, partitions: Collection[int]) -> None:
         """Have another sweep of these partitions begin after this call."""
         self._resting.difference_update(partitions)

@@ -53,6 +53,10 @@ class VerifiedAgents:
         """Whether a partition had the same offsets at the last two looks."""
         return self._partitions[number].is_unchanged
 
+    def is_unused(self, number: int) -> bool:
+        """Whether a partition has had neither an event nor a snapshot."""
+        return self._partitions[number].spans[1:] == ((0, 0), (0, 0))
+
     def look(self, partitions: Collection[int], now_s: float) -> set[int]:
         """Forget the agents of partitions that may have lost records, or have got some that the
         index does not show, and return those partitions. Reads the ones that have not grown: the

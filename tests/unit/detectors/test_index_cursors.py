@@ -70,3 +70,11 @@ def test_a_swept_partition_rests_and_comes_first_once_it_is_doubted():
     assert [cursors.next_of_all(numbers)[1] for _ in range(6)] == [["a"]] * 3 + [[]] * 3
     cursors.sweep_first({2})
     assert [cursors.next_of_all(numbers) for _ in range(2)] == [(2, ["a"]), (0, [])]
+
+
+def test_an_unused_partition_is_read_only_once_it_may_have_changed():
+    index = ListedIndex("a")
+    index.cursors.pass_over({0})
+    assert (index.changed(), index.swept(), index.records) == ("", "", 0)
+    index.cursors.expect_changes({0})
+    assert index.changed() == "a"
