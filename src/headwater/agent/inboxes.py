@@ -157,7 +157,7 @@ class Inboxes:
         agent_ids: Iterable[str],
         young: Container[str] = (),
         replicas: Mapping[str, Recovered] = MappingProxyType({}),
-    ) -> Mapping[str, FollowedInbox]:
+    ) -> object:
         """Begin to load inboxes, which :meth:`open` takes while the result is referenced. It takes
         over those among ``replicas``. Those of ``young`` agents are loaded at once, if the follower
         has them.

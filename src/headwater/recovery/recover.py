@@ -389,7 +389,7 @@ class Recovery(LogReader):
     def _read_ahead(self, read: Iterator[list[Tail]]) -> Iterator[list[Tail]]:
         """On another thread, or the consumer would fetch without pause while the caller works."""
         arrived: queue.SimpleQueue[list[Tail] | None] = queue.SimpleQueue()
-        work = self.submit(list, map(arrived.put, read))
+        work: Future[list[None]] = self.submit(list, map(arrived.put, read))
         work.add_done_callback(lambda _: arrived.put(None))
         yield from iter(arrived.get, None)
         work.result()
