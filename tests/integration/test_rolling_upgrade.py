@@ -241,18 +241,7 @@ def test_a_fleet_of_format_4_is_replaced_under_load(headwater_kafka, tmp_path):
     for module in (chatting, ordering):
         shutil.copy(module.__file__, tmp_path)
     old, new = releases(FORMAT_4, tmp_path, CHATS=str(tmp_path), CHATS_TOPIC=topic)
-    node = ["node", "run", "chatting", "ordering", "--grace", "20s", "--no-supervise"]
-    # The compactor first, as documented. New nodes meet older services, and the reverse.
-    words = {
-        "compactor": PROCESSES["compactor"],
-        "node-1": node,
-        "detector": PROCESSES["detector"],
-        "node-2": node,
-        "strategies": PROCESSES["strategies"],
-        "backup": ["backup", "run", "--to", str(tmp_path / "backup"), "--interval", "2s"],
-        "retention": ["retain"],
-        "node-3": node,
-    }
+    words = fleet_commands(tmp_path)
     orders, calls = 20, tmp_path / "calls"
 
     def python(release, *arguments):
@@ -319,3 +308,18 @@ def test_a_fleet_of_format_4_is_replaced_under_load(headwater_kafka, tmp_path):
 
 def live_processes(config):
     return {each.node_id for each in read_processes(config) if each.is_live}
+
+
+def fleet_commands(tmp_path):
+    node = ["node", "run", "chatting", "ordering", "--grace", "20s", "--no-supervise"]
+    # The compactor first, as documented. New nodes meet older services, and the reverse.
+    return {
+        "compactor": PROCESSES["compactor"],
+        "node-1": node,
+        "detector": PROCESSES["detector"],
+        "node-2": node,
+        "strategies": PROCESSES["strategies"],
+        "backup": ["backup", "run", "--to", str(tmp_path / "backup"), "--interval", "2s"],
+        "retention": ["retain"],
+        "node-3": node,
+    }

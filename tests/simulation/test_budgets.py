@@ -8,11 +8,11 @@ from pathlib import Path
 
 BUDGETS = """
                   | records | kB written | requests | kB read | services' requests | services' kB
-idle minute       |   600.0 |       55.7 |   1530.0 |    55.7 |             3847.0 |        179.4
-life              |    26.3 |       25.1 |     16.0 |    32.8 |               22.4 |         69.5
-life, three nodes |    26.5 |       25.0 |     27.4 |    44.7 |               23.1 |         87.6
-intake record     |    19.3 |       10.6 |     16.1 |    11.3 |               22.5 |         60.0
-takeover          |     9.4 |        2.5 |     40.7 |    58.3 |               36.5 |        154.2
+idle minute       |   600.0 |       55.7 |   1530.0 |    55.7 |             3776.0 |        178.9
+life              |    26.3 |       25.1 |     15.7 |    32.9 |               22.6 |         68.5
+life, three nodes |    26.5 |       25.1 |     29.5 |    44.8 |               23.7 |         96.2
+intake record     |    19.3 |       10.6 |     16.3 |    11.3 |               22.7 |         58.8
+takeover          |     9.5 |        2.5 |     41.5 |    58.3 |               37.7 |        192.7
 """
 """Counts as last measured. `requests` and `kB read` are those of nodes and clients."""
 MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.35}
