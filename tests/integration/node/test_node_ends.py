@@ -130,7 +130,7 @@ def test_a_drained_node_hands_over_and_one_that_returns_picks_up(fleet: NodeFlee
     assert second.wait() == 0
     third = fleet.running_node("n4")
     fleet.await_steps("n4", "d-7", 3)
-    assert set(names) <= set(fleet.on("n4"))
+    eventually(lambda: set(names) <= set(fleet.on("n4")), 15, "it has claimed every partition")
     assert fleet.report("n4", "d-0").state is AgentMode.PAUSED
     assert fleet.life("n4").mode is NodeMode.RUNNING
     fleet.execute("n1", "READ_WRITE")
