@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from headwater.fleet.assignment import Assignment
 from headwater.fleet.commands import CommandClient, CommandResult
@@ -114,7 +114,7 @@ class AuditScope:
     partitions: frozenset[int] = frozenset()
     living: frozenset[str] = frozenset()
     with_replicas: frozenset[str] = frozenset()
-    standbys: Assignment | None = None
+    standbys: Assignment = field(default_factory=lambda: Assignment((), 1))
     open: tuple[FailureEvent, ...] = ()
     left: tuple[FailureEvent, ...] = ()
 
@@ -220,7 +220,7 @@ class CopyVerifier:
             route = self._route(agent_id)
             if route is None or route.status not in _HELD:
                 continue
-            likely = scope.standbys and scope.standbys.standby(agent_id, route.kind, route.node_id)
+            likely = scope.standbys.standby(agent_id, route.kind, route.node_id)
             keepers = ({likely} & scope.with_replicas) | _reported(agent_id, scope)
             for node_id in ({route.node_id} | keepers) & scope.living:
                 if node_id is not None:

@@ -64,7 +64,7 @@ def brief_heartbeat(message: Message) -> Heartbeat | None:
     if value is not None and value.startswith(avro.header):
         with suppress(UndecodableRecord, msgspec.DecodeError):
             record = avro.decode_start(value, "agents_through")
-            if added := headers_of(message).get(FIELDS_HEADER):
+            if isinstance(added := headers_of(message).get(FIELDS_HEADER), bytes):
                 record |= msgspec.structs.asdict(msgspec.msgpack.decode(added, type=_NodeLoad))
             return Heartbeat.from_record(record)
     whole: Heartbeat | None = decoded(Heartbeat, message)
