@@ -310,7 +310,7 @@ def test_replicas_outlast_an_error(
 
     kept = make()
     with monkeypatch.context() as broken:
-        broken.setattr(replicas, "recover_many", fail)
+        broken.setattr(replicas.StandbyAgents, "load", fail)
         kept._choose()
     assert not len(kept)
     kept._choose()
