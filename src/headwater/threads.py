@@ -273,7 +273,7 @@ async def _run(
         _acting_for.set(caller)
         return call(*args, **options)
 
-    ended = threads.submit(copy_context().run, run)
+    ended: Future[T] = threads.submit(copy_context().run, run)
     stopped = await _finished(ended, cancelled)
     if stopped is None:
         return ended.result()
