@@ -144,10 +144,6 @@ class Node:
         self.replicas = WarmReplicas(
             self.client, self.fleet, settings.replicas, settings.replica_bytes
         )
-        self.host.replicas = self.replicas.take
-        self.host.on_lost = self.orphans.claim_lost
-        self.host.lease_holds, self.host.admit = self.guard.holds, self.admission.step
-        self.host.strained = lambda: self.lease.strained
         self.handover = Handover(config, self.host, TaskPool(16), self.fleet)
         self.meter = ResourceMeter(settings.data_dir)
         executor = self._executor()
@@ -155,22 +151,29 @@ class Node:
         executor.read_holds = self._holds.catch_up
         self._displaced = DisplacedAgents(self.host, self.fleet, self.handover)
         self.commands = CommandQueue(config.node_id, self.outbox, partial(self._execute, executor))
-        self.replicas.is_taking_over = lambda: (
-            self.commands.is_busy and any(slot.claiming for slot in list(self.host.slots.values()))
-        )
         self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
         self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
         self._sleepers.running, self._room = self.fleet.running, executor.room
         self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
-        self.host.on_stolen, self.host.routes.known = self._stolen.add, self._starts.route
-        self.host.life.recovery.follower.on_start = self._starts.take_start
         self.watchdog = self._make_watchdog(on_alive)
-        self.commands.on_open = self.watchdog.wake
         self.health = HealthEndpoint(
             config, self.describe, self.fleet, settings.listen, settings.advertise
         )
         self.reporter = HeartbeatReporter(self.host, predecessor_killed_by())
         self._loops = LoopThreads(self._thread_failed)
+        self._connect_parts()
+
+    def _connect_parts(self) -> None:
+        self.host.replicas = self.replicas.take
+        self.host.on_lost = self.orphans.claim_lost
+        self.host.lease_holds, self.host.admit = self.guard.holds, self.admission.step
+        self.host.strained = lambda: self.lease.strained
+        self.replicas.is_taking_over = lambda: (
+            self.commands.is_busy and any(slot.claiming for slot in list(self.host.slots.values()))
+        )
+        self.host.on_stolen, self.host.routes.known = self._stolen.add, self._starts.route
+        self.host.life.recovery.follower.on_start = self._starts.take_start
+        self.commands.on_open = self.watchdog.wake
 
     @cached_property
     def intakes(self) -> list[SourceIntake]:
