@@ -74,6 +74,7 @@ TARGETS = {
     "leader_p50_ms": Target(at_most=1000),
 }
 RATIOS = {"takeover_ratio": Target(at_most=0.7), "takeover_1000_ratio": Target(at_most=0.4)}
+"""Set for the baseline, ``--against e3c765c``."""
 PHASES = {
     "nodes": ("takeover_p50_ms", "takeover_p99_ms", "lost", "doubled", "takeover_ratio"),
     "thousand": ("takeover_1000_p99_ms", "takeover_1000_ratio"),
