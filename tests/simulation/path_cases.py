@@ -109,6 +109,15 @@ def concurrent_calls_share_their_questions(hw):
     assert 2 <= alone.call_count + shared.call_count <= 12
 
 
+async def following_routes_can_be_cancelled(hw):
+    began_s = sim.now
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(3):
+            async for _ in headwater.AsyncClient(hw).routes(follow=True, timeout=60):
+                pass
+    assert sim.now - began_s < 5
+
+
 class PathWorld(World):
     def _populate(self):
         self.start("compactor", services.run_compactor)
@@ -124,6 +133,7 @@ class PathWorld(World):
             a_first_step_waits_for_the_message_of_its_start(hw)
             a_start_that_has_lost_is_not_claimed(hw)
             a_result_finds_a_quarantine_without_routes(hw)
+            asyncio.run(following_routes_can_be_cancelled(hw))
         self.sim.done = True
 
 

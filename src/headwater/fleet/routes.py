@@ -21,6 +21,7 @@ from headwater.fleet.records import HOLDS, Route, RouteStatus
 from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import connect_fleet
+from headwater.threads import check_cancelled
 from headwater.wire import codec
 
 DERIVED = "derived"
@@ -309,6 +310,7 @@ def follow_routes(
             yield next(same)
         last = time.monotonic()
         while follow and (timeout is None or time.monotonic() - last < timeout.total_seconds()):
+            check_cancelled()
             for route in table.read(_POLL_S):
                 last = time.monotonic()
                 yield route
