@@ -68,11 +68,7 @@ _ALL = (
         name="cancelled-and-running",
         # A call whose task was cancelled runs on in its thread, beside the next change.
         module="headwater.threads",
-        replace={
-            "            stopped = error\n            cancelled.set()\n": (
-                "            raise error\n"
-            )
-        },
+        replace={"            stopped = error\n": "            raise error\n"},
         seeds=10,
         only=("async", "cancels"),
     ),

@@ -79,7 +79,8 @@ class Handover:
         nodes = self._fleet.peer_details(target)
         placement = next(self._placements(_kinds(slots), lambda: nodes), Placement())
         for agent_id, error in placement.refused.items():
-            yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=ERROR)
+            why = error if nodes else f"there is no live node {target!r}; see `headwater nodes`"
+            yield AgentResult(agent_id=agent_id, ok=False, error=why, cause=ERROR)
         accepted = [slot for slot in slots if slot.agent_id in placement.targets]
         transfer = _Transfer(grace_s=grace_s, command=command, is_movable=command is None)
         self._move(placement.targets, accepted, transfer)
