@@ -32,6 +32,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.routes import Routes
 from headwater.kafka.access import CLIENT
+from headwater.log.chain import partition_of
 from headwater.process.program import heartbeats_of
 from headwater.recovery import Recovery
 from tests.support.clusters import Kafka
@@ -87,7 +88,8 @@ def test_the_agents_of_a_failed_node_start_on_the_others(
         result = detector.ended(dead)
         assert result.status is RecoveryStatus.SUCCEEDED, result
         assert len(result.items) == 100 and all(item.ok for item in result.items)
-        assert len(b.agents) == len(c.agents) == 50
+        held = [{partition_of(name.encode(), 2) for name in node.agents} for node in (b, c)]
+        assert held in ([{0}, {1}], [{1}, {0}])
         assert set(starts(b, c).values()) == {1}
         assert actions(config, dead, "recovery.finished") == [
             "recovery.begun", "node.unavailable", "step.begun", "step.done", "recovery.finished",
