@@ -20,6 +20,7 @@ from functools import partial
 from unittest.mock import patch
 
 import headwater
+from headwater.agent import inbox_writer
 from headwater.fleet.records import RouteStatus
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
@@ -109,6 +110,19 @@ def concurrent_calls_share_their_questions(hw):
     assert 2 <= alone.call_count + shared.call_count <= 12
 
 
+def an_old_end_of_the_log_refuses_no_message(hw):
+    def isolated(recovery, agent_id, until=None, head_of=inbox_writer.head_of):
+        if until is None:
+            raise headwater.AgentNotFound(agent_id)
+        return head_of(recovery, agent_id, until)
+
+    with patch.object(inbox_writer, "head_of", isolated):
+        hw.send("early", "late")
+        with pytest.raises(headwater.AgentNotFound):
+            hw.send("absent", "late")
+    assert hw.result("early", timeout=30) == ["late"]
+
+
 async def following_routes_can_be_cancelled(hw):
     began_s = sim.now
     with pytest.raises(TimeoutError):
@@ -133,6 +147,7 @@ class PathWorld(World):
             a_first_step_waits_for_the_message_of_its_start(hw)
             a_start_that_has_lost_is_not_claimed(hw)
             a_result_finds_a_quarantine_without_routes(hw)
+            an_old_end_of_the_log_refuses_no_message(hw)
             asyncio.run(following_routes_can_be_cancelled(hw))
         self.sim.done = True
 

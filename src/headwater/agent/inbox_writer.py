@@ -28,6 +28,7 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
+from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.inboxes import (
     MAX_BATCH,
@@ -245,7 +246,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._inbox.read_arrived(block=True)
         head, agent_version = self._inbox.head, 0
         if not head.exists:
-            agent_version = head_of(self._context.recovery, self._agent_id).version
+            agent_version = self._agent_version()
             self._context.recovery.formats.require()  # an older release would restore the cursor
         change, outcomes, has_grown = self._plan(batch)
         if has_grown and head.exists:
@@ -264,6 +265,20 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._sync()  # no record proves that these outcomes are from the newest inbox
         change, outcomes, _ = self._plan(batch)
         return {} if change.ops() else outcomes
+
+    def _agent_version(self) -> int:
+        """Raises :class:`AgentNotFound` only after a barrier: an isolated broker has an older log,
+        and a child drops its report for that error.
+        """
+        recovery = self._context.recovery
+        with suppress(AgentNotFound):
+            return head_of(recovery, self._agent_id).version
+        barrier = self._barriers.append(self._inbox.partition, time.monotonic() + self._timeout_s)
+        try:
+            return head_of(recovery, self._agent_id, barrier.offset + 1).version
+        except LogEndsEarlier as error:
+            recovery.doubt_leaders()
+            raise TryAgain(error) from None
 
     def _may_unseal(self) -> bool:
         """Call off the expiry that has sealed the inbox, if any. Raises :class:`AgentNotFound` if

@@ -90,18 +90,19 @@ def before_last_restore(recovery: Recovery, agent_id: str) -> Checkpoint:
     raise PointNotFound(f"agent {agent_id!r} has no restore to undo, or its checkpoint was deleted")
 
 
-def head_of(recovery: Recovery, agent_id: str) -> Head:
-    """An agent's head at the end of the log, from index and tail. Reads no state.
+def head_of(recovery: Recovery, agent_id: str, until: int | None = None) -> Head:
+    """An agent's head at the end of the log, or at least as of the offset ``until``. It reads index
+    and tail, but no state.
 
     Raises :class:`AgentNotFound` if there is no such agent.
     """
 
     def read(entry: IndexEntry | None, start: int) -> Head:
         held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
-        _read_tail(recovery, agent_id, held, start, None)
+        _read_tail(recovery, agent_id, held, start, until)
         return held.head
 
-    return _existing(glanced_head(recovery, agent_id, None) or recovery.from_index(agent_id, read))
+    return _existing(glanced_head(recovery, agent_id, until) or recovery.from_index(agent_id, read))
 
 
 def glanced_head(recovery: Recovery, agent_id: str, until: int | None) -> Head | None:
