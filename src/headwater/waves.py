@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -31,8 +31,8 @@ WAVE_SIZE = 256
 _THREADS = 32
 _LEAST_SIZE, _WAVE_S = 16, 2.0
 """On a slow machine waves shrink to take so long, or the reconciler would join in their work."""
-_GATHER_S = 0.1
-"""While a wave is under way, the next one begins so long after it."""
+_GATHER_S, _LONGEST_GATHER_S = 0.02, 0.1
+"""While a wave is under way, the next one begins so long after it, for each of its calls."""
 
 
 class _SharedCall(NamedTuple):
@@ -134,6 +134,11 @@ class Waves:
         self.size = WAVE_SIZE
         """The most calls of the next wave."""
 
+    @cached_property
+    def of_reads(self) -> Waves:
+        """Separate waves for calls that only read, so that these hold up no write."""
+        return Waves(has_threads=self.has_threads)
+
     def together(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
         """Make calls in waves on this thread; their outcomes, when all have ended."""
         members, left = [_Member(call) for call in calls], list[_SideWork]()
@@ -166,15 +171,17 @@ class Waves:
 
     def retire(self) -> None:
         """End the idle threads now."""
-        self._leaders.retire()
-        self._beside.retire()
+        for each in (self, self.of_reads):
+            each._leaders.retire()
+            each._beside.retire()
 
     def _lead(self) -> None:
         with self._changed:
             self._changed.wait_for(lambda: not self._running, self._next_s - time.monotonic())
             members = self._waiting[: self.size]
             del self._waiting[: len(members)]
-            self._running, self._next_s = self._running + 1, time.monotonic() + _GATHER_S
+            gather_s = min(_GATHER_S * len(members), _LONGEST_GATHER_S)
+            self._running, self._next_s = self._running + 1, time.monotonic() + gather_s
             if self._waiting:
                 self._leaders.submit(self._lead)
         try:

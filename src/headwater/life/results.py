@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from headwater.agent.staging import asking_end
+from headwater.agent.staging import asking_end, glancing
 from headwater.agent.steps import is_asked_again
 from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
@@ -32,6 +32,7 @@ from headwater.recovery.bulk import noted_agent
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
 from headwater.state.model import Document, new_document
+from headwater.state.values import pack
 from headwater.text import Content, utc
 from headwater.threads import check_cancelled, in_thread, waker
 from headwater.waves import Staged, apart
@@ -49,13 +50,16 @@ _DOING = {
 _SHORT_S, _SHORT_TRIPS = 1.0, 12
 """A wait that ends so soon needs no check of the agent's status, and folds its state."""
 _CHECK_S = 1.0
+_JUST_STARTED = 4
+_SMALL_BYTES = 4096
+"""A longer wait keeps only a state of this size, so that its result needs no request."""
 _PACE_S, _UNPACED = 0.01, 16
 """The changes of a busy agent, one that has made so many, are read together."""
 
 
 class ResultWatch(FollowedAgent):
-    """One wait for a result, which after a moment keeps only the agent's head. ``check`` raises
-    once the client is closed.
+    """One wait for a result, which after a moment keeps only the head of a large agent. ``check``
+    raises once the client is closed.
 
     A quarantine is not in the agent's chain, but a note under the same key. So the status is read
     from the log once, and again after each note: a long wait sends no request of its own.
@@ -72,7 +76,7 @@ class ResultWatch(FollowedAgent):
         self._deadline_s = self._due_s = time.monotonic() + self.timeout_s
         self._long_s = math.inf
         self._records = 0
-        self._has_state = False
+        self._has_state = self._is_long = False
         self._done: Done | None = None
         self._route: Route | None = None
         """As the log has it."""
@@ -100,7 +104,7 @@ class ResultWatch(FollowedAgent):
         wake = asyncio.Event()
         self._notify = partial(waker().wake, wake)
         with closing(self):
-            done = await self._context.waves.join(self._beginning(), "result")
+            done = await self._context.waves.of_reads.join(self._beginning(), "result")
             while done is None:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._pause_s()):
@@ -118,13 +122,22 @@ class ResultWatch(FollowedAgent):
         if (end := (yield from asking_end(recovery, self._agent_id))) is not None:
             self.next_offset = end
             with suppress(Unavailable):
-                found = recovery.glance(self._agent_id, end, reads_snapshots=False)
+                found = yield from glancing(recovery, self._agent_id, end)
         if found and start_of(document := found.agent.document) and not outcome_of(document):
             self._begin()
             self._continue_from(found)
+            if found.head.sequence <= _JUST_STARTED:
+                self._take_running(found)
             return None
         yield from apart()
         return self._look(found)
+
+    def _take_running(self, found: Recovered) -> None:
+        """Note the status while the follower has it, which saves the requests of a later check."""
+        with suppress(Unavailable):
+            glanced = glanced_life(self._recovery, self._agent_id, found.next_offset)
+            if glanced is not None and glanced[1].status == RouteStatus.RUNNING:
+                self._read_status(glanced)
 
     def _is_quiet(self) -> bool:
         """Take in what has arrived, without blocking; whether :meth:`_look` can be skipped."""
@@ -201,7 +214,8 @@ class ResultWatch(FollowedAgent):
         if self._done is None and is_late:
             raise self.timed_out()
         if self._done is None and is_due:
-            self._forget_state()
+            self._is_long = True
+            self._forget_large_state()
             if self._was_restarted:
                 self._warn_if_failing()
         return self._done
@@ -239,11 +253,16 @@ class ResultWatch(FollowedAgent):
             self._look_at(time.monotonic() + _CHECK_S)  # for the heartbeat with its error
         if self._has_state and self._records <= _UNPACED:
             super()._take(change, offset)
+            self._forget_large_state()
         else:
             self._forget_state()
             self.agent.head = advance(self.head, change)
         self._has_changed |= change.kind in PATCHING
         self._is_released |= change.kind in ("RELEASE", "DELETE")
+
+    def _forget_large_state(self) -> None:
+        if self._is_long and self._has_state and len(pack(self.agent.document)) > _SMALL_BYTES:
+            self._forget_state()
 
     def _forget_state(self) -> None:
         if self._has_state:

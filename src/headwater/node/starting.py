@@ -360,7 +360,8 @@ class PendingStarts:
         refuses this node's.
         """
         with suppress(HeadwaterError):
-            found = filter(None, map(self._host.life.recovery.glance, agent_ids))
+            glance = self._host.life.recovery.glance  # the claim reads all snapshots together
+            found = filter(None, (glance(name, reads_snapshots=False) for name in agent_ids))
             return {
                 each.agent_id: each for each in found if each.head.exists and not each.head.epoch
             }
