@@ -95,6 +95,26 @@ def test_callers_that_waited_for_a_slow_read_of_the_index_do_not_repeat_it(monke
     assert (polled.known(b"a", 5), len(reads)) == (None, 1)
 
 
+def test_an_ageing_read_of_the_index_is_renewed_once_and_holds_up_no_call(monkeypatch):
+    clock = ManualClock()
+
+    def read(self):
+        assert not polled._lock.locked() and polled._tail == "old"
+        self._tail, self._read_s = "new", clock.now_s
+
+    monkeypatch.setattr(index, "suspended_clock", clock)
+    monkeypatch.setattr(index.PolledIndex, "_read", read)
+    polled = index.PolledIndex(SimpleNamespace(topic=str), None, 0, set())
+    polled._tail, polled._read_s = "old", clock.now_s
+    assert polled.renewal() is None
+    clock.now_s += 30
+    renew = polled.renewal()
+    clock.now_s += 30
+    assert polled.renewal() is None
+    renew()
+    assert (polled._tail, polled.renewal()) == ("new", None)
+
+
 def pending_starts(monkeypatch, round_trip_s, room):
     """Agents 0 to 9 wait for a node; the even ones are left to this one."""
     clock, kind = ManualClock(), kind_of(Worker)

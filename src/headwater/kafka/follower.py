@@ -59,7 +59,7 @@ _CROWD, _CROWDED_S, _PAUSE_S = 4, 0.2, 0.025
 """Once records of so many keys have come together, fetches are paced for so long, by that pause."""
 
 _BUFFER_BYTES = 16 << 20
-_RECENT_BYTES = 4 << 20
+_RECENT_BYTES, _RECENT_S = 4 << 20, 60.0
 _BEHIND_BYTES = 512 << 10
 _PARSED_BYTES = 4096
 _OVERHEAD_BYTES = 400
@@ -255,7 +255,7 @@ class Follower:
         self._size_bytes = self._recent_bytes = 0
         self._tuning = _RELAXED
         self._has_news = self._doubts_leaders = False
-        self._sweep_s = self._active_s = self._crowded_until_s = -inf
+        self._sweep_s = self._aged_s = self._active_s = self._crowded_until_s = -inf
         self._awaited = threading.Event()
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
@@ -494,11 +494,15 @@ class Follower:
     def _sweep(self, consumer: Consumer) -> None:
         """Forget recent records, and leave partitions that are not used."""
         now_s, left = time.monotonic(), []
-        linger_s = _BUSY_LINGER_S if self._recent_bytes > _RECENT_BYTES else _LINGER_S
-        self._sweep_s, self._recent_bytes = now_s + _LINGER_S / 2, 0
+        is_full, age_s = self._recent_bytes > _RECENT_BYTES, now_s - self._aged_s
+        linger_s = _BUSY_LINGER_S if is_full and age_s < _LINGER_S / 2 else _LINGER_S
+        self._sweep_s = now_s + _LINGER_S / 2
+        if ages := is_full or age_s >= _RECENT_S:
+            self._aged_s, self._recent_bytes = now_s, 0
         with self.lock:
             for each in list(self._partitions.values()):
-                each.forget_aged()
+                if ages:
+                    each.forget_aged()
                 if not each.buffers and now_s - each.used_s > linger_s:
                     del self._partitions[each.number]
                     left += [self._place(each)] * each.is_assigned

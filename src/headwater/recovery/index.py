@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
+from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -46,7 +47,8 @@ FOLLOWED_ENTRIES = 4096
 _LONGEST_TAIL = 16_384
 """Offsets. A root is far more recent, unless a compactor without pages has taken over."""
 _REUSE_S = 10.0
-_KNOWN_S, _BEHIND_S = 30.0, 0.5
+_RENEW_S = 25.0
+_KNOWN_S, _BEHIND_S = 90.0, 0.5
 """How long a read serves callers that have the events after it; and callers that lack some."""
 
 
@@ -229,7 +231,7 @@ class PolledIndex:
         self._points, self._partition, self._skips = points, partition, skips
         self._tail: IndexTail | None = None
         self._first = self._begun = self._end = 0
-        self._read_s = -math.inf
+        self._read_s = self._renewed_s = -math.inf
         self._lock = threading.Lock()
 
     def lookup(self, keys: Collection[bytes], *, lives: bool = False) -> IndexPartition | None:
@@ -264,6 +266,28 @@ class PolledIndex:
         with suppress(PagesOutdated):
             return pending.finish()
         return None
+
+    def renewal(self) -> Callable[[], None] | None:
+        """If the last read is getting old for :meth:`known`: a read that holds up no call."""
+        with self._lock:
+            if (
+                self._tail is None
+                or suspended_clock() < max(self._read_s, self._renewed_s) + _RENEW_S
+            ):
+                return None
+            self._renewed_s, apart = math.inf, copy(self)
+        apart._tail = None
+
+        def renew() -> None:
+            with suppress(HeadwaterError):  # the next read that a caller needs reports it
+                apart._read()
+            with self._lock:
+                self._renewed_s = suspended_clock()
+                if apart._read_s > self._read_s and apart._tail and apart._end >= self._end:
+                    self._tail, self._read_s = apart._tail, apart._read_s
+                    self._first, self._begun, self._end = apart._first, apart._begun, apart._end
+
+        return renew
 
     def lists(self) -> tuple[IndexLists, int] | None:
         """The lists, and the position that they are of; None unless they are complete."""

@@ -32,6 +32,7 @@ from headwater.recovery.index import (
     read_index,
 )
 from headwater.recovery.pages import IndexLists
+from headwater.threads import ElasticThreads
 
 T = TypeVar("T")
 
@@ -79,12 +80,15 @@ class LogReader:
         self._polled = [
             PolledIndex(self.scans, self.points, number, self.skips) for number in range(partitions)
         ]
+        self._renewing, self._is_closed = ElasticThreads(1, "headwater-renewal"), False
         self._index: IndexFollower | None = None
         if follow_index:
             self._index = IndexFollower(config, partitions, self.skips, self.points)
 
     def close(self) -> None:
         """Stop following the index and close the readers."""
+        self._is_closed = True
+        self._renewing.retire()
         if self._index is not None:
             self._index.close()
         self.follower.close()
@@ -231,6 +235,9 @@ class LogReader:
         with suppress(TerminalError):  # a full recovery reports it, if it is not past
             if self._index is None or not self._index.follows(partition):
                 index = self._polled[partition].known(key, since, lives=lives)
+                if (renew := self._polled[partition].renewal()) is not None:
+                    with suppress(RuntimeError):  # the program is ending
+                        self._renewing.submit(self._unless_closed, renew)
             else:
                 index = self._index.lookup(partition, [key], lives=lives)
             if index is None or index.next_offset < since:
@@ -245,6 +252,10 @@ class LogReader:
                 life = index.life(key) if lives else NO_LIFE
                 return RecentEvents(entry, events[:covered], events[covered:], end, life)
         return None
+
+    def _unless_closed(self, read: Callable[[], None]) -> None:
+        if not self._is_closed:
+            read()
 
     def recent_tail(
         self, partition: int, keys: Collection[bytes], start: int, until: int = 0
