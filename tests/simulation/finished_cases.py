@@ -19,12 +19,13 @@ runner.prepare()
 
 from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import headwater
 from consumers.retention.finished import _Expirer
 from headwater.errors import AgentCancelled, AgentNotFound
 from headwater.fleet.records import RouteStatus
+from headwater.life.deleting import _FamilyDeletion
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
 from tests.simulation.world import World
@@ -255,6 +256,29 @@ def expiries_at_every_point(hw):
             _message_before_the_note(hw, place, fault, member)
         for point in product(["delete.before_record", "session.before_inbox_deleted"], range(3)):
             _message_after_the_note(hw, *point, fault, member)
+
+
+def stalled_deletion_spares_a_successors_child(hw):
+    def delete():
+        with suppress(headwater.Fenced), headwater.connect(world.config("stalled")) as stalled:
+            stalled.delete("reused", erase=True)
+        ended.append(True)
+
+    def suspend():
+        sim.pause(next(p for p in reversed(sim.processes) if p.name.startswith("caller")), 40)
+        sim.sleep(0.1)
+
+    ended = []
+    hw.start("reused", kind=Ticket, task="family")
+    hw.result("reused", timeout=30)
+    with patch.object(_FamilyDeletion, "_prevent_creation", lambda *_: world.faults.at_points.pop("walk", list)()):
+        interrupt(delete, "walk", suspend)
+    until(lambda: not exists(hw, "reused"))
+    hw.start("reused", kind=Ticket, task="family")
+    until(lambda: exists(hw, "reused/child"))
+    assert not ended
+    until(lambda: ended)
+    assert exists(hw, "reused/child")
 
 
 def unread_message_restarts_the_keep_time(hw):

@@ -190,7 +190,7 @@ class _FamilyDeletion(ExitStack):
             elif (belonging := owner.belongings.popleft()).agent_id not in seen:
                 self._prevent_creation(owner, belonging)
                 with suppress(AgentNotFound):
-                    stopped = self.stop(belonging.agent_id, belonging)
+                    stopped = self.stop(belonging.agent_id, belonging, owner)
                     if belonging.relation is not Relation.CHILD:  # it does not name a life
                         owner.check()
                     path.append(stopped)
@@ -254,7 +254,9 @@ class _FamilyDeletion(ExitStack):
         session.ensure_ownership()
         return self.owned(session, None)
 
-    def stop(self, agent_id: str, belonging: Belonging | None = None) -> _Stopped:
+    def stop(
+        self, agent_id: str, belonging: Belonging | None = None, owner: _Stopped | None = None
+    ) -> _Stopped:
         """Own an agent. Raises :class:`AgentNotFound` if there is none to delete."""
         try:
             found = self._context.recovery.look(agent_id)
@@ -271,12 +273,14 @@ class _FamilyDeletion(ExitStack):
             _check_owner(
                 self._last_state(found) if is_returning else found.agent.document, belonging
             )
+            if owner and runtime_of(found.agent.document).get(SPAWNED, 0) > owner.version:
+                owner.check()  # this process may have stalled, and found a successor's child
             if not self._covers(found):
                 raise AgentNotFound(f"agent {agent_id!r} was created after its owner had expired")
             try:
                 session = self._own(found, stops=self._erase or belonging is not None)
             except AgentNotFound:  # another deletion came first, which may not have erased it
-                return self.stop(agent_id, belonging)
+                return self.stop(agent_id, belonging, owner)
         stopped = self.owned(session, belonging)
         if belonging is None:
             self.note(session, stopped)

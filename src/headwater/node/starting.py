@@ -9,6 +9,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import heappop, heappush
 from itertools import takewhile
 
@@ -360,10 +361,18 @@ class PendingStarts:
         refuses this node's.
         """
         with suppress(HeadwaterError):
-            glance = self._host.life.recovery.glance  # the claim reads all snapshots together
-            found = filter(None, (glance(name, reads_snapshots=False) for name in agent_ids))
+            recovery = self._host.life.recovery
+            glance = partial(
+                recovery.glance, reads_snapshots=False
+            )  # the claim reads them together
+            found = {name: glance(name) for name in agent_ids}
+            # A route can overtake its start. Waiting for the follower saves reading the tail again.
+            if late := [each for each in found.values() if each and not each.head.exists]:
+                ends = recovery.followed_ends([each.partition for each in late])
+                for each, end in zip(late, ends, strict=True):
+                    found[each.agent_id] = glance(each.agent_id, end or 0)
             return {
-                each.agent_id: each for each in found if each.head.exists and not each.head.epoch
+                name: e for name, e in found.items() if e and e.head.exists and not e.head.epoch
             }
         return {}
 
