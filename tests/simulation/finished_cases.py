@@ -271,7 +271,9 @@ def stalled_deletion_spares_a_successors_child(hw):
     ended = []
     hw.start("reused", kind=Ticket, task="family")
     hw.result("reused", timeout=30)
-    with patch.object(_FamilyDeletion, "_prevent_creation", lambda *_: world.faults.at_points.pop("walk", list)()):
+    with patch.object(
+        _FamilyDeletion, "_prevent_creation", lambda *_: world.faults.at_points.pop("walk", list)()
+    ):
         interrupt(delete, "walk", suspend)
     until(lambda: not exists(hw, "reused"))
     hw.start("reused", kind=Ticket, task="family")

@@ -247,7 +247,9 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
         config=Config(bootstrap_servers="nowhere:9092"),
     )
     host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
-    host.life = SimpleNamespace(recovery=SimpleNamespace(glance=lambda *_, **__: None, partition_of=len))
+    host.life = SimpleNamespace(
+        recovery=SimpleNamespace(glance=lambda *_, **__: None, partition_of=len)
+    )
     host.places, host.max_agents = Places(None, {}, float), 100
     fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready)
     fleet.assignment = lambda: SimpleNamespace(starter=lambda *_: "n")
