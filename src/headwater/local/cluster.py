@@ -229,7 +229,7 @@ class LocalKafka:
 
     def pause(self, node: int) -> None:
         """Freezes one broker (SIGSTOP): its connections stay open and nothing answers."""
-        self._identity(node).signal(signal.SIGSTOP)
+        self._identity(node).pause()
 
     def resume(self, node: int) -> None:
         """Lets a paused broker go on (SIGCONT)."""

@@ -16,6 +16,7 @@ from pathlib import Path
 from headwater.clock import PolledTimeout
 
 _POLL_S = 0.02
+_STOP_S, _STOP_POLL_S = 5.0, 0.001
 _FATAL = "Fatal Python error: "
 _CRASHES = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 
@@ -42,9 +43,22 @@ class Identity:
             return False
         return True
 
+    def pause(self) -> None:
+        """Send SIGSTOP. On Linux, wait for all threads: they run until one has taken the signal."""
+        if self.signal(signal.SIGSTOP):
+            PolledTimeout(_STOP_S).wait_for(lambda: _has_stopped(self.pid), _STOP_POLL_S)
+
     def wait_gone(self, timeout_s: float) -> bool:
         """Waits for the process to end, for at most this long."""
         return PolledTimeout(timeout_s).wait_for(lambda: not self.alive, _POLL_S)
+
+
+def _has_stopped(pid: int) -> bool:
+    try:
+        stats = [each.read_bytes() for each in Path(f"/proc/{pid}/task").glob("*/stat")]
+    except OSError:  # a thread has just ended
+        return False
+    return all(each.rpartition(b") ")[2][:1] in b"TtZX" for each in stats)
 
 
 def began_at(pid: int) -> str | None:
