@@ -164,7 +164,7 @@ class Feed:
         return good
 
     def share(self, via: SharedConsumer) -> None:
-        """Give up its own consumer for ``via``, once it has caught up and that one fetches all
+        """Replace its own consumer with ``via``, once it has caught up and that one fetches all
         partitions. So no record waits for the change, and its backlog delays no other topic.
         """
         self._via = via
