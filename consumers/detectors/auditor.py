@@ -349,7 +349,7 @@ class StateAuditor:
             entry, _ = self._recovery.lookup(partition, agent_id.encode())
         if entry is None or not entry.snapshots:
             return ()
-        return str(entry.snapshots[0].offset), entry.snapshot_hash.hex()
+        return str(entry.snapshots[0].offset), str(entry.snapshots[-1].offset)
 
     def _check_transitions(
         self, number: int, ids: Sequence[str], replayed: dict[str, ReplayResult], at_ms: int

@@ -36,7 +36,8 @@ class Finding:
     """A failure that a detector sees now.
 
     ``mark`` distinguishes this failure from earlier ones of the same topic. It comes from the log,
-    without clocks or names of detectors, so every instance gives the failure the same id.
+    without clocks or names of detectors, so every instance gives the failure the same id. The id is
+    readable under encryption, so the mark has neither content nor a hash of content.
     ``subject`` is the affected part of the component. ``first_symptom_at`` is in milliseconds since
     1970.
     """

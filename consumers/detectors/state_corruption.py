@@ -149,7 +149,7 @@ def undeclared_transition(agent_id: str, change: StatusChange, at_ms: int, kind:
         type=FailureType.STATE_CORRUPTION,
         component=agent_component(agent_id),
         subject="transitions",
-        mark=(str(change.version), change.before, change.after),
+        mark=(str(change.version), str(change.made_at)),
         description=f"agent {agent_id} changed {way} at version {change.version}, "
         f"a transition that {kind} does not declare",
         first_symptom_at=at_ms,
