@@ -28,7 +28,7 @@ from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.alerts import Alert, condition_name
 from headwater.fleet.records import Escalation, EscalationStatus
-from headwater.text import Content, clean_text, command_line, header_wait_s, printable
+from headwater.text import Content, clean_text, header_wait_s, printable, shell_line
 
 log = logging.getLogger("headwater.strategies")
 
@@ -213,8 +213,8 @@ def _named(escalation: Escalation, config: Config | None) -> Alert:
     named = Alert.of(escalation)
     if config is None or config.prefix == "headwater.":
         return named
-    program = command_line(["headwater"], "", prefix=config.prefix)
-    return replace(named, command=program + named.command.removeprefix("headwater"))
+    words = (f"--prefix={config.prefix}", *named.words)
+    return replace(named, command=shell_line(["headwater", *words]), words=words)
 
 
 def _split(url: str) -> SplitResult:

@@ -99,11 +99,16 @@ def shell_word(word: str) -> str:
     return "$'" + "".join(chr(b) if bytes([b]).isalnum() else f"\\{b:03o}" for b in data) + "'"
 
 
+def shell_line(words: Sequence[str]) -> str:
+    """A command for the shell. Keep the words to extend it: only a shell can split it again."""
+    return " ".join(map(shell_word, words))
+
+
 def command_line(
     program: Sequence[str], verb: str, /, *arguments: object, **options: object
 ) -> str:
-    """A command to copy. ``verb`` is quoted already; ``arguments`` never count as options, and an
-    option that is True has no value.
+    """A command to copy. ``verb`` has fixed words, without quotes or foreign text; ``arguments``
+    never count as options, and an option that is True has no value.
     """
     words = [str(each) for each in arguments]
     flags = [
@@ -111,7 +116,7 @@ def command_line(
         for name, value in options.items()
     ]
     rest = [*flags, "--", *words] if any(w.startswith("-") for w in words) else [*words, *flags]
-    return " ".join(map(shell_word, [*program, *shlex.split(verb), *rest]))
+    return shell_line([*program, *verb.split(), *rest])
 
 
 def suggested(verb: str, /, *arguments: object, **options: object) -> str:

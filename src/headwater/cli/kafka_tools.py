@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from headwater.text import command_line
+from headwater.text import shell_line
 
 if TYPE_CHECKING:
     from confluent_kafka.admin import NewTopic
@@ -64,6 +64,6 @@ class KafkaTools:
 
     def _line(self, tool: str, *words: str) -> str:
         credentials = ["--command-config", self.command_config] if self.command_config else []
-        return command_line(
-            [tool, "--bootstrap-server", self.bootstrap_servers, *credentials, *words], ""
+        return shell_line(
+            [tool, "--bootstrap-server", self.bootstrap_servers, *credentials, *words]
         )

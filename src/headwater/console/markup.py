@@ -18,7 +18,7 @@ from headwater.config.convert import as_count
 from headwater.console.values import clipped, differing, preview
 from headwater.fleet.alerts import Alert
 from headwater.fleet.incidents import Incident
-from headwater.text import age, command_line, counted, duration, printable, size, utc
+from headwater.text import age, command_line, counted, duration, printable, shell_line, size, utc
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
 _TONES = {
@@ -130,6 +130,7 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         agent_url=agent_url,
         differing=differing,
         headwater=partial(command_line, program),
+        command_of=lambda alert: shell_line([*program, *alert.words]),
     )
     environment.filters.update(
         ago=_ago,

@@ -33,7 +33,7 @@ from headwater.fleet.records import (
     Severity,
 )
 from headwater.fleet.routes import RouteTable
-from headwater.text import shell_word
+from headwater.text import shell_line
 
 FAILED_STEPS = 3
 """An agent is failing after so many failed steps in a row."""
@@ -132,8 +132,8 @@ RULES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
-    """An escalation for a person. ``since`` is in milliseconds since 1970, and ``command`` is
-    quoted for the shell.
+    """An escalation for a person. ``since`` is in milliseconds since 1970. ``command`` is quoted
+    for the shell, and ``words`` are its arguments without quotes.
     """
 
     name: str
@@ -145,12 +145,14 @@ class Alert:
     acknowledged: bool
     advice: str
     command: str
+    words: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, escalation: Escalation) -> Alert:
         """The alert of an escalation."""
         name = condition_name(escalation) or _failure_name(escalation)
         rule = RULES.get(name, RULES["Escalation"])
+        words = _words(rule, escalation)
         return cls(
             name=name,
             failure_id=escalation.failure_id,
@@ -160,20 +162,19 @@ class Alert:
             since=escalation.opened_at,
             acknowledged=escalation.status is EscalationStatus.ACKNOWLEDGED,
             advice=rule.advice,
-            command=f"headwater {_command(rule, escalation)}",
+            command=shell_line(["headwater", *words]),
+            words=words,
         )
 
 
-def _command(rule: AlertRule, escalation: Escalation) -> str:
+def _words(rule: AlertRule, escalation: Escalation) -> tuple[str, ...]:
     kind, _, name = escalation.component.partition(":")
-    if kind == "kind" and "{name}" in rule.command:
-        return rule.for_kind
+    command = rule.for_kind if kind == "kind" and "{name}" in rule.command else rule.command
     role = role_of(escalation.component)
-    command = rule.command if name.startswith("-") else rule.command.replace(" -- ", " ")
-    return command.format(
-        name=shell_word(name),
-        id=shell_word(escalation.failure_id),
-        service=SERVICES.get(role) if role else "",
+    return tuple(
+        word.format(name=name, id=escalation.failure_id)
+        for word in command.replace("{service}", SERVICES.get(role, "") if role else "").split()
+        if word != "--" or name.startswith("-")
     )
 
 

@@ -1,7 +1,9 @@
 """The console's pure parts: chats, trees, plots, commands, and where it may listen."""
 
 import json
+import re
 import subprocess
+from html import unescape
 from types import SimpleNamespace
 
 import click
@@ -11,12 +13,15 @@ from hypothesis import strategies as st
 
 from headwater import ConfigError
 from headwater.cli.console import console_socket
+from headwater.config import Config
 from headwater.console import access
 from headwater.console.chat import chat_of
-from headwater.console.markup import command_line
+from headwater.console.markup import command_line, templates
 from headwater.console.plots import plots_of
 from headwater.console.tables import FleetTables
 from headwater.console.values import branches, descend, differing, preview
+from headwater.fleet.alerts import Alert, escalation_of
+from headwater.fleet.conditions import Condition
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import ReceivedHeartbeat
 from headwater.fleet.records import AgentReport, Heartbeat, Metric, ProcessRole, Route
@@ -243,3 +248,16 @@ def test_steps_that_time_out_are_plotted_as_errors():
         table.take(Metric(name=name, component="fleet", window_start=0, window_ms=5000, **fields))
     (errors,) = (p for p in plots_of(table.series(), 5000, fleet=True) if p.title == "Errors")
     assert errors.lines[0][0].value == 2
+
+
+@pytest.mark.parametrize("name", ["chat-\u200e+1", "-a\nb", "it's  {id} --x $HOME", "--", "\\"])
+@pytest.mark.parametrize(("alert", "option"), [("AgentPaused", ""), ("AgentFailing", "--agent=")])
+def test_the_command_of_an_alert_names_its_agent(name, alert, option):
+    found = Alert.of(escalation_of(Condition(alert, f"agent:{name}", ""), "", 1))
+    parts = (
+        templates(Config(bootstrap_servers="x:1"), ["headwater"]).get_template("parts.html").module
+    )
+    code = re.search("<code>(.*)</code>", parts.alert_list([found]))[1]
+    for line in (unescape(re.sub("</?span>", "", code)), found.command):
+        script = 'headwater() { printf %s "${@: -1}"; }; ' + line
+        assert subprocess.check_output(["bash", "-c", script], text=True) == option + name
