@@ -86,15 +86,21 @@ def incompatible(problem: str, extra: str) -> ConfigError:
     return ConfigError(f"{problem}; {_versions(extra)}; install those versions")
 
 
-def _versions(extra: str) -> str:
-    def installed(package: str) -> str:
-        try:
-            return f"{package} {metadata.version(package)}"
-        except metadata.PackageNotFoundError:
-            return f"no {package}"
+def is_tested(extra: str) -> bool:
+    """Whether exactly the tested versions of a framework are installed."""
+    return all(_installed(name) == f"{name} {number}" for name, number in _TESTED[extra].items())
 
+
+def _installed(package: str) -> str:
+    try:
+        return f"{package} {metadata.version(package)}"
+    except metadata.PackageNotFoundError:
+        return f"no {package}"
+
+
+def _versions(extra: str) -> str:
     tested = ", ".join(map(" ".join, _TESTED[extra].items()))
-    return f"found {', '.join(map(installed, _TESTED[extra]))}; Headwater is tested with {tested}"
+    return f"found {', '.join(map(_installed, _TESTED[extra]))}; Headwater is tested with {tested}"
 
 
 def client_of(hw: Client | AsyncClient | None) -> Client:

@@ -41,6 +41,7 @@ from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
 from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
+from headwater.ext.langgraph._self_check import check_langgraph
 from headwater.ext.langgraph._streaming import STREAM, begin_stream, invoke_streaming
 from headwater.ext.langgraph._travel import (
     begin_work,
@@ -106,6 +107,7 @@ class HostedGraph(HostedAgent):
                 raise ConfigError(f"{cls.__name__}.{name} must be True or False")
         if type(cls.turn_attempts) is not int or cls.turn_attempts < 1:
             raise ConfigError(f"{cls.__name__}.turn_attempts must be a whole number from 1")
+        check_langgraph(HostedGraph, cls)
 
     def config(self, agent: AsyncSession) -> RunnableConfig:
         """More of a run's config, such as ``recursion_limit`` or ``configurable``."""
