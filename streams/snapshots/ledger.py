@@ -324,6 +324,8 @@ class Ledger:
         for agent in pending.agents:
             agent.marked_at = agent.marked_at or now_ms
             if agent.version > agent.marked_version:
+                if not (agent.listed and agent.listed.exists and agent.listed.is_unmarked):
+                    agent.marked_at = max(agent.marked_at, now_ms)  # its interval begins
                 # The clock of the process that made the checkpoint may be ahead.
                 self._schedule.changed(agent.key, min(agent.marked_at, now_ms or agent.marked_at))
         rows, self._was_complete = self._changed_rows(pending.agents), self.is_complete

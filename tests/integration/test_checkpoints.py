@@ -6,6 +6,7 @@ import asyncio
 import sys
 import threading
 from contextlib import closing
+import time
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -265,6 +266,24 @@ def test_a_process_that_is_told_to_stop_checkpoints_first(
     found = hw.checkpoints("signalled")[0]
     assert (found.type, found.label) == ("emergency", "SIGTERM received")
     assert found.version == hw.recover("signalled").version
+
+
+@pytest.mark.long
+def test_a_change_after_a_long_pause_waits_an_interval_for_its_checkpoint(config):
+    policies = CheckpointPolicies(default=CheckpointPolicy(interval=timedelta(seconds=3)))
+    fresh = config.with_(prefix=f"{config.prefix}turns.", checkpoints=policies)
+    with headwater.connect(fresh) as client, compacting(fresh):
+
+        def seconds_to_checkpoint(name, count):
+            began_s = time.time()
+            with client.agent(name) as agent:
+                append(agent, 1)
+            eventually(lambda: len(client.checkpoints(name)) == count, 30, "a checkpoint")
+            return max(each.created_at for each in client.checkpoints(name)) / 1000 - began_s
+
+        # The other agent's interval is the pause.
+        for turn in (("chat", 1), ("other", 1), ("chat", 2)):
+            assert seconds_to_checkpoint(*turn) >= 3
 
 
 @pytest.mark.fault

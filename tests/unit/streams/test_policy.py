@@ -169,10 +169,37 @@ def test_an_agent_that_hangs_gets_its_checkpoint_and_only_one() -> None:
     rig.pass_ms(100_000)
     assert rig.checkpoints == [("automatic-1", 1)]
     rig.say(author, author.say("2"), author.say("3"))
-    rig.pass_ms(900)
+    rig.pass_ms(1000)
     assert ("automatic-3", 3) in rig.checkpoints
     (kept,) = [c for c in map(decode_checkpoint, rig.store.checkpoints.values()) if c.version == 3]
     assert (kept.hash, kept.session_id, kept.type) == (author.hash, "s-1", "automatic")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_interval_begins_with_the_first_change_after_a_pause(restarts):
+    rig, author = PolicyRig(CheckpointPolicy(interval=SECOND)), Author("a")
+    rig.say(author, author.claim())
+    for turn in range(3):
+        for text, pause_ms in (("question", 86_400_000), ("answer", 500)):
+            rig.pass_ms(pause_ms)
+            rig.say(author, author.say(text))
+            if restarts:
+                rig.restart()
+        rig.pass_ms(499)
+        assert len(rig.checkpoints) == turn
+        rig.pass_ms(1)
+        assert rig.checkpoints[turn:] == [(f"automatic-{2 * turn + 2}", 2 * turn + 2)]
+
+
+def test_an_id_that_is_used_again_begins_a_new_interval():
+    rig, author = PolicyRig(CheckpointPolicy(interval=SECOND)), Author("a")
+    rig.say(author, author.claim(), author.say("1"), author.raw("DELETE"))
+    rig.pass_ms(86_400_000)
+    rig.say(author, author.claim(), author.say("2"))
+    rig.pass_ms(999)
+    assert rig.checkpoints == []
+    rig.pass_ms(1)
+    assert len(rig.checkpoints) == 1
 
 
 def test_whoever_takes_over_goes_on_with_the_schedule() -> None:
