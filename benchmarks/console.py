@@ -38,6 +38,7 @@ CHANGES_PER_S = 200
 TARGETS = {
     "overview_p95_ms": Target(at_most=200),
     "agent_p95_ms": Target(at_most=200),
+    "list_p95_ms": Target(at_most=300),
     "rss_mb": Target(at_most=500),
 }
 _NOTES = (
@@ -45,7 +46,7 @@ _NOTES = (
     f"no heartbeats; about {CHANGES_PER_S} changes a second are written and compacted meanwhile",
     f"one request at a time, to the last byte; each agent page is of another agent, with "
     f"{MESSAGES} messages; rss_mb is the largest after any request; first_list_s is from the "
-    "start of the process until all agents are counted",
+    "start of the process until all agents are counted, and first_statuses_s also by status",
 )
 
 
@@ -105,11 +106,12 @@ class MeasuredConsole:
 
 def _measure(console: MeasuredConsole, agents: int, report: Report) -> None:
     began = time.monotonic()
-    while f'"agent-count">{agents:,}<' not in console.get("/"):
-        if time.monotonic() - began > 120:
-            raise RuntimeError("the console does not count all agents")
-        time.sleep(0.2)
-    report.add(first_list_s=time.monotonic() - began)
+    for name, mark in (("first_list_s", '"agent-count">'), ("first_statuses_s", "<b>")):
+        while f"{mark}{agents:,}<" not in console.get("/"):
+            if time.monotonic() - began > 120:
+                raise RuntimeError("the console does not count all agents")
+            time.sleep(0.2)
+        report.add(**{name: time.monotonic() - began})
     for number in range(ROUNDS):
         say(f"round {number + 1}")
         own = range(number * REQUESTS, (number + 1) * REQUESTS)

@@ -12,6 +12,7 @@ import headwater
 from headwater.cli import cli, options
 from headwater.cli.metrics import _stored_states
 from headwater.console import listing
+from headwater.console.partition_copy import PartitionCopy
 from headwater.drill import sandbox
 from headwater.fleet.deriving import labels_record, route_without_node
 from headwater.fleet.records import ProcessRole, RouteStatus
@@ -79,7 +80,7 @@ def fleet(headwater_kafka):
         eventually(is_settled, 60, "the routes are retired", step_s=0.1)
         patch.setattr(LogReader, "index", lambda self, p: forbidden(self, p, config))
         url = stack.enter_context(serving(config))
-        eventually(lambda: '"agent-count">64<' in fetch(url).text, 60, "counted", step_s=0.1)
+        eventually(lambda: "<b>61<" in fetch(url).text, 60, "counted", step_s=0.1)
         yield SimpleNamespace(config=config, hw=hw, url=url)
 
 
@@ -116,7 +117,8 @@ def test_the_list_continues_until_it_has_shown_every_match(fleet, query, expecte
 @pytest.fixture
 def read(monkeypatch):
     """The keys of the agents whose statuses are read."""
-    keys, real = [], status.agent_lives
+    keys, real, copied = [], status.agent_lives, PartitionCopy.agents
+    monkeypatch.setattr(PartitionCopy, "agents", lambda *a: keys.extend(a[1]) or copied(*a))
     monkeypatch.setattr(status, "agent_lives", lambda *args: keys.extend(args[2]) or real(*args))
     return keys
 

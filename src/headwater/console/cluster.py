@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import operator
 import threading
 import time
@@ -15,7 +16,8 @@ from confluent_kafka.admin import AdminClient
 
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.console.listing import REST_FACTOR, AgentListing, FollowedStatuses
+from headwater.console.census import AgentCensus, FollowedStatuses
+from headwater.console.listing import REST_FACTOR, AgentListing
 from headwater.console.plots import PLOTTED_MS
 from headwater.console.reads import PageReads
 from headwater.console.tables import FleetTables
@@ -42,6 +44,7 @@ _FIRST_PAGE_S = 4.0
 _PROBE_S = 3.0
 _ROUND_S = 0.4
 _AGAIN_S = 1.0
+_LONGEST_REST_S = 10.0
 _OUTAGE_MS = 15_000
 """After a longer outage everything is read again: the cluster may have been restored."""
 
@@ -78,6 +81,9 @@ class FollowedCluster:
         self.resting_kinds: set[str] | None = None
         """Read once: any later kind appears in the routes."""
         self.counted = threading.Event()
+        self._census: AgentCensus | None = None
+        self._census_asked_s = -math.inf
+        self._has_census = threading.Event()
         stack.callback(self.tables.close)
         self.tables.follow(config, {name: _start(name) for name in topics})
         # In a thread of its own, so that one partition without a leader delays no incident.
@@ -91,6 +97,28 @@ class FollowedCluster:
             raise Unavailable("the topics have changed; reading them again")
         self.tables.wait_for(lambda: False, seconds)
 
+    def census(self) -> AgentCensus | None:
+        """None until the first count by status is complete. Only pages that call this keep it up to
+        date: a console that answers nothing but probes reads no events.
+        """
+        is_new, self._census_asked_s = not self._needs_census(), time.monotonic()
+        return self._census if self._has_census.wait(2 * _AGAIN_S * is_new) else None
+
+    def _needs_census(self) -> bool:
+        return time.monotonic() - self._census_asked_s < _IDLE_S
+
+    def _update_census(self, stop: threading.Event) -> None:
+        if not self._needs_census():
+            self._has_census.clear()
+            self._census = None
+            return
+        self._census = self._census or AgentCensus(self.reads.recovery, self.tables)
+        self._census.update(stop)
+        if not stop.is_set():
+            self._has_census.set()
+            unread = self._census.unread_events
+            self.uncounted = f"the compactor is over {unread:,} events behind" if unread else ""
+
     def _count(self, stop: threading.Event) -> None:
         """Until it is closed, or the log has become shorter, as after a restore."""
         recovery, finder = self.reads.recovery, self.statuses.finder
@@ -101,15 +129,18 @@ class FollowedCluster:
                 before, ends = ends, list(map(recovery.events_end, range(recovery.partitions)))
                 if any(map(operator.lt, ends, before)):
                     return
-                self.counts, self.uncounted = finder.counts(), ""
+                if not self._has_census.is_set():
+                    self.counts, self.uncounted = finder.counts(), ""
                 if self.resting_kinds is None:
                     self.resting_kinds = finder.resting_kinds()
+                self._update_census(stop)
             except TopicMismatch:
                 return
             except HeadwaterError as error:
                 self.uncounted = str(error)
             self.counted.set()
-            stop.wait(max(_ROUND_S, REST_FACTOR * (time.thread_time() - began_s)))
+            rest_s = REST_FACTOR * (time.thread_time() - began_s)
+            stop.wait(min(max(_ROUND_S, rest_s), _LONGEST_REST_S))
 
 
 def _start(topic: str) -> FeedStart:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from headwater.console.census import AgentCensus
 from headwater.console.cluster import ClusterWatch
 from headwater.console.listing import ORDERS, AgentQuery
 from headwater.console.markup import PageAddress, PageData
@@ -23,18 +24,21 @@ _TIMELINE_ROWS = 200
 def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
     """Health, open failures, metrics, nodes and services."""
     cluster, component = watch.cluster(), here.get("of", FLEET)
-    tables = cluster.tables
+    tables, census = cluster.tables, cluster.census()
+    counts = _counts(census)
     processes, found = tables.processes(), tables.incidents()
     latest, series = tables.metrics(component)
     live, rank = live_by_role(processes), list(Severity).index
     nodes = [each for each in processes if each.role is ProcessRole.NODE]
     return {
-        "agents": cluster.counts.total(),
-        "asleep": cluster.counts[LifeStage.ASLEEP],
+        "agents": cluster.counts.total() if counts is None else sum(counts.values()),
+        "counts": counts,
+        "asleep": census.asleep if census else cluster.counts[LifeStage.ASLEEP],
         "unlisted": cluster.uncounted,
         "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
         "past": [each for each in found[:100] if not each.open][:3],
         "alerts": tables.alerts(),
+        "ending": tables.ending,
         "unescalated": tables.unescalated(),
         "nodes": nodes,
         "routed": tables.routed,
@@ -52,13 +56,18 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
 def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
     """A page of the agents that match the filters."""
     cluster, query = watch.cluster(), AgentQuery.of(here)
-    found = cluster.listing.find(query, watch.problem)
+    census = cluster.census()
+    found, counts = cluster.listing.find(query, watch.problem, census), _counts(census)
     paging = here.paging(len(found.agents))
     is_all = not (found.last or query.after)
-    total = None if query.has_filter or cluster.uncounted else cluster.counts.total()
+    total = None
+    if counts is not None and not query.has_filter and query.statuses != {LifeStatus.CANCELLED}:
+        total = sum(counts.get(each, 0) for each in query.statuses or counts)
     owners = {each.node_id for each in cluster.tables.processes() if each.role not in SERVICES}
     return {
         "found": found,
+        "counts": counts,
+        "unlisted": cluster.uncounted if census else "",
         "paging": paging,
         "is_all": is_all,
         "total": paging.total if is_all else total,
@@ -71,6 +80,13 @@ def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
     }
 
 
+def _counts(census: AgentCensus | None) -> dict[LifeStatus, int] | None:
+    if census is None:
+        return None
+    counts = census.counts
+    return {status: counts[status] for status in LifeStatus if counts[status]}
+
+
 def incidents(watch: ClusterWatch, here: PageAddress) -> PageData:
     """A page of the incidents, newest first."""
     tables, text = watch.cluster().tables, here.get("q").strip().casefold()
@@ -81,7 +97,12 @@ def incidents(watch: ClusterWatch, here: PageAddress) -> PageData:
         and text in f"{each.failure_id} {each.type} {each.component} {each.description}".casefold()
     ]
     paging = here.paging(len(found))
-    return {"incidents": paging.of(found), "paging": paging, "alerts": tables.alerts()}
+    return {
+        "incidents": paging.of(found),
+        "paging": paging,
+        "alerts": tables.alerts(),
+        "ending": tables.ending,
+    }
 
 
 def incident(watch: ClusterWatch, here: PageAddress, failure_id: str) -> PageData:
@@ -94,6 +115,7 @@ def incident(watch: ClusterWatch, here: PageAddress, failure_id: str) -> PageDat
     phases = _phases(found, entries, cluster.tables.as_of)
     return {
         "incident": found,
+        "ending": cluster.tables.ending,
         "alert": cluster.tables.alerts().get(found.failure_id),
         "repairable": found.outcome is not None and found.status not in FINISHED,
         "beginning": "Last heartbeat" if silent else "First symptom",

@@ -10,17 +10,13 @@ from itertools import islice
 from typing import NamedTuple, Self
 
 from headwater.config.convert import as_count
+from headwater.console.census import AgentCensus
 from headwater.console.markup import PAGE_ROWS, PageAddress
-from headwater.console.tables import FleetTables
 from headwater.errors import HeadwaterError
-from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.records import AgentReport, Route
 from headwater.fleet.status import LifeStatus, as_statuses, stages_of
 from headwater.life.selecting import Selection
 from headwater.life.status import ListedAgent, StatusReader
-from headwater.log.fold import Head
 from headwater.log.lists import LifeStage
-from headwater.recovery import Recovery
 
 ORDERS = {"updated": "updated_at", "id": "agent_id", "version": "version"}
 EXAMINED = 1000
@@ -29,26 +25,6 @@ REST_FACTOR = 10
 """A read is repeated only after so many times the CPU time that it took."""
 
 _KEPT_QUERIES = 16
-
-
-class FollowedStatuses(StatusReader):
-    """Takes routes and heartbeats from the console's tables, so that they are read only once."""
-
-    def __init__(self, recovery: Recovery, tables: FleetTables) -> None:
-        super().__init__(recovery)
-        self._tables = tables
-
-    def report(self, head: Head) -> AgentReport | None:
-        """What an agent's live owner reports."""
-        process = self._live(0).get(head.incarnation) if head.owned else None
-        return process.agents.get(head.agent_id) if process else None
-
-    def _routes(self, heads: list[Head]) -> dict[str, Route | None]:
-        return {head.agent_id: self._tables.routes.get(head.agent_id) for head in heads}
-
-    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
-        views = self._tables.processes()
-        return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,8 +58,8 @@ class AgentQuery:
 
     @property
     def has_filter(self) -> bool:
-        """Whether it may leave agents out."""
-        return any((self.text, self.prefix, self.label, self.kind, self.owner, self.statuses))
+        """Whether it may leave agents out by more than their status."""
+        return any((self.text, self.prefix, self.label, self.kind, self.owner))
 
     def selection(self) -> Selection:
         """What the lists have in the order of ids: not a label with any value."""
@@ -126,15 +102,19 @@ class AgentListing:
         self._known: OrderedDict[AgentQuery, tuple[FoundAgents, float]] = OrderedDict()
         self._lock = threading.Lock()
 
-    def find(self, query: AgentQuery, outage: HeadwaterError | None) -> FoundAgents:
-        """During an ``outage`` it returns the last answer, or raises that error."""
+    def find(
+        self, query: AgentQuery, outage: HeadwaterError | None, census: AgentCensus | None = None
+    ) -> FoundAgents:
+        """During an ``outage`` it returns the last answer, or raises that error. Without a
+        ``census``, it reads every agent that it examines.
+        """
         found, until_s = self._known.get(query, (None, 0.0))
         if found is not None and (outage or time.monotonic() < until_s):
             return found
         if outage is not None:
             raise outage.with_traceback(None)
         began_s = time.thread_time()
-        found = self._search(query)
+        found = self._search(query, census)
         until_s = time.monotonic() + REST_FACTOR * (time.thread_time() - began_s)
         with self._lock:
             self._known[query] = found, until_s
@@ -143,12 +123,12 @@ class AgentListing:
                 self._known.popitem(last=False)
         return found
 
-    def _search(self, query: AgentQuery) -> FoundAgents:
-        ids = self._candidates(query)
+    def _search(self, query: AgentQuery, census: AgentCensus | None) -> FoundAgents:
+        ids = self._candidates(query, census)
         is_all = len(ids) <= EXAMINED and not query.after
         order = query.order or ("updated" if is_all else "id")
         wanted = min(query.wanted, EXAMINED) if order == "id" and not is_all else EXAMINED
-        matches = filter(query.matches, self._reader.in_order(ids[:EXAMINED], wanted))
+        matches = filter(query.matches, (census or self._reader).in_order(ids[:EXAMINED], wanted))
         found = list(islice(matches, wanted))
         examined = min(len(ids), EXAMINED)
         if len(found) == wanted:
@@ -156,10 +136,12 @@ class AgentListing:
         found.sort(key=lambda each: getattr(each.entry.head, ORDERS[order]), reverse=order != "id")
         return FoundAgents(found, order, examined, ids[examined - 1] if examined < len(ids) else "")
 
-    def _candidates(self, query: AgentQuery) -> list[str]:
+    def _candidates(self, query: AgentQuery, census: AgentCensus | None) -> list[str]:
         """One more than are examined, if there are more."""
 
         def first(selection: Selection) -> list[str]:
+            if census is not None:
+                return census.first_ids(selection, query.statuses, query.after, EXAMINED + 1)
             return list(islice(self._reader.finder.sorted(selection, query.after), EXAMINED + 1))
 
         ids = first(selection := query.selection())

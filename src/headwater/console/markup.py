@@ -22,11 +22,11 @@ from headwater.text import age, command_line, counted, duration, printable, shel
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
 _TONES = {
-    "good": "running owned resolved succeeded finished recovered healthy",
+    "good": "running owned resolved succeeded finished recovered healthy reading",
     "bad": "down silent fenced failing failed quarantined escalated unknown critical high "
-    "cancelled",
+    "cancelled out_of_attempts blocked",
     "warn": "paused draining read_only owner_gone acknowledged recovering detected medium "
-    "set_aside not_running moved cancelling",
+    "set_aside not_running moved cancelling not_read",
     "info": "waiting pending started done milestone unread",
 }
 _TONE_OF = {word: tone for tone, words in _TONES.items() for word in words.split()}

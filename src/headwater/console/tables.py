@@ -7,14 +7,20 @@ from collections import Counter
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
-from headwater.fleet.alerts import Alert, current_alerts, firing
+from headwater.fleet.alerts import Alert, condition_name, current_alerts, firing
 from headwater.fleet.incidents import INCIDENT_TOPICS, Incident, join_incidents
 from headwater.fleet.metrics import MetricSummary
 from headwater.fleet.processes import HISTORY_S, ProcessView, process_views
-from headwater.fleet.records import ProcessRole, RecoveryResult
+from headwater.fleet.records import FailureType, ProcessRole, RecoveryResult, RouteStatus
 from headwater.fleet.tables import TableUpdate, TopicTables
+from headwater.log.rules import Situation
 
 _ITEMS_KEPT = 50
+_UNRESOLVED = {
+    Situation.EXHAUSTED: "out of attempts",
+    Situation.FAILED: "failed",
+    Situation.QUARANTINED: "quarantined",
+}
 
 
 class FleetTables(TopicTables):
@@ -57,6 +63,21 @@ class FleetTables(TopicTables):
         """The alerts that fire, by the ids of their incidents."""
         with self.lock:
             return {a.failure_id: a for a in firing(self.escalations.values())}
+
+    def ending(self, incident: Incident) -> str:
+        """The word for a closed incident. One about an agent's steps also closes when they stop
+        for good, so it is "resolved" only if the route shows that the agent runs or has a result.
+        """
+        sort, _, name = incident.component.partition(":")
+        route = self.routes.get(name) if sort in ("agent", "effects") else None
+        if route is not None and route.situation in _UNRESOLVED:
+            return _UNRESOLVED[route.situation]
+        alert = condition_name(incident.escalation) if incident.escalation else ""
+        is_of_steps = (
+            alert in ("AgentFailing", "AgentPaused") or incident.type == FailureType.TIMEOUT
+        )
+        works = route is not None and route.status in (RouteStatus.RUNNING, RouteStatus.DONE)
+        return "ended" if sort in ("agent", "kind") and is_of_steps and not works else "resolved"
 
     def unescalated(self) -> list[Alert]:
         """The alerts that routes show, and that no strategy has escalated yet."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import filterfalse, islice, takewhile
+from itertools import islice, takewhile
 from typing import Self, TypeVar
 
 from msgspec.structs import replace
@@ -66,6 +66,11 @@ class Selection:
         is_staged = not self.stages or stage_of(life, is_owned=head.owned) in self.stages
         return head.exists and is_staged and (not self.kinds or life.kind in self.kinds)
 
+    def has_id(self, agent_id: str) -> bool:
+        """Whether it may have an agent with this id."""
+        shows_all = self.built_in or self.kinds or self.prefix
+        return agent_id.startswith(self.prefix) if shows_all else not is_built_in(agent_id)
+
     def has_labels(self, life: LifeEntry) -> bool:
         """Whether an agent has the labels."""
         found = life.labels
@@ -116,16 +121,13 @@ class AgentFinder:
 
     def by_partition(self, selection: Selection, after: str = "") -> list[Iterator[str]]:
         """As :meth:`sorted`, for each partition."""
-        prefix = selection.prefix.encode(errors="surrogatepass")
-        start = max(after.encode(errors="surrogatepass") + b"\0", prefix)
+        start = _first_key(selection, after)
         recorded = cache(self._directory.recorded)
         parts = (
             self._in_partition(selection, number, start, recorded)
             for number in range(self._recovery.partitions)
         )
-        ids = [map(bytes.decode, takewhile(lambda k: k.startswith(prefix), p)) for p in parts]
-        shows_all = selection.built_in or selection.kinds or prefix
-        return [part if shows_all else filterfalse(is_built_in, part) for part in ids]
+        return [_as_ids(selection, part) for part in parts]
 
     def counts(self, *, listed_only: bool = False) -> Counter[LifeStage]:
         """The numbers of agents by stage, as of the compactors' last commits. With ``listed_only``,
@@ -209,6 +211,20 @@ class AgentFinder:
                 life = replace(life, kind=route.kind, status=route.status.value)
             yield entry.head, life
         yield from ((genesis(name), replace(NO_LIFE, labels=labels[name])) for name in left)
+
+
+def listed_ids(lists: IndexLists, selection: Selection, after: str) -> Iterator[str]:
+    """The selected ids in one partition's lists. All labels need values. Raises `PagesOutdated`."""
+    return _as_ids(selection, _common(_terms(lists, selection), _first_key(selection, after)))
+
+
+def _first_key(selection: Selection, after: str) -> bytes:
+    return max(each.encode(errors="surrogatepass") for each in (f"{after}\0", selection.prefix))
+
+
+def _as_ids(selection: Selection, keys: Iterable[bytes]) -> Iterator[str]:
+    ids = takewhile(lambda name: name.startswith(selection.prefix), map(bytes.decode, keys))
+    return filter(selection.has_id, ids)
 
 
 def directory_of(recovery: Recovery) -> AgentDirectory:

@@ -139,36 +139,47 @@ class StatusReader:
         for partition, keys in self._recovery.by_partition(agent_ids):
             is_imported = self.finder.is_imported(partition)
             found = list(agent_lives(self._recovery, partition, keys))
-            if is_imported:
-                routes, recorded = (
-                    self._routes([e.head for e, life in found if not life.outcome]),
-                    {},
-                )
-            else:
-                heads = [entry.head for entry, _ in found]
-                routes = self._recorded(heads, self._directory.route)
-                recorded = self._recorded(heads, self._directory.labels)
-            for entry, life in found:
-                if life.sleep is not None or routes.get(entry.head.agent_id) is None:
-                    name = entry.head.agent_id
-                    routes[name] = resting_route(entry.head, life) or routes.get(name)
-            doubted = [
-                entry.head.agent_id
-                for entry, life in found
-                if needs_state(life, routes.get(entry.head.agent_id))
-            ]
-            proved, live = lives_from_states(self._recovery, doubted), cache(self._live)
-            rows, places = [], cache(self._places)
-            for entry, life in found:  # not lazily: the heartbeats must be as old as the heads
-                head, name = entry.head, entry.head.agent_id
-                owners = live(heartbeat_partition(head.node_id)) if head.owned else {}
-                owner = owners.get(head.incarnation)
-                situation = self._situation(head, proved.get(name, life), routes.get(name), owner)
-                situation = self._or_queued(situation, routes.get(name), live, places)
-                status, is_gone = STATUSES[situation], head.owned and owner is None
-                labels = recorded.get(name) or life.labels
-                rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))
-            yield from rows
+            live, places = cache(self._live), cache(self._places)
+            yield from self._described(found, live, places, is_imported=is_imported)
+
+    def _described(
+        self,
+        found: list[tuple[IndexEntry, LifeEntry]],
+        live: Callable[[int], dict[bytes, NodeProcess]],
+        places: Callable[[str], list[QueueEntry]],
+        *,
+        is_imported: bool = True,
+    ) -> list[ListedAgent]:
+        if is_imported:
+            routes, recorded = (
+                self._routes([e.head for e, life in found if not life.outcome]),
+                {},
+            )
+        else:
+            heads = [entry.head for entry, _ in found]
+            routes = self._recorded(heads, self._directory.route)
+            recorded = self._recorded(heads, self._directory.labels)
+        for entry, life in found:
+            if life.sleep is not None or routes.get(entry.head.agent_id) is None:
+                name = entry.head.agent_id
+                routes[name] = resting_route(entry.head, life) or routes.get(name)
+        doubted = [
+            entry.head.agent_id
+            for entry, life in found
+            if needs_state(life, routes.get(entry.head.agent_id))
+        ]
+        proved, rows = lives_from_states(self._recovery, doubted), []
+        owners_of = cache(lambda node_id: live(heartbeat_partition(node_id)))
+        for entry, life in found:  # not lazily: the heartbeats must be as old as the heads
+            head, name = entry.head, entry.head.agent_id
+            owners = owners_of(head.node_id) if head.owned else {}
+            owner = owners.get(head.incarnation)
+            situation = self._situation(head, proved.get(name, life), routes.get(name), owner)
+            situation = self._or_queued(situation, routes.get(name), live, places)
+            status, is_gone = STATUSES[situation], head.owned and owner is None
+            labels = recorded.get(name) or life.labels
+            rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))
+        return rows
 
     def _routes(self, heads: list[Head]) -> dict[str, Route | None]:
         return self._recorded(heads, self._directory.route)

@@ -90,8 +90,9 @@ function schedule(tookMs = 0) {
   const button = find("#live");
   if (!button) return;
   const everyMs = Number(find("main").dataset.refreshMs);
-  button.textContent = everyMs && !paused ? "Live" : "Not live";
-  button.classList.toggle("on", everyMs > 0 && !paused);
+  const stale = "stale" in find("main").dataset || !find("#offline").hidden;
+  button.textContent = !everyMs || paused ? "Not live" : stale ? "Retrying" : "Live";
+  button.classList.toggle("on", button.textContent === "Live");
   button.disabled = !everyMs;
   if (!everyMs || paused || document.hidden) return;
   const delayMs = Math.min(Math.max(everyMs, 2 * tookMs), 10000);
