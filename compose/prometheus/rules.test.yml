@@ -166,6 +166,71 @@ tests:
       - {alertname: HeadwaterStateTooNew, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="NoNodeForKind"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterNoNodeForKind, eval_time: 9m}
+      - alertname: HeadwaterNoNodeForKind
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Agents wait, and no running node has their kind.
+              runbook: docs/monitoring.md#nonodeforkind
+      - {alertname: HeadwaterNoNodeForKind, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="NodesFull"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterNodesFull, eval_time: 9m}
+      - alertname: HeadwaterNodesFull
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Agents wait, and all nodes with their kind are full.
+              runbook: docs/monitoring.md#nodesfull
+      - {alertname: HeadwaterNodesFull, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="QueueStalled"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterQueueStalled, eval_time: 9m}
+      - alertname: HeadwaterQueueStalled
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: Agents wait for a place or a permit, and their queue does not move.
+              runbook: docs/monitoring.md#queuestalled
+      - {alertname: HeadwaterQueueStalled, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="AgentsNotClaimed"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterAgentsNotClaimed, eval_time: 9m}
+      - alertname: HeadwaterAgentsNotClaimed
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Agents have no node, although nodes with their kind have room.
+              runbook: docs/monitoring.md#agentsnotclaimed
+      - {alertname: HeadwaterAgentsNotClaimed, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="AgentsNotWoken"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterAgentsNotWoken, eval_time: 9m}
+      - alertname: HeadwaterAgentsNotWoken
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Agents are due, and no compactor wakes them.
+              runbook: docs/monitoring.md#agentsnotwoken
+      - {alertname: HeadwaterAgentsNotWoken, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="SourceDeadLetters"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterSourceDeadLetters, eval_time: 9m}

@@ -93,6 +93,36 @@ groups:
         annotations:
           summary: An agent waits for a node with newer code.
           runbook: docs/monitoring.md#statetoonew
+      - alert: HeadwaterNoNodeForKind
+        expr: max(headwater_alerts{alert="NoNodeForKind"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: Agents wait, and no running node has their kind.
+          runbook: docs/monitoring.md#nonodeforkind
+      - alert: HeadwaterNodesFull
+        expr: max(headwater_alerts{alert="NodesFull"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: Agents wait, and all nodes with their kind are full.
+          runbook: docs/monitoring.md#nodesfull
+      - alert: HeadwaterQueueStalled
+        expr: max(headwater_alerts{alert="QueueStalled"}) > 0
+        labels: {severity: medium}
+        annotations:
+          summary: Agents wait for a place or a permit, and their queue does not move.
+          runbook: docs/monitoring.md#queuestalled
+      - alert: HeadwaterAgentsNotClaimed
+        expr: max(headwater_alerts{alert="AgentsNotClaimed"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: Agents have no node, although nodes with their kind have room.
+          runbook: docs/monitoring.md#agentsnotclaimed
+      - alert: HeadwaterAgentsNotWoken
+        expr: max(headwater_alerts{alert="AgentsNotWoken"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: Agents are due, and no compactor wakes them.
+          runbook: docs/monitoring.md#agentsnotwoken
       - alert: HeadwaterSourceDeadLetters
         expr: max(headwater_alerts{alert="SourceDeadLetters"}) > 0
         labels: {severity: medium}

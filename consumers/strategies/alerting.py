@@ -23,12 +23,14 @@ from headwater.fleet.alerts import (
 from headwater.fleet.components import SERVICES, agent_with_effects, process_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import Escalation, EscalationStatus, ProcessRole, RouteStatus
 from headwater.kafka.topics import connect_topics
 from headwater.recovery.partition_states import partition_states
 
 from .escalation import Escalator
 from .fleet_view import FleetView
+from .overdue import OverdueWatch
 
 ConditionKey = tuple[str, str]
 """The name of an alert, and a component."""
@@ -70,6 +72,7 @@ class AlertWatch:
         self._unwritten: deque[Escalation] = deque()
         self._lag_due_s = math.inf
         self._lag = 0
+        self.overdue = OverdueWatch(config, fleet)
 
     def run(self, stop: threading.Event) -> None:
         """Watch until ``stop`` is set."""
@@ -81,7 +84,9 @@ class AlertWatch:
         self._write()
         self._live, self._silent = self._fleet.live_and_silent()
         # Without even its own heartbeats, this instance knows nothing.
-        changes = self._changes(now_s) if self._instances(ProcessRole.STRATEGIES) else ()
+        if not (observes := bool(self._instances(ProcessRole.STRATEGIES))):
+            self.overdue.forget()
+        changes = self._changes(now_s) if observes else ()
         due = {(e.failure_id, e.status): e for e in changes if self._is_mine(e.component)}
         self._due_since_s = {key: self._due_since_s.get(key, now_s) for key in due}
         for key, escalation in due.items():
@@ -110,6 +115,7 @@ class AlertWatch:
                 ),
                 *self._crash_loops(now_s),
                 *self._uncompacted(now_s),
+                *self.overdue.conditions(self._live, open_, now_s),
             )
         }
         for key, condition in observed.items():
@@ -140,6 +146,8 @@ class AlertWatch:
             return all(each.conditions is not None for each in same)
         if name in ("MessageSetAside", "StateTooNew"):
             return True  # routes are always known
+        if name in OVERDUE_ALERTS:
+            return self.overdue.can_deny(name, self._instances(ProcessRole.NODE))
         if kind == "kind":
             nodes = self._instances(ProcessRole.NODE)
             return bool(nodes) and all(each.all_listed for each in nodes)

@@ -5,7 +5,7 @@ metrics.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
@@ -22,6 +22,7 @@ from headwater.fleet.components import isolated_nodes, nodes_of
 from headwater.fleet.conditions import Condition
 from headwater.fleet.feed import FeedStart
 from headwater.fleet.nodes import FleetNode, NodeProcess
+from headwater.fleet.overdue import DueAgent, due_agents
 from headwater.fleet.records import (
     UNDER_WAY,
     Command,
@@ -259,6 +260,18 @@ class FleetView:
         """The conditions that routes show, each with its agent's kind."""
         with self._changed:
             return route_conditions(self._routes)
+
+    def due_agents(
+        self, live: Collection[NodeProcess], unwoken: Iterable[DueAgent]
+    ) -> list[DueAgent]:
+        """The agents that should run, and wait."""
+        with self._changed:
+            return due_agents(self._routes, live, unwoken)
+
+    def is_routed(self, agent_id: str) -> bool:
+        """Whether an agent has a route that asks for a node, or names one."""
+        with self._changed:
+            return self._routes.needs_node(agent_id)
 
     def routes(self, node_id: str | None = None) -> list[Route]:
         """The routes to a node, or all."""

@@ -141,7 +141,7 @@ class RecoveryService:
         return loop_problem(ran_s, joined=ran_s is not None and self._member.joined)
 
     def metrics(self) -> Iterable[MetricFamily]:
-        """The fleet's alerts, and this instance's recoveries and notifications."""
+        """The fleet's alerts and waiting agents, and this instance's recoveries and notifications."""
         if self._ran_s is None:
             return
         names = Counter(each.name for each in firing(self._fleet.escalations()))
@@ -150,6 +150,7 @@ class RecoveryService:
         yield gauge("recoveries_running", "Recoveries of failures in progress.", running)
         waiting = self._escalator.undelivered
         yield gauge("notifications_waiting", "Notifications not yet delivered.", waiting)
+        yield from self._overdue.metrics
 
     def _is_mine(self, component: str) -> bool:
         # After a stall, another instance may have the partition.
@@ -190,7 +191,9 @@ class RecoveryService:
             self._warm_up()
             self._fleet.start()
             alerts = AlertWatch(self._config, self._fleet, escalator, self._is_mine)
+            self._overdue = alerts.overdue
             self._loops.start("alerts", alerts.run)
+            self._loops.start("overdue", self._overdue.read_log)
             log.info(
                 "strategies %s started: %s",
                 self._config.node_id, ", ".join(each.name for each in self._strategies),

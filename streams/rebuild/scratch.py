@@ -138,6 +138,10 @@ class ScratchStore:
         """The lists are derived after the replay."""
         return []
 
+    def counts(self) -> dict[bytes, int]:
+        """See :meth:`rows`."""
+        return {}
+
     def put_rows(self, changes: Rows, *, is_complete: bool) -> None:
         """See :meth:`rows`."""
 

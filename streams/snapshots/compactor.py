@@ -36,6 +36,7 @@ from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import connect_topics
 from headwater.log.large import PART_BYTES
+from headwater.log.lists import LifeStage
 from headwater.recovery.chains import SnapshotCache
 from headwater.text import Throttle
 
@@ -213,6 +214,11 @@ class Compactor:
                 lag=max(0, end - committed) if end is not None and committed is not None else None,
             )
         return CompactorStats(counts=counts, partitions=shown)
+
+    def stages(self) -> dict[LifeStage, int]:
+        """The numbers of agents in its loaded partitions, as of their last commits."""
+        counts = [older.counts() for e in self._ledgers().values() if (older := e.index.older)]
+        return {stage: sum(each.get(stage.value, 0) for each in counts) for stage in LifeStage}
 
     def _ledgers(self) -> dict[int, Ledger]:
         return {n: ledger for n, each in self._live.copy().items() if (ledger := each.ledger)}

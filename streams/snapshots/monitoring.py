@@ -99,6 +99,8 @@ class CompactorMetrics:
         yield gauge("compactor_lag_records", "Events not yet in snapshots.", lags, "partition")
         yield gauge("compactor_lag_seconds", "Age of the oldest of them.", ages, "partition")
         yield gauge("compactor_parked", "Whether the partition is parked.", parked, "partition")
+        stages = {stage.name.lower(): n for stage, n in self._compactor.stages().items()}
+        yield gauge("agents", "The agents of this compactor's partitions.", stages, "stage")
         if (reconciler := self._compactor.reconciler) is not None:
             yield gauge(
                 "compactor_reconciler_failing",

@@ -26,6 +26,9 @@ class OlderIndex(Protocol):
     def rows(self, prefix: bytes, start: bytes = b"", limit: int | None = None) -> list[bytes]:
         """The first rows of the lists with a prefix, from ``start`` on, as of the last commit."""
 
+    def counts(self) -> dict[bytes, int]:
+        """The numbers of agents by the value of their stage, as of the last commit."""
+
 
 def _keys_of(agent: bytes) -> tuple[bytes, ...]:
     if is_inbox(agent):

@@ -249,6 +249,9 @@ class _PagedIndex:
         with self.checked():
             return self.lists.rows(prefix, start, limit)
 
+    def counts(self) -> dict[bytes, int]:
+        return self.lists.counts()
+
     @contextmanager
     def checked(self) -> Iterator[None]:
         try:

@@ -18,15 +18,20 @@ from tests.simulation.scenario import (
     BACKLOG,
     FAULTS,
     LIVES,
+    SILENCE,
     SOURCES,
     STEADY,
     Scenario,
     draw,
     draw_backlog,
+    draw_silence,
 )
 
 STORY_LINES = 60
-NAMES = (*{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG}, "cancellations")
+NAMES = (
+    *{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG, **SILENCE},
+    "cancellations",
+)
 
 
 def arguments() -> argparse.Namespace:
@@ -46,6 +51,7 @@ def arguments() -> argparse.Namespace:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--lives", action="store_true", help="only short runs of agents' lives")
     mode.add_argument("--backlog", action="store_true", help="only runs with a backlog")
+    mode.add_argument("--silence", action="store_true", help="only runs with lasting losses")
     parser.add_argument(
         "--focus",
         metavar="TOPIC",
@@ -88,7 +94,7 @@ def tell(finished: Finished, given: argparse.Namespace) -> None:
 
 def replay(seed: int, given: argparse.Namespace) -> str:
     """The command that runs a seed again."""
-    options = " --lives" * given.lives + " --backlog" * given.backlog
+    options = " --lives" * given.lives + " --backlog" * given.backlog + " --silence" * given.silence
     for name in ("only", "without"):
         if (names := getattr(given, name)) is not None:
             options += f" --{name} '{','.join(names)}'"
@@ -161,6 +167,8 @@ def main() -> int:
     without = given.without or ()
     has_backlog = given.backlog or "backlog" in (given.only or ())
     scenario_of = draw_backlog if has_backlog else partial(draw, lives=given.lives)
+    if given.silence or "silence" in (given.only or ()):
+        scenario_of = draw_silence
     return search((scenario_of(seed, given.only, without, given.focus) for seed in seeds), given)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.simulation.backlog_mutations import OF_BACKLOGS
 from tests.simulation.kafka_mutations import OF_KAFKA
 from tests.simulation.mutation import Mutation
+from tests.simulation.silence_mutations import OF_SILENCE
 
 _ALL = (
     Mutation(
@@ -610,6 +611,7 @@ _OF_SCALE = (
 )
 
 MUTATIONS = {
-    mutation.name: mutation for mutation in (*OF_KAFKA, *_ALL, *_OF_LIVES, *_OF_SCALE, *OF_BACKLOGS)
+    mutation.name: mutation
+    for mutation in (*OF_KAFKA, *_ALL, *_OF_LIVES, *_OF_SCALE, *OF_BACKLOGS, *OF_SILENCE)
 }
 """By name."""

@@ -85,23 +85,23 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.expiring import ExpiringWorld
     from tests.simulation.lives import LivesWorld
     from tests.simulation.reopening import ReopeningWorld
+    from tests.simulation.silence import SilenceWorld
     from tests.simulation.sources import SourcesWorld
     from tests.simulation.steady import SteadyWorld
     from tests.simulation.world import World
 
-    if scenario.has("backlog"):
-        return asdict(BacklogWorld(scenario).run())
-    if scenario.has("steady"):
-        return asdict(SteadyWorld(scenario).run())
-    if scenario.has("expiries"):
-        return asdict(ExpiringWorld(scenario).run())
-    if scenario.has("reopening"):
-        return asdict(ReopeningWorld(scenario).run())
-    if scenario.has("cancellations"):
-        return asdict(CancellingWorld(scenario).run())
-    if scenario.has("sources"):
-        return asdict(SourcesWorld(scenario).run())
-    return asdict((LivesWorld if scenario.has("lives") else World)(scenario).run())
+    worlds = {
+        "backlog": BacklogWorld,
+        "silence": SilenceWorld,
+        "steady": SteadyWorld,
+        "expiries": ExpiringWorld,
+        "reopening": ReopeningWorld,
+        "cancellations": CancellingWorld,
+        "sources": SourcesWorld,
+        "lives": LivesWorld,
+    }
+    world = next((each for name, each in worlds.items() if scenario.has(name)), World)
+    return asdict(world(scenario).run())
 
 
 def run_all(scenarios: Iterable[Scenario], jobs: int) -> Iterator[Finished]:

@@ -107,6 +107,16 @@ BACKLOG: Mapping[str, float] = {
     "callers": 0.4,  # a caller is killed within its cancellation
 }
 """What a run with a backlog has besides the usual faults. No seed is one unless it is asked for."""
+SILENCE: Mapping[str, float] = {
+    "silence": 1.0,  # agents wait for messages, times, places and permits
+    "sleep": 0.8,
+    "no-node": 0.3,  # all nodes are taken away for good
+    "no-kind": 0.3,  # a deploy drops kinds
+    "no-compactor": 0.4,
+    "no-detector": 0.1,
+    "hogs": 0.2,  # an agent keeps its place, and a program its permit
+}
+"""What a run with lasting losses has. No seed is one unless it is asked for."""
 
 _LATER = (
     "splits",
@@ -176,6 +186,24 @@ def draw_backlog(
         draw(seed, drawn if only is None else {*only, "backlog"}, without, focus),
         length_s=rng.choice([5.0, 7.0, 10.0]),
         fault_gap_s=rng.choice([0.7, 1.5, 4.0]),
+    )
+
+
+def draw_silence(
+    seed: int,
+    only: Collection[str] | None = None,
+    without: Collection[str] = (),
+    focus: str | None = None,
+) -> Scenario:
+    """The run with lasting losses of a seed. Half of them begin with the usual faults."""
+    rng = random.Random(f"silence {seed}")
+    shares = {**FAULTS, **SILENCE} if rng.random() < 0.5 else SILENCE
+    drawn = {name for name, share in shares.items() if rng.random() < share}
+    drawn -= {"splits", "tiers", "rules", "signals", "cancels", "archives", "clocks"}
+    return replace(
+        draw(seed, drawn if only is None else {*only, "silence"}, without, focus),
+        length_s=rng.uniform(4, 10),
+        fault_gap_s=rng.choice([1.5, 4.0]),
     )
 
 

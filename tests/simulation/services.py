@@ -77,7 +77,7 @@ def beating(world: World, name: str, role: ProcessRole) -> AbstractContextManage
     """The heartbeats of a service, which only detectors need, and nodes whose agents sleep."""
     has_sleepers = world.scenario.has("sleep") or world.scenario.has("backlog")
     is_waker = role is ProcessRole.COMPACTOR and has_sleepers
-    is_needed = is_waker or world.scenario.has("nodes")
+    is_needed = is_waker or world.scenario.has("nodes") or world.scenario.has("silence")
     return heartbeats_of(world.config(name), role) if is_needed else nullcontext()
 
 

@@ -26,7 +26,9 @@ def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("mode", [(), ("--backlog",)], ids=["mixed", "backlog"])
+@pytest.mark.parametrize(
+    "mode", [(), ("--backlog",), ("--silence",)], ids=["mixed", "backlog", "silence"]
+)
 def test_all_promises_hold_whatever_fails(mode: tuple[str, ...]) -> None:
     run = simulate("1", "--count", str(SEEDS), "--keep-going", *mode)
     assert run.returncode == 0, run.stdout + run.stderr

@@ -207,6 +207,7 @@ def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     from headwater.fleet.alerts import condition_name, current_alerts
     from headwater.fleet.processes import read_processes
     from headwater.fleet.routes import RouteTable, read_routes
+    from headwater.life.unwoken import read_unwoken
 
     processes = read_processes(config)
     has_fleet = all(config.topic(name) in cluster.topics for name in INCIDENT_TOPICS)
@@ -215,7 +216,12 @@ def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     escalations = [each.escalation for each in incidents if each.escalation]
     failures = [each.failure for each in incidents if each.failure and each.status == WAITING]
     routes = read_routes(config) if config.topic("routes") in cluster.topics else RouteTable()
-    alerts = current_alerts(escalations, failures, live, routes)
+    has_compactor = any(each.beat.role is ProcessRole.COMPACTOR for each in live)
+    partitions = len(cluster.topics[config.topic("events")].partitions)
+    unwoken = [] if has_compactor else read_unwoken(config, partitions, routes)
+    alerts = current_alerts(
+        escalations, failures, live, routes, max_overdue=config.max_overdue, unwoken=unwoken
+    )
     if failing := [each for each in alerts if each.name == "BackupFailing"]:
         yield _problem("backup", failing[0].message, "")
     else:

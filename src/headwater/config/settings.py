@@ -76,6 +76,8 @@ PROFILES: Mapping[str, Profile] = {
 
 _POSITIVE = (
     "max_compactor_lag",
+    "max_overdue",
+    "max_queue_stall",
     "send_timeout",
     "read_timeout",
     "max_staleness",
@@ -134,6 +136,8 @@ class Settings(TypedDict, total=False):
     operations_sampled: float | str | None
     metrics_listen: str | None
     max_compactor_lag: DurationLike | None
+    max_overdue: DurationLike | None
+    max_queue_stall: DurationLike | None
     alert_texts: bool | str | None
     checkpoints: CheckpointPolicies | Mapping[str, Any] | None
     kafka: Mapping[str, Any] | None
@@ -174,7 +178,8 @@ class Config:
     detectors to check that they are consistent; the same agents in all processes.
 
     Services and nodes serve metrics at ``metrics_listen`` or the next free port, unless it is
-    "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert. Without
+    "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert. So do agents
+    that cannot run for ``max_overdue``, or for ``max_queue_stall`` behind others at work. Without
     ``alert_texts``, notifications leave out messages and errors, which may quote an agent's data.
 
     ``encryption_key`` turns encryption on: master keys, ``file:PATH`` or ``module:function``.
@@ -213,6 +218,8 @@ class Config:
     operations_sampled: float = 0.0
     metrics_listen: str = "127.0.0.1:19400"
     max_compactor_lag: timedelta = timedelta(minutes=1)
+    max_overdue: timedelta = timedelta(minutes=1)
+    max_queue_stall: timedelta = timedelta(minutes=15)
     alert_texts: bool = True
     checkpoints: CheckpointPolicies = field(default_factory=CheckpointPolicies)
     kafka: Mapping[str, Any] = field(default_factory=dict)

@@ -11,15 +11,17 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from hashlib import sha256
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
-from headwater.fleet.components import SERVICES, agent_component, role_of
+from headwater.fleet.components import SERVICES, agent_component, kind_component, role_of
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.overdue import DueAgent, due_agents, evident_conditions
 from headwater.fleet.records import (
     AgentMode,
     AgentReport,
@@ -97,6 +99,26 @@ RULES = {
     "StateTooNew": AlertRule(
         "Start a node with the code that wrote this state, or newer.", "locate -- {name}",
         for_kind="nodes",
+    ),
+    "NoNodeForKind": AlertRule(
+        "Start a node with this kind. If its name is misspelt, delete the agents.", "nodes",
+        FailureType.TIMEOUT,
+    ),
+    "NodesFull": AlertRule(
+        "Add a node with this kind, or raise --max-agents.", "nodes",
+        FailureType.RESOURCE_EXHAUSTION,
+    ),
+    "QueueStalled": AlertRule(
+        "Find what holds the places or permits. End it, or raise the limit.", "nodes --agents",
+        FailureType.TIMEOUT, Severity.MEDIUM,
+    ),
+    "AgentsNotClaimed": AlertRule(
+        "Check that a detector runs, and search the nodes' logs for these agents.", "doctor",
+        FailureType.TIMEOUT,
+    ),
+    "AgentsNotWoken": AlertRule(
+        "Start a compactor, or remove what stops it. The agents then continue.", "doctor",
+        FailureType.TIMEOUT,
     ),
     "SourceDeadLetters": AlertRule(
         "No agent got these records. Read their reasons, and redeliver them after a fix.",
@@ -233,14 +255,21 @@ def current_alerts(
     failures: Iterable[FailureEvent],
     live: Collection[NodeProcess],
     routes: RouteTable,
+    *,
+    max_overdue: timedelta | None = timedelta(minutes=1),
+    unwoken: Iterable[DueAgent] = (),
 ) -> list[Alert]:
     """The alerts of these escalations, and those that failures, live processes and routes would
     raise if the strategies ran; the latter have no id. A condition has its present message.
+    ``max_overdue`` is None if ``live`` may lack processes.
     """
     alerts = firing(escalations)
     open_ = {(each.name, each.component) for each in alerts}
     conditions = observed_conditions(live, routes.get, route_conditions(routes), open_)
-    observed = (*conditions, strategies_down(failures))
+    observed = [*conditions, strategies_down(failures)]
+    if max_overdue is not None:
+        before_ms = wall_ms() - max_overdue // timedelta(milliseconds=1)
+        observed += evident_conditions(due_agents(routes, live, unwoken), live, before_ms)
     new = (each for each in observed if each is not None and each[:2] not in open_)
     pending = firing(escalation_of(each, "", wall_ms()) for each in new)
     present = {each[:2]: each.message for each in observed if each is not None}
@@ -282,13 +311,13 @@ def observed_conditions(
     """
     by_kind: defaultdict[tuple[str, str], list[Condition]] = defaultdict(list)
     for kind, condition in of_routes:
-        by_kind[condition.name, f"kind:{kind}"].append(condition)
+        by_kind[condition.name, kind_component(kind)].append(condition)
     for process in live:
         yield from process.conditions or ()
         for agent in process.busy.values():
             suspect = agent.restarts >= FAILED_STEPS or agent.state is AgentMode.PAUSED
             if suspect and (found := _agent_condition(agent, route_of(agent.agent_id))):
-                by_kind[found.name, f"kind:{agent.kind}"].append(found)
+                by_kind[found.name, kind_component(agent.kind)].append(found)
     for shared, alike in by_kind.items():
         alike.sort(key=lambda each: (each[:2] not in open_, each))
         own = sum(each[:2] in open_ for each in alike)

@@ -57,6 +57,11 @@ def agent_component(agent_id: str) -> str:
     return f"agent:{agent_id}"
 
 
+def kind_component(kind: str) -> str:
+    """The component of all agents of a kind."""
+    return f"kind:{kind}"
+
+
 def events_component(partition: int) -> str:
     """The component of a partition of the events topic."""
     return f"events:{partition}"

@@ -34,6 +34,7 @@ from headwater.fleet.records import (
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.log.causes import QUEUED, is_cause
 from headwater.wire import codec
 from headwater.wire.added import FIELDS_HEADER
 
@@ -96,6 +97,8 @@ class NodeProcess:
     format: int = _UNANNOUNCED_FORMAT
     undecoded: Message | None = None
     """Its last complete heartbeat, in a table that skips its details."""
+    limited: dict[str, AgentReport] = field(default_factory=dict)
+    """Its agents that wait for a permit or a place."""
     _listed_through: str | None = None
     _names: list[str] = field(default_factory=list)
     """The ids in ``agents``, sorted."""
@@ -157,6 +160,8 @@ class NodeProcess:
                 insort(self._names, name)
         working = {name: each for name, each in reports.items() if _is_busy(each)}
         busy = _updated(self.busy, working, gone | (reports.keys() - working.keys()))
+        held = {name: each for name, each in reports.items() if is_cause(each.cause, QUEUED)}
+        self.limited = _updated(self.limited, held, gone | (reports.keys() - held.keys()))
         agents = _updated(self.agents, reports, gone)
         self.agents, self._busy = agents, (agents, busy)
 

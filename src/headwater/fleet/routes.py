@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from itertools import groupby
 from operator import attrgetter
+from typing import Any
 
 import msgspec
 from confluent_kafka import Message
@@ -187,6 +188,14 @@ class RouteTable:
     def on(self, node_id: str) -> list[Route]:
         """The routes to a node, sorted by agent."""
         return self._of(self._by_node.get(node_id, ()))
+
+    def needs_node(self, agent_id: str) -> bool:
+        """Whether an agent has a route that asks for a node, or names one."""
+        return agent_id in self._active or agent_id in self._pending
+
+    def missing_from(self, node_id: str, hosted: dict[str, Any]) -> list[Route]:
+        """The routes of the agents that a node should have, and that are not ``hosted``."""
+        return self._of(self._by_node.get(node_id, set()).difference(hosted) & self._active)
 
     def all(self) -> list[Route]:
         """All routes, sorted by agent."""

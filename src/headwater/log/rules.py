@@ -90,6 +90,30 @@ class Reaction(StrEnum):
     RAISE = auto()
 
 
+class Awaited(StrEnum):
+    """What an agent needs before it can do work that is due. `fleet/overdue.py` watches the first
+    four. ``docs/life-rules.md`` has the alerts of each.
+    """
+
+    CLAIM = auto()
+    TAKEOVER = auto()
+    PERMIT = auto()
+    WAKE = auto()
+    OWNER = auto()
+    PERSON = auto()
+    NOTHING = auto()
+
+
+_AWAITED = """
+claim     pending queued
+takeover  down
+permit    limited
+wake      sleeping
+owner     running waiting failing cancelling borrowed open
+person    read_only paused exhausted stopped quarantined
+nothing   absent idle abandoned done failed cancelled
+"""
+
 _WORK = """
 situation    start   message  record  redelivery  due_time  node_death  result
 absent       begin   refuse   begin   refuse      ignore    ignore      refuse
@@ -151,6 +175,11 @@ def _cells(table: str) -> Iterator[tuple[tuple[Situation, LifeEvent], Reaction]]
 
 
 RULES = dict([*_cells(_WORK), *_cells(_CONTROL)])
+AWAITED = {
+    Situation(situation): Awaited(awaited)
+    for awaited, *situations in map(str.split, _AWAITED.strip().splitlines())
+    for situation in situations
+}
 
 
 def situation_in(document: Document, otherwise: Situation = Situation.RUNNING) -> Situation:

@@ -16,6 +16,7 @@ from headwater.errors import ConfigError
 from headwater.fleet.alerts import condition_name, current_alerts, firing, route_conditions
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.overdue import due_agents
 from headwater.fleet.records import (
     AgentMode,
     AgentReport,
@@ -44,6 +45,7 @@ class Watched:
         self.table, self.deleted = RouteTable(), set()
         self.is_unknown = lambda name: name not in self.routes and name not in self.deleted
         self.route_conditions = lambda: route_conditions(self.table)
+        self.due_agents = lambda live, unwoken: due_agents(self.table, live, unwoken)
         self.start("STRATEGIES")
         self.fail_over()
 

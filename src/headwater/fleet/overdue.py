@@ -1,0 +1,225 @@
+"""Finds the agents that should run and do not, and the cause for each kind. Pure.
+
+Agents of a kind that wait for the same thing form a *line*. A line moves when an agent leaves it
+that has waited for a while: new agents that pass a stuck one are no movement (docs/decisions/0122).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from headwater.fleet.components import kind_component
+from headwater.fleet.conditions import Condition
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import AgentMode, NodeMode, ProcessRole, RouteStatus
+from headwater.fleet.routes import RouteTable
+from headwater.fleet.status import is_queued
+from headwater.log.rules import AWAITED, Awaited, Situation
+from headwater.text import clean_text, counted
+
+_NAMED, _NAME_LENGTH = 3, 200
+_AT_WORK = (AgentMode.RUNNING, AgentMode.BACKING_OFF)
+
+
+class DueAgent(NamedTuple):
+    """An agent that should run, and waits. Another ``mark`` means another wait. ``since_ms`` is
+    its beginning by the clock of some process, or 0. One that ``is_held`` by an unfinished
+    cancellation waits for the compactor even on a node.
+    """
+
+    agent_id: str
+    kind: str
+    situation: Situation
+    mark: Hashable
+    since_ms: int = 0
+    is_held: bool = False
+
+
+class Obstacle(NamedTuple):
+    """Why agents wait. It ``is_busy`` if they wait for others that work, which may take long."""
+
+    alert: str
+    text: str
+    is_busy: bool = False
+
+
+_NO_NODE = Obstacle("NoNodeForKind", "no running node has this kind")
+_FULL = Obstacle("NodesFull", "all nodes with this kind are full or overloaded")
+_NO_PLACE = Obstacle("QueueStalled", "no place within max_running has become free", True)
+_NO_PERMIT = Obstacle("QueueStalled", "a limit has granted no permit", True)
+_UNCLAIMED = Obstacle("AgentsNotClaimed", "nodes with this kind have room, but no claim succeeds")
+_UNMOVED = Obstacle("AgentsNotClaimed", "no node has taken over from the last one")
+_NO_COMPACTOR = Obstacle("AgentsNotWoken", "no compactor runs")
+_UNWOKEN = Obstacle("AgentsNotWoken", "a compactor runs, but is parked, stalled or failing")
+
+NOT_WOKEN = _UNWOKEN.alert
+OVERDUE_ALERTS = frozenset(e.alert for e in (_NO_NODE, _FULL, _NO_PLACE, _UNCLAIMED, _UNWOKEN))
+
+_Line = tuple[str, Awaited]
+_Group = tuple[str, Obstacle]
+_Waits = dict[tuple[str, Hashable], float]
+
+
+def due_agents(
+    routes: RouteTable, live: Collection[NodeProcess], unwoken: Iterable[DueAgent] = ()
+) -> list[DueAgent]:
+    """The agents that wait for a node, a place or a permit; and of the ``unwoken`` ones, which the
+    log has shown, those that have neither a route nor a live owner.
+    """
+    found: dict[str, tuple[DueAgent, float]] = {
+        each[0].agent_id: each for each in _without_node(routes, live)
+    }
+    for agent in unwoken:
+        if agent.is_held or not routes.needs_node(agent.agent_id):
+            found[agent.agent_id] = agent, math.inf if agent.is_held else 1
+    for process in live:
+        agents = process.agents
+        for name in agents.keys() & found.keys():
+            if agents[name].epoch >= found[name][1]:  # else its claim is only an attempt
+                del found[name]
+    limited = (
+        DueAgent(each.agent_id, each.kind, Situation.LIMITED, (each.epoch, each.version, each.step))
+        for process in live
+        for each in process.limited.values()
+    )
+    return [*(agent for agent, _ in found.values()), *limited]
+
+
+def _without_node(
+    routes: RouteTable, live: Collection[NodeProcess]
+) -> Iterator[tuple[DueAgent, int]]:
+    """Each with the lowest epoch that its owner would have."""
+    situations: dict[Hashable, Situation] = {}
+    for route in routes.pending():
+        if route.pending and not route.needed_version:
+            if (alike := (route.kind, route.cause)) not in situations:
+                has_queue = _nodes_of(route.kind, live) and is_queued(route, live)
+                situations[alike] = Situation.QUEUED if has_queue else Situation.PENDING
+            name, kind, epoch = route.agent_id, route.kind, route.epoch
+            yield DueAgent(name, kind, situations[alike], epoch, route.updated_at), epoch + 1
+    nodes = {each.node_id: each for each in live if each.beat.role is ProcessRole.NODE}
+    for node_id in sorted(routes.nodes()):
+        if (node := nodes.get(node_id)) is None or node.all_listed:
+            for route in routes.missing_from(node_id, node.agents if node else {}):
+                if route.status is RouteStatus.RUNNING:
+                    agent = DueAgent(route.agent_id, route.kind, Situation.DOWN, route.epoch)
+                    yield agent, route.epoch
+
+
+def _nodes_of(kind: str, live: Iterable[NodeProcess]) -> list[NodeProcess]:
+    return [each for each in live if kind in each.kinds and each.mode is NodeMode.RUNNING]
+
+
+def _obstacle(kind: str, situation: Situation, live: Collection[NodeProcess]) -> Obstacle:
+    awaited, nodes = AWAITED[situation], _nodes_of(kind, live)
+    if awaited is Awaited.WAKE:
+        has_compactor = any(each.beat.role is ProcessRole.COMPACTOR for each in live)
+        return _UNWOKEN if has_compactor else _NO_COMPACTOR
+    if awaited is Awaited.PERMIT:
+        return _NO_PERMIT
+    if not nodes:
+        return _NO_NODE
+    limited = {each.kind for node in nodes for each in node.limited.values()}
+    working = {e.kind for node in nodes for e in node.busy.values() if e.state in _AT_WORK}
+    if situation is Situation.QUEUED and kind in working:
+        return _NO_PLACE
+    if awaited is Awaited.CLAIM and kind in limited:
+        return _NO_PERMIT  # nodes keep their last places from such a kind
+    if all(each.beat.saturated for each in nodes):
+        return _FULL._replace(is_busy=bool(working or limited))
+    return _UNMOVED if awaited is Awaited.TAKEOVER else _UNCLAIMED
+
+
+def _grouped(
+    agents: Iterable[DueAgent], live: Collection[NodeProcess]
+) -> dict[_Group, list[DueAgent]]:
+    alike: defaultdict[tuple[str, Situation], list[DueAgent]] = defaultdict(list)
+    for each in agents:
+        alike[each.kind, each.situation].append(each)
+    groups: defaultdict[_Group, list[DueAgent]] = defaultdict(list)
+    for (kind, situation), found in alike.items():
+        groups[kind, _obstacle(kind, situation, live)] += found
+    return groups
+
+
+def _condition(kind: str, obstacle: Obstacle, oldest_first: Sequence[DueAgent]) -> Condition:
+    names = ", ".join(clean_text(each.agent_id, _NAME_LENGTH) for each in oldest_first[:_NAMED])
+    more = f" and {len(oldest_first) - _NAMED} more" * (len(oldest_first) > _NAMED)
+    who = f"{counted(len(oldest_first), 'agent')} of kind {kind}"
+    message = f"{who} cannot run, because {obstacle.text}: {names}{more}"
+    return Condition(obstacle.alert, kind_component(kind), message)
+
+
+def evident_conditions(
+    agents: Iterable[DueAgent], live: Collection[NodeProcess], before_ms: int
+) -> Iterator[Condition]:
+    """What one look proves: work has been due since ``before_ms``, and no process could do it."""
+    for (kind, obstacle), found in _grouped(agents, live).items():
+        found.sort(key=lambda each: each.since_ms or math.inf)
+        if obstacle in (_NO_NODE, _NO_COMPACTOR) and 0 < found[0].since_ms <= before_ms:
+            yield _condition(kind, obstacle, found)
+
+
+class OverdueCheck:
+    """Compares looks at the due agents. A line may stand still for ``overdue_s``, and for
+    ``stall_s`` behind agents that work. Only the observer's own clock counts.
+    """
+
+    def __init__(self, overdue_s: float, stall_s: float) -> None:
+        self._overdue_s, self._stall_s = overdue_s, max(stall_s, overdue_s)
+        self._lines: dict[_Line, _Waits] = {}
+        """When each wait was first seen."""
+        self._moved_s: dict[_Line, float] = {}
+        self._obstacles_s: dict[_Group, float] = {}
+
+    def seen_s(self, agent: DueAgent) -> float:
+        """When an agent of the last look was first seen waiting."""
+        return self._lines[agent.kind, AWAITED[agent.situation]][agent.agent_id, agent.mark]
+
+    def look(
+        self,
+        agents: Collection[DueAgent],
+        live: Collection[NodeProcess],
+        open_: Collection[tuple[str, str]],
+        now_s: float,
+    ) -> list[Condition]:
+        """One condition for each kind and cause. ``open_`` has the names and components of the
+        alerts that fire: a new observer keeps them until it sees their lines move.
+        """
+        self._follow(agents, now_s)
+        groups, found = _grouped(agents, live), dict[tuple[str, str], Condition]()
+        self._obstacles_s = {key: self._obstacles_s.get(key, now_s) for key in groups}
+        for (kind, obstacle), waiting in groups.items():
+            key, met_s = (obstacle.alert, kind_component(kind)), self._obstacles_s[kind, obstacle]
+            is_absent = obstacle in (_NO_NODE, _NO_COMPACTOR)  # agents leave only by a stop
+            since_s = min(map(self.seen_s if is_absent else self._still_since_s, waiting))
+            patience_s = self._stall_s if obstacle.is_busy else self._overdue_s
+            if key in open_:
+                is_overdue = since_s <= max(met_s, now_s - patience_s / 2)
+            else:
+                # An obstacle that keeps changing, as with a crashing node, is reported later.
+                has_lasted = now_s - max(since_s, met_s) >= patience_s
+                is_overdue = has_lasted or now_s - since_s >= self._stall_s + self._overdue_s
+            if is_overdue and key not in found:
+                waiting.sort(key=lambda each: (self.seen_s(each), each.since_ms))
+                found[key] = _condition(kind, obstacle, waiting)
+        return list(found.values())
+
+    def _still_since_s(self, agent: DueAgent) -> float:
+        return max(self.seen_s(agent), self._moved_s[agent.kind, AWAITED[agent.situation]])
+
+    def _follow(self, agents: Iterable[DueAgent], now_s: float) -> None:
+        before, lines = defaultdict(dict, self._lines), defaultdict[_Line, _Waits](dict)
+        for each in agents:
+            line, wait = (each.kind, AWAITED[each.situation]), (each.agent_id, each.mark)
+            lines[line][wait] = before[line].pop(wait, now_s)
+        self._lines, long_s = lines, now_s - self._overdue_s / 2
+        self._moved_s = {
+            line: now_s
+            if any(seen_s <= long_s for seen_s in before[line].values())
+            else self._moved_s.get(line, -math.inf)
+            for line in lines
+        }
