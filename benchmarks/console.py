@@ -106,7 +106,7 @@ class MeasuredConsole:
 
 def _measure(console: MeasuredConsole, agents: int, report: Report) -> None:
     began = time.monotonic()
-    for name, mark in (("first_list_s", '"agent-count">'), ("first_statuses_s", "<b>")):
+    for name, mark in (("first_list_s", '"agent-count">'), ("first_statuses_s", "<strong>")):
         while f"{mark}{agents:,}<" not in console.get("/"):
             if time.monotonic() - began > 120:
                 raise RuntimeError("the console does not count all agents")

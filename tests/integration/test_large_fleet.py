@@ -80,7 +80,7 @@ def fleet(headwater_kafka):
         eventually(is_settled, 60, "the routes are retired", step_s=0.1)
         patch.setattr(LogReader, "index", lambda self, p: forbidden(self, p, config))
         url = stack.enter_context(serving(config))
-        eventually(lambda: "<b>61<" in fetch(url).text, 60, "counted", step_s=0.1)
+        eventually(lambda: "<strong>61<" in fetch(url).text, 60, "counted", step_s=0.1)
         yield SimpleNamespace(config=config, hw=hw, url=url)
 
 
