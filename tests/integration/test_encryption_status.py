@@ -1,6 +1,7 @@
 """``headwater encryption status`` while encryption is turned on and its key is rotated."""
 
 import json
+from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
@@ -8,8 +9,11 @@ from click.testing import CliRunner
 import headwater
 from headwater.cli import cli
 from headwater.encryption import Keyring, new_key
+from headwater.kafka import data_keys
+from headwater.kafka.topics import connect_topics
 from headwater.tiers import open_tier
 from tests.support.clusters import fresh_config
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.kafka
 
@@ -29,6 +33,50 @@ def id_of(key):
 
 def needing(found, key):
     return [each["location"] for each in found["former_master_keys"].get(id_of(key), ())]
+
+
+def rotated(kafka, monkeypatch, settings, age_days):
+    """Rotate an installation whose first data key is that old; returns both master keys."""
+    old, new, make = new_key(), new_key(), data_keys._new_key
+    topics = {f"keys.{name}": value for name, value in settings.items()}
+    config = fresh_config(kafka, partitions=1, encryption_key=old, topics=topics)
+
+    def aged(*arguments):
+        made = make(*arguments)
+        return replace(made, created_at=made.created_at - age_days * 86_400_000)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(data_keys, "_new_key", aged)
+        connect_topics(config)
+    data_keys.rotate_keys(config.with_(encryption_key=f"{new},{old}"))
+    monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
+    monkeypatch.setenv("HEADWATER_PREFIX", config.prefix)
+    return old, new
+
+
+@pytest.mark.parametrize(
+    ("settings", "age_days"),
+    [
+        ({"segment.ms": ""}, 2),
+        pytest.param({}, 0, marks=pytest.mark.long),
+        pytest.param({"message.timestamp.type": "LogAppendTime"}, 2, marks=pytest.mark.long),
+        pytest.param({"message.timestamp.before.max.ms": "3600000"}, 2, marks=pytest.mark.long),
+    ],
+)
+def test_former_wrappings_leave_without_another_write(
+    headwater_kafka, monkeypatch, settings, age_days
+):
+    _, new = rotated(headwater_kafka, monkeypatch, settings, age_days)
+    eventually(lambda: status("--fail-on", "wrapping", key=new)[0] == 0, 60, "it is compacted", 0.5)
+    assert [each["master_key"] for each in status(key=new)[1]["data_keys"]] == [id_of(new)] * 2
+
+
+def test_former_wrappings_are_reported_while_they_stay(headwater_kafka, monkeypatch):
+    old, new = rotated(headwater_kafka, monkeypatch, {"segment.ms": ""}, 0)
+    code, found = status("--fail-on", "wrapping", key=new)
+    assert (code, found["former_wrappings"]) == (1, {id_of(old): 1})
+    shown = run("encryption", "status", key=new)
+    assert shown.exit_code == 0 and f"{id_of(old)} still opens 1 record" in shown.output
 
 
 @pytest.mark.long
@@ -73,7 +121,7 @@ def test_from_plain_text_through_a_rotation(headwater_kafka, tmp_path, monkeypat
     )
     assert run("backup", "once", "--to", backup, key=both).exit_code == 0
     code, found = status("--fail-on", "master-key", key=new)
-    assert (code, found["findings"]) == (0, ["plain", "data-key"])
+    assert (code, found["findings"][:2]) == (0, ["plain", "data-key"])
     assert events(found)["former_data_keys"] == events(found)["master_keys"][id_of(new)] > 0
 
     code, found = status("--fail-on", "master-key")

@@ -10,6 +10,7 @@ from headwater.cli.connection import NO_SERVER, load_config, silence_client_logs
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.options import json_option
 from headwater.cli.output import (
+    counted,
     emit_json,
     emit_table,
     local_time,
@@ -26,6 +27,7 @@ _FINDINGS = {
     "plain": "plain text",
     "master-key": "data that needs a former master key",
     "data-key": "records from before the last rotation",
+    "wrapping": "data keys that a former master key can still unwrap",
 }
 _UNTIL = {
     "topic": f"until {suggested('encryption rotate')} has run with the current key",
@@ -48,8 +50,8 @@ _UNTIL = {
     type=click.Choice(list(_FINDINGS)),
     multiple=True,
     default=("plain", "master-key"),
-    help="What makes the exit code 1: plain text, a former master key that is needed, or records "
-    "under a former data key. May be repeated.",
+    help="What makes the exit code 1: plain text, a former master key that is needed, records "
+    "under a former data key, or a data key's wrapping under a former master key. May be repeated.",
 )
 @json_option
 def status(
@@ -85,6 +87,7 @@ def _findings(usage: KeyUsage) -> list[str]:
         "plain": any(each.plain for each in usage.locations),
         "master-key": bool(usage.former_masters()),
         "data-key": any(each.former_data_keys for each in usage.locations),
+        "wrapping": bool(usage.former_wrappings()),
     }
     return [name for name, is_found in found.items() if is_found]
 
@@ -102,6 +105,7 @@ def _usage_json(usage: KeyUsage) -> dict[str, Any]:
             name: [{"location": each.name, "needed": _UNTIL[each.kind]} for each in locations]
             for name, locations in usage.former_masters().items()
         },
+        "former_wrappings": dict(usage.former_wrappings()),
         "locations": [
             record_json(each, "kind name plain newest_plain_at former_data_keys unreadable")
             | {"master_keys": dict(each.masters), "error": each.error and str(each.error)}
@@ -119,6 +123,12 @@ def _print(usage: KeyUsage, findings: list[str], *, is_complete: bool) -> None:
         for until in dict.fromkeys(_UNTIL[each.kind] for each in locations):
             names = ", ".join(each.name for each in locations if _UNTIL[each.kind] == until)
             say(f"master key {name} is needed for {names}, {until}")
+    for name, count in sorted(usage.former_wrappings().items()):
+        say(
+            f"former master key {name} still opens {counted(count, 'record')} in the topic `keys`, "
+            "until the brokers compact it; if that takes more than a day, run "
+            f"{suggested('encryption rotate')} again"
+        )
     for each in usage.locations:
         if each.error is not None:
             say(f"{each.name} is unknown: {each.error}")

@@ -48,7 +48,8 @@ class LocationUsage:
 
     ``masters`` counts by the master key that is needed. ``former_data_keys`` are the records among
     them from before the last rotation; in the topic ``keys``, the superseded copies of data keys
-    that a former master key can unwrap. ``unreadable`` ones are damaged or name an unknown key.
+    that a former master key can unwrap, which ``wrappings`` counts by that key.
+    ``unreadable`` ones are damaged or name an unknown key.
     """
 
     kind: str
@@ -57,6 +58,7 @@ class LocationUsage:
     newest_plain_at: int | None = None
     masters: Counter[str] = field(default_factory=Counter)
     former_data_keys: int = 0
+    wrappings: Counter[str] = field(default_factory=Counter)
     unreadable: int = 0
     error: HeadwaterError | None = None
 
@@ -81,6 +83,10 @@ class KeyUsage:
         """The other master keys that are still needed, each with the locations that need it."""
         names = {name for each in self.locations for name in each.masters if name != self.master}
         return {n: [each for each in self.locations if n in each.masters] for n in sorted(names)}
+
+    def former_wrappings(self) -> Counter[str]:
+        """The superseded copies of data keys that brokers still serve, by their master key."""
+        return sum((each.wrappings for each in self.locations), Counter())
 
 
 def key_usage(
@@ -171,8 +177,10 @@ def _count_wrapped(
     for record in records:
         with suppress(UndecodableRecord):
             copy = codec("DataKey").decode(record.value() or b"")
-            if (newest := keys.get(copy["key_id"])) is not None:
-                location.former_data_keys += copy["master"] != newest.key.master
+            newest = keys.get(copy["key_id"])
+            if newest is not None and copy["master"] != newest.key.master:
+                location.former_data_keys += 1
+                location.wrappings[copy["master"]] += 1
 
 
 def _published_backup(config: Config, partitions: int, usage: KeyUsage) -> str | None:

@@ -8,7 +8,7 @@ record holds a whole one, so writers need no lock.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import chain
@@ -17,7 +17,13 @@ from headwater.clock import wall_ms
 from headwater.config import LONGEST_LEASE, Config
 from headwater.encryption import DataKey, Keyring, WrappedKey
 from headwater.encryption.keyring import DECRYPT_ONLY
-from headwater.errors import ConfigError, KeyUnavailable, UndecodableRecord, UnsupportedFormat
+from headwater.errors import (
+    ConfigError,
+    KeyUnavailable,
+    TerminalError,
+    UndecodableRecord,
+    UnsupportedFormat,
+)
 from headwater.kafka import clients
 from headwater.kafka.key_cache import DISCARDED, FIRST, DataKeys, StoredKey, cached_keys, scan_keys
 from headwater.kafka.layout import mark_encrypted
@@ -59,14 +65,24 @@ def connect_keys(config: Config) -> None:
             raise KeyUnavailable("the data key that was just written cannot be read yet")
 
 
-def _write(config: Config, keys: Iterable[StoredKey]) -> None:
+def _write(config: Config, keys: Sequence[StoredKey]) -> None:
+    """Each record has the time at which its key was made, if the brokers accept that."""
+    try:
+        _send(config, keys, backdated=True)
+    except TerminalError:  # as for message.timestamp.before.max.ms; any other is raised again
+        _send(config, keys, backdated=False)
+
+
+def _send(config: Config, keys: Sequence[StoredKey], *, backdated: bool) -> None:
     topic, timeout_s = config.topic("keys"), config.send_timeout.total_seconds()
     with closing(Writer(clients.producer(config), timeout_s, f"writing to {topic}")) as writer:
         for each in keys:
             key = each.key
             fields = {"key_id": key.id, "master": key.master, "wrapped": key.wrapped}
             ages = {"generation": each.generation, "created_at": each.created_at}
-            writer.put(topic, 0, key.id.hex().encode(), codec("DataKey").encode(fields | ages))
+            value = codec("DataKey").encode(fields | ages)
+            at_ms = each.created_at if backdated else None
+            writer.put(topic, 0, key.id.hex().encode(), value, timestamp_ms=at_ms)
         writer.settle()
 
 
@@ -143,8 +159,10 @@ def rotate_keys(config: Config) -> list[StoredKey]:
     keys = [each for each in _existing_keys(config) if not each.is_discarded]
     anew = [replace(each, key=keyring.wrap(keyring.unwrap(each.key))) for each in keys]
     # Oldest first: a process that can unwrap the current key can then unwrap all.
-    anew.append(_new_key(keyring, keys[-1].generation + 1))
     _write(config, anew)
+    # Brokers compact only closed segments, and close one for a batch with a much later timestamp.
+    # So the new key goes in its own batch, which closes the segment with the new wrappings.
+    _write(config, [_new_key(keyring, keys[-1].generation + 1)])
     connect_keys(config)
     return [each for each in _existing_keys(config) if not each.is_discarded]
 

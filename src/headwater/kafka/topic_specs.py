@@ -134,7 +134,12 @@ FLEET = (
 KEYS = TopicSpec(
     name="keys",
     partitions=1,
-    # After a rotation, brokers remove what the former master key can unwrap.
-    settings={"cleanup.policy": "compact", "max.compaction.lag.ms": str(_DAY_MS)},
+    # Each rotation closes a segment, so that brokers remove what a former master key can unwrap.
+    settings={
+        "cleanup.policy": "compact",
+        "max.compaction.lag.ms": str(_DAY_MS),
+        "min.cleanable.dirty.ratio": "0.01",
+        "segment.ms": "1",
+    },
     checked=("cleanup.policy",),
 )
