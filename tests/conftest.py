@@ -18,6 +18,7 @@ from headwater.client import lifetime
 from headwater.kafka import clients
 from headwater.local import kafka_or_existing
 from headwater.local.settings import running_properties
+from headwater.process import startup
 
 pytest_plugins = ["tests.support.scheduling", "tests.support.ci"]
 
@@ -129,3 +130,9 @@ def postgres_url() -> Iterator[str]:
         except NoPostgres as error:
             pytest.skip(f"no PostgreSQL can be had: {error}")
         yield url
+
+
+@pytest.fixture(autouse=True)
+def _not_a_program_of_headwater() -> None:
+    """An earlier test may have called a program's ``main`` in this process."""
+    startup.is_own_program.clear()

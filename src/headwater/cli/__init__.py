@@ -28,7 +28,7 @@ from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
 from headwater.errors import HeadwaterError
 from headwater.process.startup import prepare_process
-from headwater.text import error_text, log_to_stderr, printable
+from headwater.text import log_to_stderr, printable
 
 log = logging.getLogger("headwater.cli")
 
@@ -168,9 +168,11 @@ def _run(command: Callable[[], Any]) -> int:
         _report(error)
         return Exit.FAILED
     except Exception as error:
+        from headwater.process.logs import shown_error
+
         log.debug("traceback of the error", exc_info=True)
         say(
-            f"headwater: unexpected {error_text(error)}: this is a bug in headwater; "
+            f"headwater: unexpected {shown_error(error)}: this is a bug in headwater; "
             "`headwater -vv ...` shows the traceback"
         )
         return Exit.FAILED

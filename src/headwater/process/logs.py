@@ -1,14 +1,18 @@
 """Logs without agents' content, for the services and nodes of an encrypted installation.
 
 Any exception may quote a task, a message or a result. So Headwater's log records keep only its type
-and its frames, and leave out the arguments that are marked as :class:`~headwater.text.Content`.
+and its frames, and leave out the arguments that are marked as :class:`~headwater.text.Content`. The
+same goes for what Python reports by itself: errors of tasks, threads and finalizers, and warnings.
 """
 
 from __future__ import annotations
 
 import logging
+import re
+import sys
 import threading
 import traceback
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -17,7 +21,10 @@ from confluent_kafka import KafkaException
 
 from headwater import errors
 from headwater.config import Config
-from headwater.text import Content
+from headwater.process import startup
+from headwater.text import Content, error_text, printable
+
+log = logging.getLogger("headwater.python")
 
 WITHHELD = "(text withheld: encryption is on)"
 
@@ -33,6 +40,15 @@ _ABOUT_INFRASTRUCTURE = (
 )
 """Errors whose texts have only ids, offsets and addresses, and which operators need."""
 
+_RUNTIME_LOGGERS = frozenset({"asyncio", "concurrent.futures", "py.warnings"})
+"""They report on code that has logged nothing, and quote its tasks, arguments and errors."""
+_WITHOUT_CONTENT = re.compile(
+    r"\w*(Task|Future) exception was never retrieved|Task was destroyed but it is pending"
+    r"|Exception in callback|Unclosed (client session|connector)"
+    r"|coroutine '[\w.<>]+' was never awaited"
+)
+"""The beginnings of their usual messages."""
+
 _lock = threading.Lock()
 
 
@@ -45,11 +61,14 @@ class _WithholdingFactory:
         self.users = 0
         self.is_installed = False
         self.inner: Callable[..., logging.LogRecord] = logging.LogRecord
+        self.former_hooks: list[tuple[object, str, object]] = []
 
     def __call__(self, *args: Any, **options: Any) -> logging.LogRecord:
         record = self.inner(*args, **options)
         if self.users and (record.name or "").partition(".")[0] == "headwater":
             _withhold(record)
+        elif self.users and record.name in _RUNTIME_LOGGERS:
+            _withhold_all(record)
         return record
 
 
@@ -58,7 +77,9 @@ _factory = _WithholdingFactory()
 
 @contextmanager
 def withholding_content(config: Config) -> Iterator[None]:
-    """If ``config`` has encryption, Headwater logs no content in this process within the block."""
+    """If ``config`` has encryption, Headwater logs no content in this process within the block.
+    In its own programs that lasts until the exit, when Python reports the tasks that are left.
+    """
     if config.encryption_key is None:
         yield
         return
@@ -67,12 +88,66 @@ def withholding_content(config: Config) -> Iterator[None]:
         if not _factory.is_installed:
             _factory.inner, _factory.is_installed = logging.getLogRecordFactory(), True
             logging.setLogRecordFactory(_factory)
+        if not _factory.users:
+            _factory.former_hooks = [(of, name, getattr(of, name)) for of, name, _ in _HOOKS]
+            for hook in _HOOKS:
+                setattr(*hook)
         _factory.users += 1
     try:
         yield
     finally:
         with _lock:
-            _factory.users -= 1
+            if not startup.is_own_program.is_set():
+                _factory.users -= 1
+            if not _factory.users:
+                for hook in _factory.former_hooks:
+                    setattr(*hook)
+
+
+def shown_error(error: BaseException) -> str:
+    """The type and text of an exception for standard error; no text while content is withheld."""
+    return printable(f"{type(error).__name__} {WITHHELD}" if _factory.users else error_text(error))
+
+
+def _log_uncaught(kind: object, error: BaseException, frames: object) -> None:
+    log.critical("uncaught exception", exc_info=error)
+
+
+def _log_thread_error(failed: threading.ExceptHookArgs) -> None:
+    if failed.exc_type is not SystemExit:
+        log.error("uncaught exception in a thread", exc_info=failed.exc_value)
+
+
+def _log_unraisable(failed: sys.UnraisableHookArgs) -> None:
+    log.error("ignored exception in a finalizer or callback", exc_info=failed.exc_value)
+
+
+def _log_warning(
+    message: object, category: type, filename: str, lineno: int, *_: object, **__: object
+) -> None:
+    log.warning("%s:%s: %s: %s", filename, lineno, category.__name__, _beginning(message))
+
+
+_HOOKS: list[tuple[object, str, object]] = [
+    (sys, "excepthook", _log_uncaught),
+    (sys, "unraisablehook", _log_unraisable),
+    (threading, "excepthook", _log_thread_error),
+    (warnings, "showwarning", _log_warning),
+]
+
+
+def _beginning(message: object) -> str:
+    found = _WITHOUT_CONTENT.match(str(message))
+    return f"{found[0]} {WITHHELD}" if found else WITHHELD
+
+
+def _withhold_all(record: logging.LogRecord) -> None:
+    """For a logger that marks no content. Without arguments, its message is formatted already."""
+    if record.args and isinstance(record.args, tuple):
+        record.args = tuple(a if isinstance(a, int | float) else WITHHELD for a in record.args)
+    else:
+        record.msg, record.args = _beginning(record.msg), ()
+    _withhold(record)
 
 
 def _withhold(record: logging.LogRecord) -> None:
@@ -105,5 +180,10 @@ def _traceback(error: BaseException, seen: set[int]) -> Iterator[str]:
             yield from _traceback(each, seen)
             yield "\nThis exception led to the following one:\n\n"
     yield "Traceback (most recent call last):\n"
-    yield from traceback.format_tb(error.__traceback__)
-    yield f"{type(error).__name__} {WITHHELD}\n"
+    # Formatters take this text as it is. It has no source lines: a model may have written the code.
+    frames = [
+        (printable(frame.f_code.co_filename), number, printable(frame.f_code.co_name), "")
+        for frame, number in traceback.walk_tb(error.__traceback__)
+    ]
+    yield from traceback.StackSummary.from_list(frames).format()
+    yield f"{printable(type(error).__name__)} {WITHHELD}\n"

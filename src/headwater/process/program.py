@@ -20,9 +20,9 @@ from headwater.kafka.guard import guard_of
 from headwater.kafka.topics import connect_topics
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import Monitor
-from headwater.process.logs import withholding_content
+from headwater.process.logs import shown_error, withholding_content
 from headwater.process.signals import STOPS, handling
-from headwater.text import error_text, log_to_stderr
+from headwater.text import log_to_stderr
 
 log = logging.getLogger("headwater")
 
@@ -39,7 +39,7 @@ def run_program(name: str, run: Callable[[], object]) -> int:
     try:
         run()
     except HeadwaterError as error:
-        logging.getLogger(f"headwater.{name}").error("%s", error)
+        logging.getLogger(f"headwater.{name}").error("%s", str(error))  # as a command shows it
         return 1
     return 0
 
@@ -59,7 +59,7 @@ def end_forked_process(parent: int, problem: BaseException | None) -> None:
         elif isinstance(problem, SystemExit) and isinstance(problem.code, int | None):
             status = problem.code or 0
         else:
-            os.write(2, f"{error_text(problem)}\n".encode())
+            os.write(2, f"{shown_error(problem)}\n".encode())
         sys.stdout.flush()
         sys.stderr.flush()
     finally:

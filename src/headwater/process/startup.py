@@ -7,11 +7,15 @@ import os
 import resource
 import signal
 import sys
+import threading
 from contextlib import suppress
 from typing import NoReturn
 
 OPEN_FILES = 10_240
 """The most that every version of macOS grants; its terminals start with 256."""
+
+is_own_program = threading.Event()
+"""Set by :func:`prepare_process`."""
 
 _PR_SET_PDEATHSIG, _PR_GET_CHILD_SUBREAPER = 1, 37
 _SI_KERNEL = 0x80
@@ -21,6 +25,7 @@ def prepare_process() -> None:
     """Call this first in each program, before it has threads or children. A process that inherits
     orphans forks, and the call returns in the child.
     """
+    is_own_program.set()
     if not faulthandler.is_enabled():
         with suppress(AttributeError, OSError, RuntimeError, ValueError):  # stderr is no file
             faulthandler.enable()
