@@ -81,6 +81,7 @@ class FleetView:
         self._config = config
         self._tables = tables = TopicTables(
             {
+                "routes": lambda update: self._acquit(update.key),
                 "outcomes": self._take_outcome,
                 "escalations": self._take_escalation,
                 "commands": self._take_command,
@@ -120,6 +121,8 @@ class FleetView:
             "metrics": now - _METRICS_MS,
         }
         self._tables.follow(self._config, starts).catch_up()
+        for agent_id in self.strikes():
+            self._acquit(agent_id)
         self.hurry()
         if lease_ms >= _BATCHED_LEASE_MS:
             self._tables.read_in_batches(_BATCH_S, self._is_calm)
@@ -359,6 +362,16 @@ class FleetView:
             return {
                 a: count for a, (at, count) in self._strikes.items() if count and at >= since_ms
             }
+
+    def _acquit(self, agent_id: str) -> None:
+        """End the strikes of an agent that sleeps, has finished or was deleted. No later failure
+        would, since each wake begins without a completed step.
+        """
+        at, count = self._strikes.get(agent_id, (0, 0))
+        if count and self._tables.caught_up:
+            route = self._routes.get(agent_id)
+            if route is None or route.status is RouteStatus.DONE:
+                self._strikes[agent_id] = at + 1, 0
 
     def _failures_of(self, node_id: str) -> list[int]:
         since = wall_ms() - _DAY_MS

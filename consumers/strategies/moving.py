@@ -30,6 +30,7 @@ from headwater.fleet.records import (
     FailureType,
     RecoveryItem,
     Route,
+    RouteStatus,
 )
 from headwater.fleet.sizes import fitting, pieces
 from headwater.log.causes import ERROR, NO_ROOM, QUEUED, is_cause, parse_refusal
@@ -44,6 +45,9 @@ _TRIAL_S = 10.0
 _HANDLED_S = 3.0
 _IN_QUEUE = "(queued)"
 """In place of the node of an agent that was taken over, and then released to its queue."""
+_AT_REST = "(needs no node)"
+"""In place of the node of an agent that sleeps, has finished, or was stopped."""
+WITHOUT_NODE = (_IN_QUEUE, _AT_REST)
 _IN_VAIN_BYTES = 2000
 
 
@@ -60,6 +64,19 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
 
 
 Origins = dict[str, Origin]
+
+
+def left_nodes(route: Route | None, epoch: int) -> str:
+    """One of `WITHOUT_NODE` if an agent that a node had in ``epoch`` has left it in the ordinary
+    way, so that a recovery has nothing to do for it; else empty.
+    """
+    if route is None:
+        return ""
+    if route.pending:
+        was_woken = route.epoch > epoch and not route.needed_version
+        return _IN_QUEUE if was_woken or is_cause(route.cause, QUEUED) else ""
+    has_ended = route.status in (RouteStatus.DONE, RouteStatus.STOPPED)
+    return _AT_REST if has_ended and route.epoch >= epoch else ""
 
 
 def by_value(found: Mapping[str, str]) -> dict[str, list[str]]:
@@ -173,8 +190,11 @@ class AgentMover:
 
     def elsewhere(self, agent: str) -> str:
         """The live node that owns the agent in a later epoch than before, or an empty string. Once
-        the failure has cleared, an old node that is not asked to release it counts, too.
+        the failure has cleared, an old node that is not asked to release it counts, too. For an
+        agent that no longer needs to be moved, one of `WITHOUT_NODE`.
         """
+        if place := self._left_nodes(agent):
+            return place
         route, before = self._context.fleet.route(agent), self.origins.get(agent)
         if route is None or not route.needs_node:
             return ""
@@ -189,6 +209,12 @@ class AgentMover:
             back = suspended_clock() - process.read_s <= process.lease_s
             return route.node_id if self._context.cleared and back else ""
         return route.node_id
+
+    def _left_nodes(self, agent: str) -> str:
+        if self.owner:
+            return ""  # a client may own an agent whatever its route says
+        before = self.origins.get(agent)
+        return left_nodes(self._context.fleet.route(agent), 0 if before is None else before.epoch)
 
     def exclude(self, agent: str, node_id: str) -> None:
         """Do not start the agent on this node again."""
@@ -232,7 +258,12 @@ class AgentMover:
     def _commands(self, name: str, targets: Mapping[str, Sequence[str]]) -> list[Command]:
         commands = []
         for node_id in sorted(targets):
-            agents = [(agent, self._kind(agent)) for agent in targets[node_id]]
+            # A claim would wake a sleeping agent, and take a queued one out of its queue.
+            if gone := set(filter(self._left_nodes, targets[node_id])):
+                self.find_moved(gone)
+            agents = [(agent, self._kind(agent)) for agent in targets[node_id] if agent not in gone]
+            if not agents:
+                continue
             commands += self._context.command(
                 node_id,
                 CommandKind.START,
@@ -255,10 +286,10 @@ class AgentMover:
         route = self._context.fleet.route(agent)
         return "" if route is None else route.kind
 
-    def _refuse(self, agents: Iterable[str], why: str) -> None:
+    def _refuse(self, agents: Sequence[str], why: str) -> None:
         for agent in agents:
             self._items[agent] = RecoveryItem(agent_id=agent, ok=False, error=why, cause=ERROR)
-        self._context.journal.update(items=self.items)
+        self.find_moved(filter(self._left_nodes, agents))
 
     def _started(
         self, commands: Sequence[Command], refused: Mapping[str, Sequence[str]]
@@ -344,7 +375,7 @@ class AgentMover:
 
         def over(agent: str, node_id: str) -> bool:
             failed = not self.has_moved(agent) or fleet.failed_since(node_id, began_s)
-            return failed or bool(excused(agent, node_id)) or self.elsewhere(agent) == _IN_QUEUE
+            return failed or bool(excused(agent, node_id)) or self.elsewhere(agent) in WITHOUT_NODE
 
         self._context.wait_for(lambda: all(over(*each) for each in agents.items()), _TRIAL_S)
         return [agent for agent, node in agents.items() if proved(agent, node)]
@@ -401,14 +432,15 @@ _THROTTLE = "throttle"
 
 def origins_on(context: RecoveryContext, node_id: str, agents: Collection[str]) -> Origins:
     """The origins of those agents that the node still has."""
-    return {r.agent_id: Origin.of(r) for r in context.fleet.routes(node_id) if r.agent_id in agents}
+    routes = context.fleet.routes(node_id)
+    return {r.agent_id: Origin.of(r) for r in routes if r.agent_id in agents and r.needs_node}
 
 
 def move_away(
     context: RecoveryContext, name: str, node_id: str, agents: Sequence[str]
 ) -> list[RecoveryItem]:
     """Steps: move agents from a live node to others. Agents without a new node stay. Returns the
-    result for each.
+    result for each, except for those that have left the node by themselves.
     """
     items: list[RecoveryItem] = []
     for number, some in enumerate(pieces(agents) if agents else [[]]):
@@ -440,9 +472,12 @@ def _move_some_away(
         at = {a.agent_id: c.arguments["target"] for c in commands for a in c.agents}
         for agent, target in at.items():
             mover.exclude(agent, target)
+        errors = {
+            a: e for a, e in answers.errors.items() if "absent" not in answers.details.get(a, ())
+        }
         return {
             "moved": {agent: target for agent, target in at.items() if agent in answers.ok},
-            "errors": answers.errors
+            "errors": errors
             | {agent: why for why, refused in detail["refused"].items() for agent in refused},
             "no_room": [a for a, cause in answers.causes.items() if is_cause(cause, NO_ROOM)],
         }

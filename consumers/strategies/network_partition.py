@@ -33,7 +33,7 @@ from headwater.fleet.records import (
 from headwater.fleet.sizes import fitting
 
 from .context import RecoveryContext, unanswered
-from .moving import AgentMover, Origin
+from .moving import WITHOUT_NODE, AgentMover, Origin
 from .strategy import StrategyResult
 
 PATIENCE = timedelta(seconds=30)
@@ -203,7 +203,7 @@ def move(
 
 def moved_from(context: RecoveryContext, minority: Sequence[str]) -> list[RecoveryItem]:
     """The agents that have moved to other nodes."""
-    items = context.journal.result.items
+    items = (i for i in context.journal.result.items if i.node_id not in WITHOUT_NODE)
     return [i for i in items if i.ok and not i.error and i.node_id not in minority]
 
 

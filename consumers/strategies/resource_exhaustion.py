@@ -59,7 +59,7 @@ class ResourceExhaustionStrategy:
                 break
             items = move_away(context, name, node_id, chosen)
             moved |= {item.agent_id: item for item in items}
-            if not any(item.ok for item in items):
+            if items and not any(item.ok for item in items):
                 break
             context.wait_for(lambda: is_well(context, node_id, resource, failure), self._check_s)
         return self._slow_down(context, node_id, resource, failure, moved)

@@ -26,7 +26,7 @@ from .agent_steps import (
     stop,
 )
 from .context import RecoveryContext
-from .moving import AgentMover, Origin
+from .moving import WITHOUT_NODE, AgentMover, Origin
 from .strategy import StrategyResult
 
 # A restarted agent must complete a step within its deadline and some more time.
@@ -52,6 +52,8 @@ class TimeoutStrategy:
         route = running(context, agent)
         if route is None and not needs_node(context, agent):
             return StrategyResult(success=True, message=f"{agent} should no longer run")
+        if _awaits_turn(context, agent):
+            return _no_node(agent)
         if route is None:
             # Its node has failed, and that failure's recovery moves the agent.
             return StrategyResult(
@@ -71,6 +73,8 @@ class TimeoutStrategy:
             result = send_command(context, "restart", CommandKind.RESTART, agent, route.node_id)
             place = route.node_id if result["ok"] else ""
             in_vain = not result["ok"]
+        if in_vain and (is_done(context, agent) or _awaits_turn(context, agent)):
+            return _no_node(agent)
         if in_vain:
             others = AgentMover(context, {agent: Origin.of(route)}, excluded={route.node_id})
             if not context.begun("stop") and (refused := others.plan([agent])["refused"]):
@@ -82,7 +86,8 @@ class TimeoutStrategy:
             )
             if not item.ok:  # its node will claim it again, as an orphan
                 return self._back(context, agent, item.error)
-            place = item.node_id
+            if (place := item.node_id) in WITHOUT_NODE:
+                return _no_node(agent)
         return self._result(context, agent, place, before)
 
     def _back(self, context: RecoveryContext, agent: str, why: str) -> StrategyResult:
@@ -117,8 +122,19 @@ class TimeoutStrategy:
         return (
             context.cleared
             or is_done(context, agent)
+            or _awaits_turn(context, agent)
             or made_progress(report_of(context, agent), before)
         )
+
+
+def _awaits_turn(context: RecoveryContext, agent: str) -> bool:
+    """Whether the agent is queued, or was woken, and so is in no step on any node."""
+    route = context.fleet.route(agent)
+    return route is not None and route.pending
+
+
+def _no_node(agent: str) -> StrategyResult:
+    return StrategyResult(success=True, message=f"{agent} has left its node, and needs no restart")
 
 
 def back_off_s(attempt: int) -> float:
