@@ -244,6 +244,32 @@ tests:
       - {alertname: HeadwaterSourceDeadLetters, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="DrillFailed"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterDrillFailed, eval_time: 9m}
+      - alertname: HeadwaterDrillFailed
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: The last drill of a kind has failed.
+              runbook: docs/monitoring.md#drillfailed
+      - {alertname: HeadwaterDrillFailed, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="DrillOverdue"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterDrillOverdue, eval_time: 9m}
+      - alertname: HeadwaterDrillOverdue
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: A scheduled drill has not run in time.
+              runbook: docs/monitoring.md#drilloverdue
+      - {alertname: HeadwaterDrillOverdue, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="SourceRewound"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterSourceRewound, eval_time: 9m}

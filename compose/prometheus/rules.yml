@@ -129,6 +129,18 @@ groups:
         annotations:
           summary: Records of a source have become dead letters.
           runbook: docs/monitoring.md#sourcedeadletters
+      - alert: HeadwaterDrillFailed
+        expr: max(headwater_alerts{alert="DrillFailed"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: The last drill of a kind has failed.
+          runbook: docs/monitoring.md#drillfailed
+      - alert: HeadwaterDrillOverdue
+        expr: max(headwater_alerts{alert="DrillOverdue"}) > 0
+        labels: {severity: medium}
+        annotations:
+          summary: A scheduled drill has not run in time.
+          runbook: docs/monitoring.md#drilloverdue
       - alert: HeadwaterSourceRewound
         expr: max(headwater_alerts{alert="SourceRewound"}) > 0
         labels: {severity: medium}

@@ -144,7 +144,7 @@ class AlertWatch:
         if name == "ServiceStalled":
             same = [p for p in self._live if process_component(p.beat.role, p.node_id) == component]
             return all(each.conditions is not None for each in same)
-        if name in ("MessageSetAside", "StateTooNew"):
+        if name in ("MessageSetAside", "StateTooNew", "DrillFailed", "DrillOverdue"):
             return True  # routes are always known
         if name in OVERDUE_ALERTS:
             return self.overdue.can_deny(name, self._instances(ProcessRole.NODE))

@@ -34,6 +34,7 @@ from consumers.strategies.service import RecoveryService, ServiceSettings
 from headwater.backup.archive import Archive
 from headwater.backup.restore import plan_restore, restore
 from headwater.clock import wall_ms
+from headwater.drill.standing import StandingWriter
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind
 from headwater.kafka import clients
@@ -166,6 +167,7 @@ class EveryFeature(World):
         hw.restore("deleted", 1)
         hw.restore("payment", 1)
         hw.delete("erased", erase=True)
+        StandingWriter(config=hw.config, kind="layers", recover_ms=1, every=None).end("", 1)
 
     def _sources(self, hw):
         for key, value in (

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from headwater.clock import wall_ms
 from headwater.fleet.components import SERVICES, agent_component, kind_component, role_of
 from headwater.fleet.conditions import Condition
+from headwater.fleet.drills import drill_conditions
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.overdue import DueAgent, due_agents, evident_conditions
 from headwater.fleet.records import (
@@ -135,6 +136,14 @@ RULES = {
     "EffectUnknown": AlertRule(
         "Find out whether the call took place, confirm or withdraw it, then start the agent.",
         "effects --agent={name}",
+    ),
+    "DrillFailed": AlertRule(
+        "A real failure may not be recovered. Remove the cause, then run the drill again.",
+        "drill {name} --shadow", FailureType.PERFORMANCE_DEGRADATION,
+    ),
+    "DrillOverdue": AlertRule(
+        "Restart its scheduler, or end its schedule with `headwater drill forget`.",
+        "drill history", FailureType.TIMEOUT, Severity.MEDIUM,
     ),
     "ServiceDown": AlertRule(
         "Read the end of its log, and start it.", "{service}", FailureType.NODE_FAILURE
@@ -289,7 +298,7 @@ def is_paused_by_node(route: Route | None) -> bool:
 
 def route_conditions(routes: RouteTable) -> list[tuple[str, Condition]]:
     """The conditions that routes show, each with its agent's kind."""
-    found = []
+    found = [("", each) for each in drill_conditions(routes, wall_ms())]
     for name, kind in routes.set_aside.items():
         message = f"a message to agent {name} is set aside, because its changes kept failing"
         found.append((kind, Condition("MessageSetAside", agent_component(name), message)))

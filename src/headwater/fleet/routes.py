@@ -33,6 +33,8 @@ SET_ASIDE = f"{LABELS}!aside/"
 """A route with this before an agent's id says that a message of it is set aside. Older releases
 take it for the labels of no agent.
 """
+DRILLS = f"{LABELS}!drill/"
+"""Before the name of a drill: the key of its standing."""
 
 FINISHED_KEPT = 4096
 """How many routes of finished agents a process keeps that follows the topic for long."""
@@ -40,7 +42,7 @@ FINISHED_KEPT = 4096
 _POLL_S = 0.25
 _TEXTS_BEFORE_EPOCH, _ONE_BYTE = 5, 0x7F
 _DONE = 2 * list(RouteStatus).index(RouteStatus.DONE)
-_LABELS_KEY, _MARK_KEYS = LABELS.encode(), (SET_ASIDE.encode(), HOLDS.encode())
+_LABELS_KEY, _MARK_KEYS = LABELS.encode(), (SET_ASIDE.encode(), HOLDS.encode(), DRILLS.encode())
 _KEPT_S = 3600.0
 
 
@@ -91,6 +93,8 @@ class RouteTable:
         """The kinds of the agents with a message that is set aside; empty if none is known."""
         self.holds: dict[str, Route] = {}
         """By key. Each change makes a new object, since other threads read it."""
+        self.drills: dict[str, Route] = {}
+        """Kept as ``holds`` is."""
         self._routes: dict[str, Route] = {}
         self._by_node: defaultdict[str, set[str]] = defaultdict(set)
         self._pending: dict[str, Route] = {}
@@ -111,7 +115,7 @@ class RouteTable:
         """
         if generation != self._generation:
             self._generation, self._kept_until_s = generation, now_s + _KEPT_S
-            self._kept = {*self._routes, *(LABELS + name for name in self.labels)}
+            self._kept = {*self._routes, *self.drills, *(LABELS + name for name in self.labels)}
             self._kept.update(SET_ASIDE + name for name in self.set_aside)
         return list(self._kept) if now_s >= self._kept_until_s else []
 
@@ -121,6 +125,10 @@ class RouteTable:
         self._kept.discard(agent_id)
         if agent_id.startswith(HOLDS):
             self.holds = {k: r for k, r in {**self.holds, agent_id: route}.items() if r is not None}
+            return None
+        if agent_id.startswith(DRILLS):
+            drills = {**self.drills, agent_id: route}
+            self.drills = {key: each for key, each in drills.items() if each is not None}
             return None
         if agent_id.startswith(SET_ASIDE):
             self.set_aside.pop(name := agent_id.removeprefix(SET_ASIDE), None)
