@@ -50,9 +50,7 @@ class TimeoutStrategy:
         """Restart the agent; then move it."""
         agent = agent_of(failure.component)
         route = running(context, agent)
-        if route is None and not needs_node(context, agent):
-            return StrategyResult(success=True, message=f"{agent} should no longer run")
-        if _awaits_turn(context, agent):
+        if route is None and (not needs_node(context, agent) or _awaits_turn(context, agent)):
             return _no_node(agent)
         if route is None:
             # Its node has failed, and that failure's recovery moves the agent.

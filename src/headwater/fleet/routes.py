@@ -123,22 +123,8 @@ class RouteTable:
         """Apply a record, or a tombstone for None; returns the route if it is the new one."""
         is_kept = agent_id in self._kept
         self._kept.discard(agent_id)
-        if agent_id.startswith(HOLDS):
-            self.holds = {k: r for k, r in {**self.holds, agent_id: route}.items() if r is not None}
-            return None
-        if agent_id.startswith(DRILLS):
-            drills = {**self.drills, agent_id: route}
-            self.drills = {key: each for key, each in drills.items() if each is not None}
-            return None
-        if agent_id.startswith(SET_ASIDE):
-            self.set_aside.pop(name := agent_id.removeprefix(SET_ASIDE), None)
-            if route is not None:
-                self.set_aside[name] = route.kind
-            return None
         if agent_id.startswith(LABELS):
-            self.labels.pop(name := agent_id.removeprefix(LABELS), None)
-            if self._with_labels and (labels := labels_in(route)):
-                self.labels[name] = labels
+            self._take_other(agent_id, route)
             return None
         known = self._routes.get(agent_id)
         if route is not None and known is not None and route.epoch < known.epoch and not is_kept:
@@ -161,6 +147,20 @@ class RouteTable:
         is_pending = route is not None and route.needs_node and not route.node_id
         self._set_pending(agent_id, route if is_pending else None)
         return route
+
+    def _take_other(self, key: str, route: Route | None) -> None:
+        if key.startswith(HOLDS):
+            self.holds = {k: r for k, r in {**self.holds, key: route}.items() if r is not None}
+        elif key.startswith(DRILLS):
+            self.drills = {k: r for k, r in {**self.drills, key: route}.items() if r is not None}
+        elif key.startswith(SET_ASIDE):
+            self.set_aside.pop(name := key.removeprefix(SET_ASIDE), None)
+            if route is not None:
+                self.set_aside[name] = route.kind
+        else:
+            self.labels.pop(name := key.removeprefix(LABELS), None)
+            if self._with_labels and (labels := labels_in(route)):
+                self.labels[name] = labels
 
     def _set_pending(self, agent_id: str, route: Route | None) -> None:
         if (before := self._pending.pop(agent_id, None)) is not None:
