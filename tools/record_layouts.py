@@ -115,6 +115,7 @@ class RuntimeEntries(TypedDict, total=False):
     failed: about(dict[str, bool], "The children whose last report had an error.")
     retries: about(dict[str, int], "How often each child was retried.")
     topics: about(dict[str, str], "The topic of each child that does not report to `children`.")
+    started_at: about(int, "The time of the start, in ms since 1970. Missing before 0.9.0.")
     spawned: about(int, "In a child: a version of the parent's life that gets the outcome.")
     reported: about(bool, "In a child: the parent has the outcome.")
     retry: about(int, "In a child: the number of its last retry.")

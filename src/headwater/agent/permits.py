@@ -11,6 +11,7 @@ import logging
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import takewhile
@@ -24,7 +25,15 @@ from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
 from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
 from headwater.clock import back_off, wall_ms
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed, TerminalError, Unavailable
-from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
+from headwater.fleet.usage import LimitReport
+from headwater.log.limits import (
+    Allowance,
+    PermitHolder,
+    PermitQueue,
+    QueueAddress,
+    QueueEntry,
+    limit_name,
+)
 from headwater.state.patch import SET, Op, encode_patch
 from headwater.text import Throttle, error_text
 
@@ -39,6 +48,7 @@ _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.05, 1.0
 _LONGEST_TIMER_S = 60.0
 """Due times are of the wall clock, which may be set; timers are not."""
 _WARN_EVERY_S = 30.0
+_MOST_REPORTED = 50
 _SLOW_PROBE = 0.25
 """A share of the lease."""
 
@@ -60,6 +70,7 @@ class Permits(PermitStore):
         self.is_closing = False
         self.closed = threading.Event()
         self._asked_us = 0
+        self._used: dict[tuple[str, bool], Allowance] = {}
         self._watcher: threading.Thread | None = None
 
     @cached_property
@@ -88,6 +99,33 @@ class Permits(PermitStore):
             ticket.arrival = writer.version, self._asked_us
             writer.tickets.setdefault(ticket.address.key, {})[ticket] = None
             writer.wake.set()
+            if (name := limit_name(ticket.address.state_id)) is not None:
+                self._used.pop(name, None)
+                self._used[name] = ticket.allowance
+                if len(self._used) > _MOST_REPORTED:
+                    del self._used[next(iter(self._used))]
+
+    def usage(self) -> list[LimitReport]:
+        """See :class:`PermitStore`."""
+        with self.lock:
+            used, writers = dict(self._used), dict(self.writers)
+        counts = Counter(
+            (name, ticket.is_granted)
+            for state_id, writer in writers.items()
+            if (name := limit_name(state_id)) in used
+            for ticket in writer.all_tickets()
+            if not ticket.is_ended
+        )
+        return [
+            LimitReport(
+                name=name[0],
+                has_keys=name[1],
+                held=counts[name, True],
+                waiting=counts[name, False],
+                **allowance._asdict(),
+            )
+            for name, allowance in used.items()
+        ]
 
     def follow(
         self, address: QueueAddress, notify: Callable[[], object]

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from headwater.errors import HeadwaterError
+from headwater.fleet.usage import LimitReport
 from headwater.log.limits import (
     BY_TIME,
     Allowance,
@@ -87,6 +88,10 @@ class PermitStore(ABC):
         """The entries of a queue without a key; None until they are read. For some seconds,
         ``notify`` is called when they change.
         """
+
+    def usage(self) -> list[LimitReport]:
+        """The named limits that were used last."""
+        return []
 
     def begin(self, ticket: Ticket) -> None:
         """The caller starts to use its permit."""

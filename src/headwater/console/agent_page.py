@@ -26,9 +26,18 @@ from headwater.recovery.checkpoints import head_of, list_checkpoints
 from headwater.recovery.inboxes import unread_messages
 from headwater.state.compare import compare
 from headwater.state.ledger import LedgerEntries, RecordedEffect, divergence_of
-from headwater.state.life import CHILDREN, children_of, outcome_of, parent_of, wait_of
-from headwater.state.model import AgentState
-from headwater.state.runtime import RUNTIME
+from headwater.state.life import (
+    CHILDREN,
+    REOPENED,
+    STARTED_AT,
+    children_of,
+    outcome_of,
+    parent_of,
+    wait_of,
+)
+from headwater.state.model import AgentState, Document
+from headwater.state.reports import AWAITED, RETRY, TOPICS, USUAL_TOPIC
+from headwater.state.runtime import NEXT, RUNTIME, runtime_of
 from headwater.state.tags import CONTAINERS
 
 _ITEMS = 100
@@ -76,6 +85,7 @@ def _statuses(reader: StatusReader, agent_id: str, page: PageData) -> PageData:
             children[each.entry.head.agent_id] = each.status
     return {
         "mode": listed.status,
+        "situation": listed.situation,
         "route": listed.route,
         "labels": listed.labels,
         "children_shown": _CHILDREN,
@@ -104,7 +114,12 @@ class AgentTabs:
     def summary(self) -> PageData:
         """What stands beside every tab."""
         document = self._shown.agent.document
+        runtime = runtime_of(document)
         return {
+            "started_at": runtime.get(STARTED_AT),
+            "ran_again": REOPENED in runtime or RETRY in runtime,
+            "waits_since": runtime.get(NEXT, {}).get("at"),
+            "awaited": _awaited(document),
             "version": self._shown.version,
             "warnings": self._shown.warnings,
             "document": document,
@@ -180,6 +195,14 @@ TABS: dict[str, Callable[[AgentTabs], PageData]] = {
     name: getattr(AgentTabs, name)
     for name in ("conversation", "timeline", "state", "diff", "effects", "checkpoints", "inbox")
 }
+
+
+def _awaited(document: Document) -> list[str]:
+    """The children whose reports would end the agent's wait."""
+    runtime, wait = runtime_of(document), wait_of(document)
+    wanted, topics = wait.topics if wait else (), runtime.get(TOPICS, {})
+    children = runtime.get(AWAITED, ())
+    return [each for each in children if wanted is None or topics.get(each, USUAL_TOPIC) in wanted]
 
 
 def _as_steps(text: str) -> tuple[Any, ...]:

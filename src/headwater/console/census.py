@@ -81,7 +81,7 @@ class AgentCensus(FollowedStatuses):
 
     def update(self, stop: threading.Event) -> None:
         """Count again. The cost follows the agents at work and the new records."""
-        places = cache(self._places)
+        places = cache(self.places)
         for number, copy in enumerate(self._copies_of_index):
             if stop.is_set():
                 return

@@ -20,6 +20,7 @@ from headwater.console.census import AgentCensus, FollowedStatuses
 from headwater.console.listing import REST_FACTOR, AgentListing
 from headwater.console.plots import PLOTTED_MS
 from headwater.console.reads import PageReads
+from headwater.console.sources import SourceReads
 from headwater.console.tables import FleetTables
 from headwater.errors import HeadwaterError, TopicMismatch, Unavailable
 from headwater.fleet.feed import FeedStart
@@ -75,6 +76,8 @@ class FollowedCluster:
         self.reads = PageReads(recovery)
         self.statuses = FollowedStatuses(recovery, self.tables)
         self.listing = AgentListing(self.statuses)
+        self.sources = SourceReads(recovery, self.statuses)
+        stack.callback(self.sources.close)
         self.counts: Counter[LifeStage] = Counter()
         self.uncounted = "they are still being counted"
         """Why the counts may be out of date."""

@@ -10,7 +10,8 @@ from headwater.console.listing import ORDERS, AgentQuery
 from headwater.console.markup import PageAddress, PageData
 from headwater.console.plots import plots_of
 from headwater.console.reads import NEXT_STEP
-from headwater.fleet.components import SERVICES
+from headwater.console.sources import limit_rows, source_rows
+from headwater.fleet.components import SERVICES, source_component
 from headwater.fleet.incidents import FINISHED, Incident, TimelineEntry, find, timeline
 from headwater.fleet.metrics import FLEET
 from headwater.fleet.processes import live_by_role
@@ -85,6 +86,28 @@ def _counts(census: AgentCensus | None) -> dict[LifeStatus, int] | None:
         return None
     counts = census.counts
     return {status: counts[status] for status in LifeStatus if counts[status]}
+
+
+def sources(watch: ClusterWatch, here: PageAddress) -> PageData:
+    """Sources with their lag, limits, schedules and dead letters."""
+    cluster = watch.cluster()
+    tables, processes = cluster.tables, cluster.tables.processes()
+    live = [each.process for each in processes if each.process and each.is_live]
+    kinds = (k for p in live for k in p.kinds.values() if k.max_running or k.max_running_per_label)
+    # Every node counts the queued agents that have no node, so the largest number counts.
+    limited = {k.kind: k for k in sorted(kinds, key=lambda k: (k.kind, k.queued or 0))}
+    read = cluster.sources.sections(list(limited), here.get("after"), watch.problem)
+    conditions = (each for process in live for each in process.conditions or ())
+    return {
+        **read,
+        "rows": source_rows(processes, read["groups"].value or {}),
+        "blocked": {c.component: c.message for c in conditions if c.name == "SourceBlocked"},
+        "source_component": source_component,
+        "limited": limited,
+        "limits": limit_rows(live),
+        "open": [i for i in tables.incidents() if i.component.startswith("source:") and i.open],
+        "alerts": tables.alerts(),
+    }
 
 
 def incidents(watch: ClusterWatch, here: PageAddress) -> PageData:

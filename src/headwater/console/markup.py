@@ -103,6 +103,15 @@ def _ago(at: int) -> str:
     return f"in {age(-ms)}" if ms < -1000 else f"{age(ms)} ago"
 
 
+def _span(ms: int) -> str:
+    """A duration in its two largest units. The clocks of two machines can make one negative."""
+    ms = max(0, ms)
+    for unit_ms in (86_400_000, 3_600_000, 60_000):
+        if ms >= unit_ms:
+            return age(ms) + f" {age(ms % unit_ms)}" * (ms % unit_ms >= 1000)
+    return duration(ms) if ms % 1000 else age(ms)
+
+
 def _heading(incident: Incident) -> str:
     name = Alert.of(incident.escalation).name if incident.escalation else "Escalation"
     return _words(incident.type if name == "Escalation" else name)
@@ -142,6 +151,7 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         points=lambda line: " ".join(f"{point.x},{point.y}" for point in line),
         preview=preview,
         size=size,
+        span=_span,
         steps=partial(json.dumps, separators=(",", ":"), ensure_ascii=False),
         tone=lambda word: _TONE_OF.get(word.lower().replace(" ", "_"), ""),
         utc=lambda at: (utc(at) or "").replace("T", " ").replace("Z", " UTC"),

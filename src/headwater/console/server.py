@@ -49,6 +49,7 @@ _PAGES: dict[tuple[str, bool], Callable[..., PageData]] = {
     ("", False): fleet_pages.overview,
     ("agents", False): fleet_pages.agents,
     ("agents", True): agent_page.agent,
+    ("sources", False): fleet_pages.sources,
     ("incidents", False): fleet_pages.incidents,
     ("incidents", True): fleet_pages.incident,
 }
@@ -137,7 +138,7 @@ class ConsoleSite:
             return await asyncio.to_thread(self._probe, path)
         section, _, name = path[1:].partition("/")
         return await asyncio.get_running_loop().run_in_executor(
-            self._readers if name or section == "agents" else None,
+            self._readers if name or section in ("agents", "sources") else None,
             self._page,
             here,
             section,

@@ -83,7 +83,7 @@ class FleetTables(TopicTables):
         """The alerts that routes show, and that no strategy has escalated yet."""
         with self.lock:
             escalations = self.escalations.values()
-            alerts = current_alerts(escalations, (), (), self.routes)
+            alerts = current_alerts(escalations, (), (), self.routes, max_overdue=None)
         return [each for each in alerts if not each.failure_id]
 
     def processes(self) -> list[ProcessView]:

@@ -31,6 +31,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
+from headwater.fleet.usage import LimitReport
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.shared_consumer import SharedConsumer
@@ -92,6 +93,7 @@ class NodeProcess:
     kinds: dict[str, KindReport] = field(default_factory=dict)
     peers: dict[str, PeerReport] = field(default_factory=dict)
     resources: Resources | None = None
+    limits: list[LimitReport] = field(default_factory=list)
     all_listed: bool = False
     conditions: tuple[Condition, ...] | None = None
     format: int = _UNANNOUNCED_FORMAT
@@ -135,7 +137,7 @@ class NodeProcess:
             self._note_range(beat)
             self.kinds = {k.kind: k for k in beat.kinds}
             self.peers = {p.node_id: p for p in beat.peers}
-            self.resources = beat.resources
+            self.resources, self.limits = beat.resources, beat.limits or []
 
     @property
     def busy(self) -> dict[str, AgentReport]:

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Self
 import msgspec
 
 from headwater.errors import UndecodableRecord, UnsupportedFormat
+from headwater.fleet.usage import LimitReport, SourceReport
 from headwater.log.causes import (
     ASLEEP,
     FAILED_OUTCOME,
@@ -275,7 +276,7 @@ class LatencyBucket(_Part, frozen=True, kw_only=True):
 class KindReport(_Part, frozen=True, kw_only=True):
     """A kind of agent, with the counts and durations of its steps since the process started.
     ``queued`` counts the agents that wait for a place, on this node or on none; None for a kind
-    without limits.
+    without limits. Before 0.9.0, the limits and ``sources`` are None.
     """
 
     kind: str
@@ -289,6 +290,9 @@ class KindReport(_Part, frozen=True, kw_only=True):
     failing: int = 0
     changes: int = 0
     queued: int | None = None
+    max_running: int | None = None
+    max_running_per_label: dict[str, int] | None = None
+    sources: list[SourceReport] | None = None
 
 
 class PeerReport(_Part, frozen=True, kw_only=True):
@@ -347,7 +351,8 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     upgrade, processes of an older release read only those.
 
     ``saturated`` says whether a node leaves new agents to others, and ``hosted`` how many it has;
-    both are None before 0.8.0. ``formats`` is on some of a detector's canaries.
+    both are None before 0.8.0. ``formats`` is on some of a detector's canaries. A node's complete
+    heartbeats have the ``limits`` that it has used.
     """
 
     node_id: str
@@ -370,6 +375,7 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     saturated: bool | None = None
     hosted: int | None = None
     formats: FormatNote | None = None
+    limits: list[LimitReport] | None = None
 
     @classmethod
     def decode(cls, value: bytes, added: bytes | None = None) -> Self:

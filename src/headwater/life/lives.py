@@ -61,6 +61,7 @@ from headwater.state.life import (
     NODES_VERSION,
     SPAWNED,
     START,
+    STARTED_AT,
     STRICT,
     StartRecord,
     outcome_of,
@@ -228,6 +229,7 @@ class AgentLives:
         if task is not None:
             state.task = task
         set_runtime(state._recorder, START, start._asdict())
+        set_runtime(state._recorder, STARTED_AT, self._context().now_ms())
         set_runtime(state._recorder, SPAWNED, spawned)
         if trace := current_traceparent():
             set_runtime(state._recorder, TRACE, trace)

@@ -27,6 +27,7 @@ from headwater.life.lifecycle import Lifecycle
 from headwater.life.reporting import inbox_of
 from headwater.life.selecting import Selection
 from headwater.log.inboxes import messages_of
+from headwater.recovery import Recovery
 from headwater.state.ids import SCHEDULE_KIND, IdLike, as_id
 from headwater.state.inbox import InboxCursor, Message
 from headwater.state.life import (
@@ -115,6 +116,12 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     def times(self) -> Cron:
         """Its due times."""
         return Cron(self.cron, self.zone)
+
+    @property
+    def spelling(self) -> str:
+        """Its cron expression as the user wrote it."""
+        written = self.written_cron or ""  # an earlier release changes only `cron`
+        return written if portable(written) == self.cron else self.cron
 
     def with_(self, fields: Mapping[str, Any]) -> Self:
         """With other values for some fields."""
@@ -266,11 +273,10 @@ class Schedules:
     def _describe(self, agent_id: str) -> Schedule:
         plan, name = self._read(agent_id), name_of(agent_id)
         times, last_s, now_s = plan.times, plan.last_s, self._context.now_ms() // 1000
-        written = plan.written_cron or ""  # an earlier release changes only `cron`
         return Schedule(
             name=name,
             kind=plan.kind,
-            cron=written if portable(written) == plan.cron else plan.cron,
+            cron=plan.spelling,
             zone=plan.zone,
             task=self._context.recovery.types.load(unpack(plan.task)),
             labels={key: value for key, value in plan.labels.items() if key != SCHEDULE_KIND},
@@ -289,13 +295,10 @@ class Schedules:
     def _read_with_time(self, agent_id: str) -> tuple[SchedulePlan, int]:
         """The plan, and when the agent's wait began."""
         # The inbox first: a message that has left it since is in the state.
-        recovery, stored = self._context.recovery, messages_of(inbox_of(self._context, agent_id))
+        recovery, inbox = self._context.recovery, inbox_of(self._context, agent_id)
         document = recovery.look(agent_id).agent.document
-        if not _has_plan(document):
+        if (plan := current_plan(document, inbox, recovery)) is None:
             raise _not_found(agent_id)
-        cursor = InboxCursor.of(runtime_of(document))
-        unread = (each for each in stored if each.topic == CHANGES and cursor.is_unread(each.id))
-        plan = SchedulePlan.of(document).changed_by(cursor.load(m, recovery.types) for m in unread)
         return plan, runtime_of(document).get(NEXT, {}).get("at", 0) // 1000
 
     def _delete(self, agent_id: str) -> None:
@@ -303,6 +306,15 @@ class Schedules:
         timeout_s = CLAIM_TIMEOUT.total_seconds()
         with releasing(self._life.lives.seize(agent_id, timeout_s, "it is deleted")) as session:
             session.delete()
+
+
+def current_plan(document: Document, inbox: Document, recovery: Recovery) -> SchedulePlan | None:
+    """A schedule's plan with its unread changes; None if it has none."""
+    if not _has_plan(document):
+        return None
+    cursor, stored = InboxCursor.of(runtime_of(document)), messages_of(inbox)
+    unread = (each for each in stored if each.topic == CHANGES and cursor.is_unread(each.id))
+    return SchedulePlan.of(document).changed_by(cursor.load(m, recovery.types) for m in unread)
 
 
 def _has_plan(document: Document) -> bool:

@@ -47,6 +47,7 @@ class ListedAgent(NamedTuple):
     life: LifeEntry
     route: Route | None
     labels: dict[str, str]
+    situation: Situation
 
 
 @dataclass(slots=True)
@@ -94,7 +95,7 @@ class StatusReader:
         owner = live.get(head.incarnation)
         report = None if owner is None else owner.agents.get(head.agent_id)
         found = self._situation(head, life, route, owner)
-        return self._or_queued(found, route, self._live, self._places), report
+        return self._or_queued(found, route, self._live, self.places), report
 
     def _or_queued(
         self,
@@ -112,7 +113,8 @@ class StatusReader:
         waits = is_queued(route, processes, lambda r: _lacks_place(r.agent_id, places(r.kind)))
         return Situation.QUEUED if waits else found
 
-    def _places(self, kind: str) -> list[QueueEntry]:
+    def places(self, kind: str) -> list[QueueEntry]:
+        """The entries in the queue of a kind with ``max_running``."""
         state_id, key = kind_address(kind)
         try:
             queues = self._recovery.look(state_id).agent.document.get("data", {})
@@ -139,7 +141,7 @@ class StatusReader:
         for partition, keys in self._recovery.by_partition(agent_ids):
             is_imported = self.finder.is_imported(partition)
             found = list(agent_lives(self._recovery, partition, keys))
-            live, places = cache(self._live), cache(self._places)
+            live, places = cache(self._live), cache(self.places)
             yield from self._described(found, live, places, is_imported=is_imported)
 
     def _described(
@@ -178,7 +180,9 @@ class StatusReader:
             situation = self._or_queued(situation, routes.get(name), live, places)
             status, is_gone = STATUSES[situation], head.owned and owner is None
             labels = recorded.get(name) or life.labels
-            rows.append(ListedAgent(entry, status, is_gone, life, routes.get(name), labels))
+            rows.append(
+                ListedAgent(entry, status, is_gone, life, routes.get(name), labels, situation)
+            )
         return rows
 
     def _routes(self, heads: list[Head]) -> dict[str, Route | None]:

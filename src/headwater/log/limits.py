@@ -50,6 +50,12 @@ def limit_address(name: str, key: str | None = None) -> QueueAddress:
     return QueueAddress(prefixed_id(f"{LIMIT_PREFIX}{number}:", name), digest[:12].hex())
 
 
+def limit_name(state_id: str) -> tuple[str, bool] | None:
+    """The limit of a state, and whether that has its keys; None for the state of a kind."""
+    part, _, name = state_id.removeprefix(LIMIT_PREFIX).partition(":")
+    return None if part == "kind" else (name, part != "all")
+
+
 def kind_address(kind: str) -> QueueAddress:
     """Where the running agents of a kind have their queue."""
     return QueueAddress(prefixed_id(f"{LIMIT_PREFIX}kind:", kind), "")

@@ -23,6 +23,7 @@ from headwater.errors import RetryableError, SessionClosed
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, Route
+from headwater.fleet.usage import SourceReport
 from headwater.kafka.topics import connect_fleet
 from headwater.loops import LoopThreads
 from headwater.node import SHUTDOWN_S
@@ -256,6 +257,11 @@ class Node:
         self.reporter.peers = self.health.peers
         self.lease.report = self.reporter
         intakes = self.intakes
+        self.reporter.sources = lambda kind: [
+            SourceReport(topic=each.source.topic, lags=sorted(each.lags.items()))
+            for each in intakes
+            if each.kind.name == kind
+        ]
         self.lease.headers = lambda: condition_headers(
             [condition for intake in intakes for condition in intake.conditions()]
         )
@@ -385,6 +391,7 @@ class Node:
             is_behind = self.admission.is_behind
             is_full = self._room() <= 0 or self.fleet.is_crowded(len(self.host.slots))
             self.reporter.saturated, was_behind = is_full or (is_behind and was_behind), is_behind
+            self.reporter.limits = self.host.life.context.permits.usage()
             self.reporter.resources = self.meter.measure(
                 loop_lag_s=self.host.async_steps.loop.longest_delay_s(),
                 broker_rtt_s=self.lease.round_trip_s,

@@ -13,6 +13,8 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
+import msgspec
+
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.fleet.records import (
     STORED_WAITING,
@@ -23,6 +25,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
+from headwater.fleet.usage import LimitReport, SourceReport
 from headwater.log.causes import QUEUED
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.host import AgentHost
@@ -70,6 +73,8 @@ class HeartbeatReporter:
         self.saturated = False
         self.resources: Resources | None = None
         self.peers: Callable[[], list[PeerReport]] = list
+        self.sources: Callable[[str], list[SourceReport]] = lambda _: []
+        self.limits: list[LimitReport] = []
 
     def __call__(self, detailed: bool = True) -> dict[str, Any]:
         """The fields of the next heartbeat; if not ``detailed``, only the required ones."""
@@ -103,6 +108,7 @@ class HeartbeatReporter:
             | self._list_agents(reports)
             | {
                 "kinds": [each.to_record() for each in self._kinds()],
+                "limits": msgspec.to_builtins(self.limits) or None,
                 "peers": [peer.to_record() for peer in self.peers()],
                 "resources": None if self.resources is None else self.resources.to_record(),
             }
@@ -118,9 +124,9 @@ class HeartbeatReporter:
         queued = {name: each.queued for name, each in self._host.places.queues.items()}
         # Former names and built-in kinds are listed so that their agents are placed here.
         return [
-            kind_report(kind, agents[name], failing[name], queued.get(name))
+            kind_report(kind, agents[name], failing[name], queued.get(name), self.sources(name))
             if name in self._host.kinds
-            else KindReport(kind=name, queued=queued.get(kind.name))
+            else KindReport(kind=name, queued=queued.get(kind.name), sources=[])
             for name, kind in self._host.kinds_by_name.items()
         ]
 
@@ -232,7 +238,11 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
 
 
 def kind_report(
-    kind: AgentKind, agents: int, failing: int, queued: int | None = None
+    kind: AgentKind,
+    agents: int,
+    failing: int,
+    queued: int | None = None,
+    sources: list[SourceReport] | None = None,
 ) -> KindReport:
     """A kind's statistics, with the present number of its agents."""
     statistics = kind.statistics
@@ -247,5 +257,8 @@ def kind_report(
         agents=agents,
         failing=failing,
         queued=queued,
+        max_running=kind.max_running or None,
+        max_running_per_label=kind.max_running_per_label or None,
+        sources=sources,
         changes=statistics.changes,
     )

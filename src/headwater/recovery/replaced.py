@@ -67,17 +67,17 @@ def find_replaced(recovery: Recovery, agent_id: str, version: int) -> Point | No
     return None if remains is None else Point(_prove(recovery, remains), remains.next_offset)
 
 
-def read_letters(recovery: Recovery) -> Iterator[DeadLetter]:
-    """The dead letters that were not delivered again, oldest first."""
-    table = read_letter_table(recovery)
+def read_letters(recovery: Recovery, start: int = 0) -> Iterator[DeadLetter]:
+    """The dead letters that were not delivered again, oldest first, from an offset on."""
+    table = read_letter_table(recovery, start=start)
     return (each for n, each in table.letters.items() if table.stage(n) is not LetterStage.CLOSED)
 
 
-def read_letter_table(recovery: Recovery, until: int | None = None) -> LetterTable:
+def read_letter_table(recovery: Recovery, until: int | None = None, start: int = 0) -> LetterTable:
     """All dead letters, at least those below ``until``; of erased agents without their content."""
     topic = recovery.scans.topic("dead-letters")
     first, end = topic.range(0)  # a scan fails if an erasure rewrites the topic under it
-    messages = in_first_order(topic.scan(0, first, until and max(until, end)))
+    messages = in_first_order(topic.scan(0, max(first, start), until and max(until, end)))
     table = LetterTable((origin_of(m), decode_letter(m.value() or b"")) for m in messages)
     erasures = cache(recovery.deletions.erasures)
     for number, letter in table.letters.items():

@@ -24,7 +24,7 @@ from headwater.fleet.alerts import Alert, escalation_of
 from headwater.fleet.conditions import Condition
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import ReceivedHeartbeat
-from headwater.fleet.records import AgentReport, Heartbeat, Metric, ProcessRole, Route
+from headwater.fleet.records import AgentReport, Heartbeat, KindReport, Metric, ProcessRole, Route
 from headwater.fleet.status import life_status
 from headwater.log.lives import NO_LIFE
 from headwater.state.types import Types
@@ -239,6 +239,11 @@ def test_an_agent_is_failing_also_while_its_step_is_retried(restarts, status):
     head = SimpleNamespace(agent_id="a", owned=True, incarnation=b"1")
     (view,) = tables.processes()
     assert life_status(head, NO_LIFE, tables.routes.get("a"), view.process) == status
+
+
+def test_a_pending_agent_of_a_hosted_kind_is_no_alert():
+    route = Route(agent_id="a", kind="Chat", node_id="", updated_at=1)
+    assert tables_with([route], kinds=[KindReport(kind="Chat")]).unescalated() == []
 
 
 def test_steps_that_time_out_are_plotted_as_errors():
