@@ -67,7 +67,7 @@ def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
     owners = {each.node_id for each in cluster.tables.processes() if each.role not in SERVICES}
     return {
         "found": found,
-        "counts": counts,
+        "counts": {} if query.has_filter else counts,
         "unlisted": cluster.uncounted if census else "",
         "paging": paging,
         "is_all": is_all,
