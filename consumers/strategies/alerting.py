@@ -146,11 +146,10 @@ class AlertWatch:
             return all(each.conditions is not None for each in same)
         if name in ("MessageSetAside", "StateTooNew", "DrillFailed", "DrillOverdue"):
             return True  # routes are always known
-        if name in OVERDUE_ALERTS:
-            return self.overdue.can_deny(name, self._instances(ProcessRole.NODE))
         if kind == "kind":
             nodes = self._instances(ProcessRole.NODE)
-            return bool(nodes) and all(each.all_listed for each in nodes)
+            is_listed = bool(nodes) and all(each.all_listed for each in nodes)
+            return self.overdue.can_deny(name, nodes) if name in OVERDUE_ALERTS else is_listed
         if name == "AgentPaused":
             return not (
                 is_paused_by_node(self._fleet.route(subject)) or self._fleet.is_unknown(subject)

@@ -141,7 +141,7 @@ class RecoveryService:
         return loop_problem(ran_s, joined=ran_s is not None and self._member.joined)
 
     def metrics(self) -> Iterable[MetricFamily]:
-        """The fleet's alerts and waiting agents, and this instance's recoveries and notifications."""
+        """The fleet's alerts and waiting agents, and this instance's work."""
         if self._ran_s is None:
             return
         names = Counter(each.name for each in firing(self._fleet.escalations()))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from contextlib import closing
 import time
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -141,7 +141,9 @@ class TestAFleet:
             until(lambda query=query: values(query), query)
         until(lambda: values('headwater_states{kind="Works",node="node"}') == ["1"])
         until(lambda: values('sum(headwater_agents{stage="routed"})') == ["1"])
-        demand = re.search(r"```promql(.*?)```", (ROOT / "docs/sizing.md").read_text(), re.S)[1]
+        demand = re.search(r"```promql(.*?)```", (ROOT / "docs/sizing.md").read_text(), re.DOTALL)[
+            1
+        ]
         until(lambda: values(demand.replace("Refund", "Works")) == ["1"])
         until(lambda: values(demand) == ["0"])
         child.send_signal(signal.SIGKILL)

@@ -19,8 +19,10 @@ from headwater.fleet.alerts import firing
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import Escalation
+from headwater.life.schedules import agent_of
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.recovery.bulk import noted_agent
 from headwater.state.ids import SCHEDULE_KIND
 from tests.simulation import callers, fleet, services
 from tests.simulation.ledger import BrokenPromise
@@ -53,7 +55,7 @@ class Approval(Observed):
 class Timer(Observed):
     def step(self, agent):
         self.work(agent.agent_id)
-        return headwater.Wait(timeout=4)
+        return headwater.Wait(until=4)
 
 
 class Errand(Observed):
@@ -213,8 +215,17 @@ class SilenceWorld(World):
         began_s = self.sim.now
         while left := list(problems(began_s)):
             if self.sim.now > began_s + patience_s:
+                self._describe(began_s)
                 raise BrokenPromise(f"after {patience_s:.0f} s, {'; '.join(left[:5])}")
             self.sim.sleep(1)
+
+    def _describe(self, since_s):
+        with headwater.connect(self.config("judge")) as hw:
+            for name, _ in self._waiting(since_s):
+                agent_id = agent_of(name) if name == "tick" else name
+                head, life = noted_agent(hw._recovery, agent_id)
+                self.say(name, f"is {hw.status(agent_id)} in epoch {head.epoch}; {life.sleep}")
+                self.say(name, f"has the route {hw._directory.route(agent_id)}")
 
     def _alerts(self):
         for each in filter(None, (decoded(Escalation, m) for m in self._feed.read(0.1))):

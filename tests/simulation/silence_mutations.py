@@ -15,7 +15,7 @@ OF_SILENCE = (
     Mutation(
         name="a-queue-that-moves-alerts",
         module="headwater.fleet.overdue",
-        replace={"seen_s <= long_s": "False"},
+        replace={"self.moved_s = now_s": "pass"},
         seeds=3,
         only=("silence",),
     ),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from headwater.fleet.components import kind_component
@@ -21,6 +22,8 @@ from headwater.log.rules import AWAITED, Awaited, Situation
 from headwater.text import clean_text, counted
 
 _NAMED, _NAME_LENGTH = 3, 200
+_LISTED_S = 60.0
+"""Within this time, heartbeats have listed all agents to a new observer."""
 _AT_WORK = (AgentMode.RUNNING, AgentMode.BACKING_OFF)
 
 
@@ -54,13 +57,13 @@ _UNCLAIMED = Obstacle("AgentsNotClaimed", "nodes with this kind have room, but n
 _UNMOVED = Obstacle("AgentsNotClaimed", "no node has taken over from the last one")
 _NO_COMPACTOR = Obstacle("AgentsNotWoken", "no compactor runs")
 _UNWOKEN = Obstacle("AgentsNotWoken", "a compactor runs, but is parked, stalled or failing")
+_ABSENT = (_NO_NODE, _NO_COMPACTOR)
 
 NOT_WOKEN = _UNWOKEN.alert
 OVERDUE_ALERTS = frozenset(e.alert for e in (_NO_NODE, _FULL, _NO_PLACE, _UNCLAIMED, _UNWOKEN))
 
 _Line = tuple[str, Awaited]
 _Group = tuple[str, Obstacle]
-_Waits = dict[tuple[str, Hashable], float]
 
 
 def due_agents(
@@ -159,8 +162,24 @@ def evident_conditions(
     """What one look proves: work has been due since ``before_ms``, and no process could do it."""
     for (kind, obstacle), found in _grouped(agents, live).items():
         found.sort(key=lambda each: each.since_ms or math.inf)
-        if obstacle in (_NO_NODE, _NO_COMPACTOR) and 0 < found[0].since_ms <= before_ms:
+        if obstacle in _ABSENT and 0 < found[0].since_ms <= before_ms:
             yield _condition(kind, obstacle, found)
+
+
+@dataclass(slots=True)
+class _WaitingLine:
+    """``waits`` has when each wait was first seen. At ``front_moved_s``, one of the oldest left."""
+
+    waits: dict[Hashable, float] = field(default_factory=dict)
+    moved_s: float = -math.inf
+    front_moved_s: float = -math.inf
+
+    def follow(self, waits: Iterable[Hashable], now_s: float, while_s: float) -> None:
+        left, front_s = self.waits, min(self.waits.values(), default=now_s)
+        self.waits = {each: left.pop(each, now_s) for each in waits}
+        if (seen_s := min(left.values(), default=math.inf)) <= now_s - while_s:
+            self.moved_s = now_s
+            self.front_moved_s = now_s if seen_s <= front_s + while_s else self.front_moved_s
 
 
 class OverdueCheck:
@@ -170,14 +189,14 @@ class OverdueCheck:
 
     def __init__(self, overdue_s: float, stall_s: float) -> None:
         self._overdue_s, self._stall_s = overdue_s, max(stall_s, overdue_s)
-        self._lines: dict[_Line, _Waits] = {}
-        """When each wait was first seen."""
-        self._moved_s: dict[_Line, float] = {}
-        self._obstacles_s: dict[_Group, float] = {}
+        self._lines: dict[_Line, _WaitingLine] = {}
+        self._met_s: dict[_Group, float] = {}
+        """Since when each kind has had each obstacle."""
+        self._began_s = math.inf
 
     def seen_s(self, agent: DueAgent) -> float:
         """When an agent of the last look was first seen waiting."""
-        return self._lines[agent.kind, AWAITED[agent.situation]][agent.agent_id, agent.mark]
+        return self._lines[_line_of(agent)].waits[agent.agent_id, agent.mark]
 
     def look(
         self,
@@ -191,35 +210,41 @@ class OverdueCheck:
         """
         self._follow(agents, now_s)
         groups, found = _grouped(agents, live), dict[tuple[str, str], Condition]()
-        self._obstacles_s = {key: self._obstacles_s.get(key, now_s) for key in groups}
+        self._began_s = min(self._began_s, now_s)
+        self._met_s = {key: self._met_s.get(key, now_s) for key in groups}
         for (kind, obstacle), waiting in groups.items():
-            key, met_s = (obstacle.alert, kind_component(kind)), self._obstacles_s[kind, obstacle]
-            is_absent = obstacle in (_NO_NODE, _NO_COMPACTOR)  # agents leave only by a stop
-            since_s = min(map(self.seen_s if is_absent else self._still_since_s, waiting))
-            patience_s = self._stall_s if obstacle.is_busy else self._overdue_s
-            if key in open_:
-                is_overdue = since_s <= max(met_s, now_s - patience_s / 2)
-            else:
-                # An obstacle that keeps changing, as with a crashing node, is reported later.
-                has_lasted = now_s - max(since_s, met_s) >= patience_s
-                is_overdue = has_lasted or now_s - since_s >= self._stall_s + self._overdue_s
-            if is_overdue and key not in found:
-                waiting.sort(key=lambda each: (self.seen_s(each), each.since_ms))
-                found[key] = _condition(kind, obstacle, waiting)
+            key = obstacle.alert, kind_component(kind)
+            waiting.sort(key=lambda each: (self.seen_s(each), each.since_ms))
+            oldest = {each.situation: each for each in reversed(waiting)}.values()
+            if any(self._is_overdue(e, obstacle, now_s, is_open=key in open_) for e in oldest):
+                found.setdefault(key, _condition(kind, obstacle, waiting))
         return list(found.values())
 
-    def _still_since_s(self, agent: DueAgent) -> float:
-        return max(self.seen_s(agent), self._moved_s[agent.kind, AWAITED[agent.situation]])
+    def _is_overdue(
+        self, agent: DueAgent, obstacle: Obstacle, now_s: float, *, is_open: bool
+    ) -> bool:
+        seen_s, met_s = self.seen_s(agent), self._met_s[agent.kind, obstacle]
+        line = self._lines[_line_of(agent)]
+        patience_s = self._stall_s if obstacle.is_busy else self._overdue_s
+        front_s = max(seen_s, line.front_moved_s)
+        # Younger agents keep passing it, or its obstacle keeps changing, as with a crashing node.
+        if now_s - front_s >= self._stall_s + self._overdue_s:
+            return True
+        if obstacle in _ABSENT:  # the line loses agents only by stops and deletions
+            return is_open or now_s - max(seen_s, met_s) >= patience_s
+        if is_open:
+            is_new = met_s <= self._began_s + _LISTED_S or obstacle is _UNWOKEN
+            return now_s - front_s >= patience_s / 2 or (is_new and front_s <= met_s)
+        return now_s - max(seen_s, line.moved_s, met_s) >= patience_s
 
     def _follow(self, agents: Iterable[DueAgent], now_s: float) -> None:
-        before, lines = defaultdict(dict, self._lines), defaultdict[_Line, _Waits](dict)
+        waits: defaultdict[_Line, set[Hashable]] = defaultdict(set)
         for each in agents:
-            line, wait = (each.kind, AWAITED[each.situation]), (each.agent_id, each.mark)
-            lines[line][wait] = before[line].pop(wait, now_s)
-        self._lines, long_s = lines, now_s - self._overdue_s / 2
-        self._moved_s = {
-            line: now_s
-            if any(seen_s <= long_s for seen_s in before[line].values())
-            else self._moved_s.get(line, -math.inf)
-            for line in lines
-        }
+            waits[_line_of(each)].add((each.agent_id, each.mark))
+        self._lines = {key: self._lines.get(key) or _WaitingLine() for key in waits}
+        for key, line in self._lines.items():
+            line.follow(waits[key], now_s, self._overdue_s / 2)
+
+
+def _line_of(agent: DueAgent) -> _Line:
+    return agent.kind, AWAITED[agent.situation]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
+from functools import cached_property
 from itertools import islice
 
 from confluent_kafka import Message
@@ -23,19 +24,30 @@ from headwater.kafka.outcomes import raw_headers
 from headwater.log.fold import PATCHING, Admission, Head, admit, advance, genesis
 from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.life_table import LifeTable
-from headwater.log.lists import DUE, OWING, LifeStage, due_prefix, key_in, stage_prefix
+from headwater.log.lists import (
+    ADDED,
+    DUE,
+    OWING,
+    AgentFacts,
+    LifeStage,
+    due_prefix,
+    key_in,
+    rows_of,
+    stage_prefix,
+)
 from headwater.log.lives import LIFE_HEADER, LIFE_KEY, SLEEPER_KEY, Duty
 from headwater.log.records import parse
 from headwater.log.rules import Situation
 from headwater.log.snapshots import POSITION_KEY
 from headwater.recovery import Recovery
-from headwater.recovery.pages import IndexLists, PagesOutdated
+from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated
 
 MOST_AGENTS = 100_000
 """So many agents and inboxes are kept in all partitions together, about 1 KB each."""
 
 _MOST_ROWS, _MOST_EVENTS, _BATCH = 1000, 20_000, 500
 """Of one partition in one look."""
+_ROUTED = stage_prefix(LifeStage.ROUTED)
 _BLOCKING = frozenset({Duty.SPAWN, Duty.REPORT, Duty.REOPEN})
 """Until one of these is done, the agent or a relative of it cannot take its next step."""
 _CANCELLATIONS = "headwater.cancellation"
@@ -91,6 +103,14 @@ class LivesAhead:
     def _head_of(self, key: bytes) -> Head | None:
         self.load([key])
         return self._heads.get(key)
+
+    @cached_property
+    def derived_lists(self) -> IndexLists:
+        """The rows that matter here, for a new or restored index that has no complete lists."""
+        index, facts = self._recovery.index(self._partition), AgentFacts(exists=True)
+        rows = (row for key in index.lives for row in rows_of(key, facts, index.life(key)))
+        changes = {row: ADDED for row in rows if row.startswith((DUE, OWING, _ROUTED))}
+        return IndexLists(PageReader(self._recovery.points, self._partition), changes=changes)
 
     def load_rows(self, lists: IndexLists, prefix: bytes, wanted: Callable[[bytes], bool]) -> None:
         """Load the agents of the next rows with a prefix. Due rows end at the first unwanted."""
@@ -181,11 +201,13 @@ class UnwokenAgents:
         if ahead is None or known != commit:
             ahead = LivesAhead(recovery, partition, position)
             self._ahead[partition] = commit, ahead
+        if lists is None and not has_compactor:
+            lists = ahead.derived_lists
         if lists is not None:
             ahead.load_rows(lists, DUE, lambda row: row < due_prefix(now_ms))
             if stands_still:
                 ahead.load_rows(lists, OWING, lambda _: True)
-                ahead.load_rows(lists, stage_prefix(LifeStage.ROUTED), self._lacks_route)
+                ahead.load_rows(lists, _ROUTED, self._lacks_route)
         return None if stands_still and not ahead.advance() else list(ahead.due(now_ms))
 
     def _lacks_route(self, row: bytes) -> bool:

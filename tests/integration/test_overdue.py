@@ -1,0 +1,119 @@
+"""Agents that wait for a compactor or a node are named by an alert, on a real broker."""
+
+import shlex
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+import headwater
+from consumers.strategies import alerting
+from headwater import crash
+from headwater.clock import wall_ms
+from headwater.fleet.alerts import firing
+from headwater.fleet.overdue import due_agents
+from headwater.fleet.records import ProcessRole
+from headwater.fleet.routes import read_routes
+from headwater.kafka import clients
+from headwater.life import unwoken
+from headwater.process.program import heartbeats_of
+from headwater.recovery import Recovery
+from headwater.wire import MARKER
+from tests.integration.test_monitoring import read, run, until
+from tests.support.healing import fleet_topics, healing
+from tests.support.living import Echo, Sleeper, node_in_process
+from tests.support.stage import compacting
+
+pytestmark = pytest.mark.kafka
+HOUR_MS = 3_600_000
+
+
+@contextmanager
+def compactor(config):
+    with heartbeats_of(config.with_(node_id="c"), ProcessRole.COMPACTOR), compacting(config) as it:
+        yield it
+
+
+@pytest.fixture
+def hw(headwater_kafka):
+    """Three agents sleep, and neither a node nor a compactor is left."""
+    config = fleet_topics(headwater_kafka, partitions=1, lease="30s", max_overdue="1s")
+    with headwater.connect(config) as hw:
+        with compactor(config) as running, node_in_process(config, "n1", sleep_after_s=0.1):
+            hw.start("asked", kind=Echo)
+            hw.start("quiet", kind=Echo)
+            hw.start("timer", kind=Sleeper, task=3600)
+            until(lambda: {k.name: n for k, n in running.stages().items() if n} == {"ASLEEP": 3})
+            until(lambda: hw._recovery.lists(0) and not len(read_routes(config)))
+        yield hw
+
+
+def test_the_alert_follows_the_cause_until_the_agent_runs(hw, monkeypatch):
+    monkeypatch.setattr(alerting, "_LASTS_S", 0)
+    config = hw.config
+    with ExitStack() as stack:
+        stack.enter_context(heartbeats_of(config.with_(node_id="s"), ProcessRole.STRATEGIES))
+        service = stack.enter_context(healing(config))
+
+        def await_alerts(*names):
+            def alerts():
+                return [e for e in firing(service._fleet.escalations()) if "kind:" in e.component]
+
+            until(lambda: [each.name for each in alerts()] == list(names), str(names))
+            return alerts()
+
+        hw.send("asked", "bye")
+        (alert,) = await_alerts("AgentsNotWoken")
+        assert alert.message == "1 agent of kind Echo cannot run, because no compactor runs: asked"
+        stack.enter_context(compactor(config))
+        (alert,) = await_alerts("NoNodeForKind")
+        assert run(config, *shlex.split(alert.command)[1:]).exit_code == 0
+        pending = next(each for each in service.metrics() if each.name == "agents_pending")
+        assert ("", {"kind": "Echo"}, 1) in pending.samples
+        stack.enter_context(node_in_process(config, "n2"))
+        assert hw.result("asked", timeout=120) == ["bye"]
+        await_alerts()
+
+
+def test_the_log_shows_each_kind_of_work_that_waits_for_the_compactor(hw, monkeypatch):
+    def waiting(finder, later_ms=0, **options):
+        look = lambda: finder.look(0, wall_ms() + later_ms, **{"has_compactor": False} | options)  # noqa: E731
+        found = next(each for each in iter(look, "") if each is not None)
+        return sorted(each.agent_id for each in due_agents(read_routes(hw.config), [], found))
+
+    def new_finder():
+        return unwoken.UnwokenAgents(hw._recovery, lambda _: False)
+
+    def die(name):
+        if name == "start.before_route":
+            raise InterruptedError
+
+    monkeypatch.setattr(unwoken, "_MOST_EVENTS", 2)
+    assert waiting(finder := new_finder()) == []
+    assert waiting(finder, 2 * HOUR_MS) == ["timer"]
+    producer = clients.producer(hw.config)
+    producer.produce(hw.config.topic("events"), MARKER + bytes(40), b"unreadable", 0)
+    producer.flush(30)
+    hw.send("asked", "hello")
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(crash, "hook", die)
+        hw.start("unrouted", kind=Echo)
+    assert hw._directory.route("unrouted") is None
+    assert waiting(finder) == ["asked", "unrouted"]
+
+    parked = new_finder()
+    assert waiting(parked, has_compactor=True) == []
+    assert waiting(parked, has_compactor=True) == ["asked", "unrouted"]
+    with monkeypatch.context() as patch:
+        patch.setattr(Recovery, "lists", lambda *_: None)
+        assert waiting(new_finder(), 2 * HOUR_MS) == ["asked", "timer", "unrouted"]
+
+
+def test_doctor_needs_no_service_to_name_them(hw):
+    hw.send("asked", "hello")
+    hw.start("typo", kind="Ecko")
+
+    def alerts():
+        details = (each["details"] for each in read(hw.config, "doctor")["findings"])
+        return {each["alert"]: each["component"] for each in details if "alert" in each}
+
+    until(lambda: alerts() == {"AgentsNotWoken": "kind:Echo", "NoNodeForKind": "kind:Ecko"})
