@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Iterator
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +17,18 @@ import headwater
 from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
+from headwater.clock import wall_ms
+from headwater.drill import standing, wake
 from headwater.drill.shadow_agent import FIELD, is_shadow
-from headwater.fleet.routes import Routes
+from headwater.fleet.drills import drill_conditions
+from headwater.fleet.routes import Routes, read_routes
 from headwater.kafka.topics import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
+from tests.support.console import fetch, serving
+from tests.support.living import Echo, Search, node_in_process
 from tests.support.nodes import nodes_on
-from tests.support.processes import Programs, programs
+from tests.support.processes import Programs, eventually, programs
+from tests.support.receiver import receiving
 from tests.support.restoring import backing_up
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
@@ -36,13 +45,20 @@ def config(headwater_kafka: Kafka) -> Config:
 
 
 @pytest.fixture(scope="module")
-def started(config: Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Programs]:
+def webhook():
+    with receiving() as receiver:
+        yield receiver
+
+
+@pytest.fixture(scope="module")
+def started(config: Config, tmp_path_factory, webhook) -> Iterator[Programs]:
     """A compactor, a detector and two handlers."""
     with programs(config, tmp_path_factory.mktemp("drills")) as started:
         started.compactor()
         started.start("detector", "headwater", ["-v", "detect"])
         for name in ("healer-1", "healer-2"):
-            started.start(name, "headwater", ["-v", "heal", "--partition-patience", "3s"])
+            options = ["--partition-patience", "3s", "--webhook", webhook.url]
+            started.start(name, "headwater", ["-v", "heal", *options])
         yield started
 
 
@@ -59,10 +75,10 @@ def hw(config: Config, started: Programs) -> Iterator[Client]:
         yield client
 
 
-def drill(config: Config, *words: str) -> Result:
+def drill(config: Config, *words: str, command: str = "drill") -> Result:
     """Run the command."""
     address = ["--bootstrap-servers", config.bootstrap_servers, "--prefix", config.prefix]
-    return CliRunner().invoke(cli, [*address, "--profile", config.profile, "drill", *words])
+    return CliRunner().invoke(cli, [*address, "--profile", config.profile, command, *words])
 
 
 def shown(result: Result) -> Any:
@@ -93,6 +109,7 @@ def check_passed(report: Any, kind: str) -> None:
     assert report["changes"] >= 3 * len(AGENTS)
     assert report["detected_ms"] > 0
     assert report["recovered_ms"] > 0
+    assert report["woken_ms"] > 0
 
 
 @pytest.mark.long
@@ -120,12 +137,38 @@ def test_each_recovery_layer_on_shadows(hw: Client, config: Config, tmp_path: Pa
 
 
 @pytest.mark.long
-def test_a_missed_target_is_an_exit_code(hw: Client, config: Config) -> None:
+def test_a_missed_target_is_an_exit_code_and_an_alert(hw: Client, config: Config, webhook) -> None:
     """A drill that was slower than it may be exits with 1, says so, and is kept as missed."""
     result = drill(config, "node-failure", "--shadow", "--agents", "1", "--detect-within", "1ms")
     assert result.exit_code == Exit.FAILED
     assert "missed: detection took" in result.stderr
     assert shown(drill(config, "history", "--json"))[-1]["passed"] is False
+    check_alert(config, webhook, "DrillFailed", "drill node-failure failed: detection took")
+    assert drill(config, "node-failure", "--shadow", "--agents", "1").exit_code == Exit.OK
+    eventually(lambda: webhook.statuses("DrillFailed")[-1] == "RESOLVED", 30, "its end")
+    assert alerts_after(config, hours=10_000) == []  # it was never scheduled
+
+
+def check_alert(config, webhook, name, text):
+    eventually(lambda: webhook.statuses(name)[-1:] == ["OPEN"], 60, "a notification")
+    assert text in drill(config, "--json", command="doctor").stdout
+    with serving(config) as url:
+        eventually(lambda: text in fetch(url).text, 30, "the console shows it", step_s=0.2)
+
+
+def alerts_after(config, hours):
+    found = drill_conditions(read_routes(config), wall_ms() + round(hours * 3_600_000))
+    return [each.name for each in found]
+
+
+@pytest.mark.long
+def test_an_overdue_drill_alerts_until_it_is_forgotten(started, config, webhook, monkeypatch):
+    monkeypatch.setattr(standing, "wall_ms", lambda: wall_ms() - 7_200_000)
+    every = timedelta(hours=1)
+    standing.StandingWriter(config=config, kind="layers", recover_ms=1, every=every).begin()
+    check_alert(config, webhook, "DrillOverdue", "drill layers is scheduled")
+    assert drill(config, "forget", "layers", "--yes").exit_code == Exit.OK
+    eventually(lambda: webhook.statuses("DrillOverdue")[-1] == "RESOLVED", 30, "its end")
 
 
 @pytest.mark.long
@@ -181,6 +224,7 @@ def test_a_real_node(hw: Client, config: Config, tmp_path: Path) -> None:
         (["node-failure"], "--shadow, or --node NODE"),
         (["node-failure", "--shadow", "--node", "x"], "--shadow, or --node NODE"),
         (["node-failure", "--node", "x", "--schedule", "1h"], "--schedule requires --shadow"),
+        (["layers", "--shadow", "--schedule", "1h", "--expect-every", "1h"], "excludes --schedule"),
     ],
 )
 def test_what_makes_no_sense_is_said(config: Config, words: list[str], said: str) -> None:
@@ -207,6 +251,33 @@ def test_no_agent_to_copy(headwater_kafka: Kafka) -> None:
     result = drill(empty, "node-failure", "--shadow")
     assert result.exit_code == Exit.FAILED
     assert "there is no agent to make a shadow of" in result.stderr
+    assert alerts_after(empty, hours=10_000) == []
+
+
+def test_only_the_end_of_a_drill_postpones_its_alert(headwater_kafka, monkeypatch):
+    empty = fresh_config(headwater_kafka)
+    connect_fleet(empty)
+    assert drill(empty, "layers", "--shadow", "--expect-every", "1h").exit_code == Exit.FAILED
+    assert alerts_after(empty, hours=1) == ["DrillFailed"]
+    monkeypatch.setattr(standing, "wall_ms", lambda: wall_ms() + 7_200_000)
+    writer = partial(standing.StandingWriter, config=empty, kind="layers", recover_ms=1)
+    writer(every=timedelta(hours=1)).begin()
+    assert drill(empty, "forget", "layers", "--dry-run").exit_code == Exit.OK
+    assert alerts_after(empty, hours=2) == ["DrillFailed", "DrillOverdue"]
+    writer(every=None).end("", 1)  # a drill by hand keeps the schedule
+    assert (alerts_after(empty, hours=3), alerts_after(empty, hours=4)) == ([], ["DrillOverdue"])
+    assert drill(empty, "forget", "layers", "--yes").exit_code == Exit.OK
+    assert alerts_after(empty, hours=10_000) == []
+
+
+@pytest.mark.long
+def test_a_schedule_outlasts_its_process(headwater_kafka, tmp_path):
+    empty = fresh_config(headwater_kafka)
+    connect_fleet(empty)
+    with programs(empty, tmp_path) as own:
+        own.start("drills", "headwater", ["drill", "layers", "--shadow", "--schedule", "1h"])
+        eventually(lambda: alerts_after(empty, hours=0) == ["DrillFailed"], 60, "a try", step_s=0.5)
+    assert alerts_after(empty, hours=2) == ["DrillFailed", "DrillOverdue"]
 
 
 @pytest.mark.long
@@ -219,3 +290,47 @@ def test_an_agent_without_a_change_gets_a_shadow(hw, config):
     finally:
         hw.delete("unchanged")
     assert (report["agents"], report["lost"]) == (len(agents), 0) and "unchanged" in agents
+
+
+@pytest.mark.long
+def test_agents_of_any_stage_get_shadows_and_stay_as_they_are(hw, config):
+    names = ["sleeper", "cancelled", "finished", "x" * 500, "undecided"]
+    with node_in_process(config, "home", sleep_after_s=0.1):
+        hw.start("sleeper", kind=Echo)
+        hw.start("cancelled", kind=Echo)
+        hw.cancel("cancelled")
+        hw.start("finished", kind=Search, task="x")
+        hw.result("finished", timeout=30)
+        eventually(lambda: hw.locate("sleeper").is_asleep, 30, "it sleeps", step_s=0.2)
+        eventually(lambda: hw.status("cancelled") == "cancelled", 30, "it ends", step_s=0.2)
+    with hw.agent(names[3]) as agent, agent.change() as state:
+        state.step = 1
+    with (
+        pytest.raises(KeyboardInterrupt),
+        hw.agent("undecided") as agent,
+        agent.effect("pay", key="pay") as effect,
+    ):
+        effect.run(signal.default_int_handler, signal.SIGINT, None)
+    before = [hw.recover(name).head for name in names]
+    report = shown(drill(config, "node-failure", "--shadow", "--agents", "20", "--json"))
+    assert report["passed"] and report["sleeping"] == 1 and report["woken_ms"] > 0, report
+    assert report["agents"] == len(list(hw.agents()))
+    assert [hw.recover(name).head for name in names] == before
+    assert hw.locate("sleeper").is_asleep
+
+
+@pytest.mark.long
+def test_a_drill_fails_if_its_shadows_do_not_wake(hw, config, started, monkeypatch):
+    compactor, send = started["compactor"].identity, Client.send
+
+    def send_without_compactor(*arguments):
+        compactor.signal(signal.SIGSTOP)
+        monkeypatch.setattr(wake, "PATIENCE_S", 3)
+        return send(*arguments)
+
+    monkeypatch.setattr(Client, "send", send_without_compactor)
+    try:
+        report = shown(drill(config, "node-failure", "--shadow", "--agents", "1", "--json"))
+    finally:
+        compactor.signal(signal.SIGCONT)
+    assert "1 of 1 agents did not wake" in report["problems"][-1] and report["woken_ms"] is None

@@ -3,6 +3,7 @@
 import re
 from contextlib import ExitStack
 from html import unescape
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from headwater.cli.metrics import _stored_states
 from headwater.console import listing
 from headwater.console.partition_copy import PartitionCopy
 from headwater.drill import sandbox
+from headwater.drill.sampling import sample_agents
 from headwater.fleet.deriving import labels_record, route_without_node
 from headwater.fleet.records import ProcessRole, RouteStatus
 from headwater.fleet.routes import LABELS
@@ -170,6 +172,14 @@ def test_completion_is_bounded_and_keeps_what_the_ids_have_in_common(fleet, monk
     words = {"COMP_WORDS": "headwater show a", "COMP_CWORD": "2"}
     found = run(fleet, _HEADWATER_COMPLETE="bash_complete", **words).stdout.split()
     assert found == ["plain,a-00", "plain,a-01", "plain,a-10"]
+
+
+def test_a_drill_samples_each_stage_and_in_time_every_agent(fleet):
+    samples = [sample_agents(fleet.hw._recovery, 8, Random(seed)) for seed in range(30)]
+    for each in samples:
+        assert each[:3] == ["sleeper", "found", "held"] and len(set(each)) == 8
+    assert len(set().union(*samples)) > 40
+    assert {*sample_agents(fleet.hw._recovery, 100, Random(0))} == {*ALL} - {"drill.1.a"}
 
 
 def test_a_drill_finds_abandoned_shadows_by_their_prefix(fleet, read, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -14,11 +15,13 @@ from headwater.cli.connection import (
     connected,
     environment,
     fleet_config,
+    record_in_audit,
     user,
 )
 from headwater.cli.errors import Exit
 from headwater.cli.local import stop_signals
 from headwater.cli.options import (
+    change_options,
     duration_option,
     json_option,
     number_option,
@@ -34,7 +37,8 @@ from headwater.cli.output import (
     progress,
     say,
 )
-from headwater.errors import DrillNotHeld, RetryableError
+from headwater.clock import wall_ms
+from headwater.errors import DrillNotHeld, HeadwaterError, PointNotFound, RetryableError, Unprovable
 
 if TYPE_CHECKING:
     from headwater.client import Client
@@ -77,6 +81,7 @@ def _drill_command(kind: str, text: str) -> click.Command:
         duration_option("--detect-within", None, "Target for detection. Default: by the lease."),
         duration_option("--recover-within", None, "Target for recovery. Default: by the lease."),
         duration_option("--schedule", None, "Repeat at this interval until SIGTERM or Ctrl-C."),
+        duration_option("--expect-every", None, "Alert unless your own scheduler repeats it."),
         reason_option,
         json_option,
     ]
@@ -103,26 +108,45 @@ def _run_drill(
     detect_within: timedelta | None,
     recover_within: timedelta | None,
     schedule: timedelta | None,
+    expect_every: timedelta | None,
     reason: str,
     as_json: bool,
     node_id: str | None = None,
     yes: bool = False,
 ) -> Exit:
+    from headwater.drill.standing import StandingWriter
+
     if shadow == (node_id is not None):
         where = "--shadow, or --node NODE" if kind in ON_REAL_NODES else "--shadow"
         raise click.UsageError(f"choose where to run the drill: {where}")
     if node_id is not None and schedule is not None:
         raise click.UsageError("--schedule requires --shadow: a real node needs you each time")
+    if expect_every is not None and (schedule is not None or expect_every <= timedelta(0)):
+        raise click.UsageError("--expect-every takes a positive duration, and excludes --schedule")
     config = fleet_config()
     targets = partial(_targets, kind, detect_within, recover_within)
+    own, every = targets(config.timing.lease_ms), expect_every or schedule
+    standing = StandingWriter(config=config, kind=kind, recover_ms=own.recover_ms, every=every)
     with connected(config) as client:
 
         def run_once() -> bool:
-            if node_id is not None:
-                report = _on_node(client, kind, node_id, targets, yes)
-            else:
-                report = _on_shadows(client, kind, targets(config.timing.lease_ms), count)
-            return _record(report, client, reason, as_json)
+            standing.begin()
+            began_ms = wall_ms()
+            try:
+                if node_id is not None:
+                    report = _on_node(client, kind, node_id, targets, yes)
+                else:
+                    report = _on_shadows(client, kind, own, count)
+            except HeadwaterError as error:
+                if every is not None:
+                    # The error's text may quote an agent, and no erasure would find it here.
+                    problem = f"it ended with {type(error).__name__}; read the drill's output"
+                    with suppress(HeadwaterError):  # it becomes overdue instead
+                        standing.end(problem, wall_ms() - began_ms)
+                raise
+            passed = _record(report, client, reason, as_json)
+            standing.end("; ".join(report.problems), wall_ms() - began_ms)
+            return passed
 
         passed = run_once() if schedule is None else _repeat(run_once, schedule)
     return Exit.OK if passed else Exit.FAILED
@@ -172,7 +196,7 @@ def _repeat(run_once: Callable[[], bool], schedule: timedelta) -> bool:
             started = time.monotonic()
             try:
                 passed = run_once() and passed
-            except (DrillNotHeld, RetryableError) as error:
+            except (DrillNotHeld, PointNotFound, RetryableError, Unprovable) as error:
                 say(f"drill skipped: {error}")
                 passed = False
             stop.wait(max(0.0, schedule.total_seconds() - (time.monotonic() - started)))
@@ -192,6 +216,8 @@ def _record(report: DrillReport, client: Client, reason: str, as_json: bool) -> 
         _print_reports([report])
         for layer, milliseconds in report.layers_ms.items():
             say(f"recovered from the {layer} in {_duration(milliseconds)}")
+        if report.woken_ms is not None:
+            say(f"woke the sleeping shadows in {_duration(report.woken_ms)}")
         for problem in report.problems:
             say(f"missed: {problem}")
     return report.passed
@@ -211,6 +237,22 @@ def history(last: int, as_json: bool) -> None:
         _print_reports(found)
     else:
         say("no drills yet")
+
+
+@drill.command()
+@click.argument("kind", metavar="DRILL", type=click.Choice(list(DRILLS)))
+@change_options
+def forget(kind: str, dry_run: bool, yes: bool, reason: str, as_json: bool) -> None:
+    """Stop expecting a drill, and end its alerts."""
+    from headwater.drill.standing import forget_drill
+
+    config = fleet_config()
+    if is_done := confirm(f"forget drill {kind}, and end its alerts", yes=yes, dry_run=dry_run):
+        message = f"drill {kind} is no longer expected"
+        record_in_audit(config, "drill.forgotten", f"drill:{kind}", message, reason)
+        forget_drill(config, kind)
+    if as_json:
+        emit_json({"drill": kind, "forgotten": is_done})
 
 
 def _print_reports(reports: list[DrillReport]) -> None:

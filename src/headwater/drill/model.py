@@ -67,8 +67,10 @@ class DrillReport:
     ``detected_ms`` and ``recovered_ms`` count from the start of the failure. ``lost`` and
     ``doubled`` count acknowledged changes, ``repeated`` steps that were started again because their
     result was unknown. ``course`` has what happened, each with its time in milliseconds, and
-    ``layers_ms`` the time that each recovery layer took, in a drill of these. ``problems`` has a
-    sentence for each missed target; the drill has ``passed`` if there is none.
+    ``layers_ms`` the time that each recovery layer took, in a drill of these. ``sleeping`` counts
+    the copied agents that slept, and ``woken_ms`` is the longest time from a message to a sleeping
+    shadow's step. ``problems`` has a sentence for each missed target; the drill has ``passed`` if
+    there is none.
     """
 
     drill_id: str
@@ -80,6 +82,8 @@ class DrillReport:
     targets: DrillTargets
     detected_ms: float | None = None
     recovered_ms: float | None = None
+    woken_ms: float | None = None
+    sleeping: int = 0
     changes: int = 0
     lost: int = 0
     doubled: int = 0

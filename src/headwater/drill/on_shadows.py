@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import itertools
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from random import Random
 
 from headwater.client import Client
+from headwater.client.hosting import lifecycle_of
 from headwater.clock import wall_ms
 from headwater.drill.faults import FAULTS, WARM_UP_S, DrillFault
 from headwater.drill.model import TYPES, DrillReport, DrillTargets, judge
 from headwater.drill.observer import FleetObserver
+from headwater.drill.sampling import sample_agents
 from headwater.drill.sandbox import DrillSandbox, abandoned_shadows, delete_shadows
-from headwater.drill.shadow_agent import is_shadow
 from headwater.drill.step_log import losses
+from headwater.drill.wake import rehearse_wake
 from headwater.errors import DrillNotHeld
+from headwater.fleet.records import ProcessRole
+from headwater.life.selecting import resting
 
 # Events are awaited for longer than their targets, so that the report has their times.
 _LONGER = 1.5
@@ -40,7 +44,7 @@ def hold_on_shadows(
     count: int = 10,
     advance: Advance = lambda text: None,
 ) -> DrillReport:
-    """Run a drill on shadows of ``agents``, or of the first ``count`` agents.
+    """Run a drill on shadows of ``agents``, or of a sample of ``count`` agents.
 
     ``environment`` lets a child process connect like ``client``. The report includes all missed
     targets; errors are raised if the drill could not run.
@@ -53,6 +57,7 @@ def hold_on_shadows(
         shadow=True,
         node_id="",
         agents=len(originals),
+        sleeping=_count_sleeping(client, originals),
         started_at=wall_ms(),
         targets=targets,
     )
@@ -73,6 +78,13 @@ def hold_on_shadows(
             report, problems = _measure(sandbox, fault, report)
         finally:
             fault.end(sandbox)
+        # Without a compactor no agent falls asleep, so only those that sleep already need one.
+        uses_sleep = report.sleeping or sandbox.observer.serves(ProcessRole.COMPACTOR)
+        if uses_sleep and report.recovered_ms is not None:
+            advance("letting them sleep, and waking them")
+            woken_s, missed = rehearse_wake(sandbox)
+            report = replace(report, woken_ms=woken_s and milliseconds(woken_s))
+            problems += missed
         advance("counting what was lost")
         sandbox.end_nodes()
         lost = losses(sandbox.notes(), sandbox.states())
@@ -137,10 +149,15 @@ def milliseconds(seconds: float) -> float:
 
 
 def _choose_agents(client: Client, count: int) -> list[str]:
-    found = list(itertools.islice((a for a in client.agents() if not is_shadow(a)), count))
+    found = sample_agents(lifecycle_of(client).recovery, count, Random())
     if not found:
         raise DrillNotHeld("there is no agent to make a shadow of; a drill needs one at least")
     return found
+
+
+def _count_sleeping(client: Client, agents: Sequence[str]) -> int:
+    routes = (resting(lifecycle_of(client).recovery, agent_id) for agent_id in agents)
+    return sum(route.is_asleep for route in routes if route is not None)
 
 
 def _delete_abandoned(client: Client, observer: FleetObserver) -> None:

@@ -108,6 +108,7 @@ class DrillSandbox:
             str(data),
         ]
         words += ["--listen", f"127.0.0.1:{free.port}", "--advertise", proxy.address]
+        words += ["--sleep-after", "500ms"]
         disk = _on_small_disk(data) if small_disk else []
         self.spawn(node_id, words, before=disk, **{DISK: str(data)})
 
@@ -135,12 +136,15 @@ class DrillSandbox:
     # Agents.
 
     def copy(self, agents: Iterable[str]) -> None:
-        """Fork real agents at their present version. Raises the errors of :meth:`Client.fork`."""
+        """Fork real agents at their present version. The shadow of one that has no state, or has
+        expired meanwhile, starts empty. Raises the errors of :meth:`Client.fork`.
+        """
         for agent_id in agents:
-            found = self.client.recover(agent_id, upgrade=False)
             name = shadow_id(self.drill_id, agent_id)
-            if found.agent.document["session_id"]:  # without a state, its shadow starts empty, too
-                self.client.fork(agent_id, found.version, name)
+            with suppress(AgentNotFound):
+                found = self.client.recover(agent_id, upgrade=False)
+                if found.agent.document["session_id"]:
+                    self.client.fork(agent_id, found.version, name)
             self.agents.append(name)
 
     def start_agents(self) -> None:
@@ -284,14 +288,19 @@ def abandoned_shadows(client: Client, observer: FleetObserver) -> list[str]:
     shadows = list(reader.in_order(reader.finder.sorted(Selection(prefix=SHADOW_PREFIX))))
     known = [*(each.route for each in shadows if each.route), *observer.routes.all()]
     routes = {route.agent_id: route for route in known if is_shadow(route.agent_id)}
-    heads = (each.entry.head for each in shadows)
+    heads = (each.entry.head for each in shadows if is_shadow(each.entry.head.agent_id))
     old_ms = wall_ms() - _COPYING_MS
     # The id of any agent may have the prefix.
     own = (each for each in routes.values() if each.kind == ShadowAgent.kind)
     return [
-        *(route.agent_id for route in own if observer.node(route.node_id) is None),
+        *(route.agent_id for route in own if observer.node(_lasting_node(route.agent_id)) is None),
         *(h.agent_id for h in heads if h.agent_id not in routes and h.updated_at < old_ms),
     ]
+
+
+def _lasting_node(shadow: str) -> str:
+    """The node that a shadow's drill never breaks. A shadow that is being woken has no node."""
+    return f"drill-{shadow.removeprefix(SHADOW_PREFIX).partition('.')[0]}-a"
 
 
 def _on_small_disk(data: Path) -> list[str]:

@@ -8,17 +8,23 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import tempfile
 import threading
 import time
+from collections.abc import Sequence
 from datetime import timedelta
+from hashlib import sha256
 from pathlib import Path
 from typing import ClassVar
 
 from headwater.agent.session import Session
+from headwater.agent.steps import Wait
 from headwater.drill.step_log import BEGUN, DONE, StepLog
 from headwater.node.hosted import HostedAgent
 from headwater.node.schedules import SHADOW_KIND
+from headwater.state.ids import prefixed_id
+from headwater.state.ledger import RecordedEffect
 
 DIRECTORY = "HEADWATER_DRILL_DIRECTORY"
 DISK = "HEADWATER_DRILL_DISK"
@@ -30,6 +36,8 @@ SPOIL = "spoil"
 """Request: change to a status that the transitions do not allow."""
 FILL = "fill"
 """Request: fill the disk of the node, until :func:`free_disk`."""
+SLEEP = "sleep"
+"""Request: wait for a message."""
 
 SHADOW_PREFIX = "drill."
 _DRILLED, _SPOILT = "drilled", "spoilt"
@@ -40,12 +48,12 @@ _POLL_S = 0.1
 
 def shadow_id(drill_id: str, agent_id: str) -> str:
     """The id of an agent's shadow in a drill."""
-    return f"{SHADOW_PREFIX}{drill_id}.{agent_id}"
+    return prefixed_id(f"{SHADOW_PREFIX}{drill_id}.", agent_id)
 
 
 def is_shadow(agent_id: str) -> bool:
     """Whether an agent is a shadow."""
-    return agent_id.startswith(SHADOW_PREFIX)
+    return re.match(rf"{re.escape(SHADOW_PREFIX)}[0-9a-f]+\.", agent_id) is not None
 
 
 def request_fault(directory: Path, agent_id: str, what: str) -> None:
@@ -58,7 +66,7 @@ def request_fault(directory: Path, agent_id: str, what: str) -> None:
 
 def _order(directory: Path, agent_id: str) -> Path:
     # Agent ids may contain characters that file names cannot.
-    return directory / f"{agent_id.encode().hex()[-200:]}.order"
+    return directory / f"{sha256(agent_id.encode()).hexdigest()}.order"
 
 
 class ShadowAgent(HostedAgent):
@@ -71,7 +79,12 @@ class ShadowAgent(HostedAgent):
 
     _notebook: ClassVar[StepLog | None] = None
 
-    def step(self, agent: Session) -> None:
+    def decide_effects(self, agent: Session, effects: Sequence[RecordedEffect]) -> None:
+        """The original may have been copied within a call, which its shadow never makes."""
+        for effect in effects:
+            agent.effect.withdraw(effect.key)
+
+    def step(self, agent: Session) -> Wait | None:
         """Append the next number."""
         directory = Path(os.environ[DIRECTORY])
         if ShadowAgent._notebook is None:
@@ -87,6 +100,7 @@ class ShadowAgent(HostedAgent):
             state.data[FIELD].append(number)
             state.status = _SPOILT if what == SPOIL else _DRILLED
         book.note(DONE, agent.agent_id, number)
+        return Wait() if what == SLEEP else None
 
 
 def _take_request(directory: Path, agent_id: str) -> str:
