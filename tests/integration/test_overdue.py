@@ -108,7 +108,8 @@ def test_the_log_shows_each_kind_of_work_that_waits_for_the_compactor(hw, monkey
         assert waiting(new_finder(), 2 * HOUR_MS) == ["asked", "timer", "unrouted"]
 
 
-def test_doctor_needs_no_service_to_name_them(hw):
+def test_doctor_needs_no_service_to_name_them(hw, monkeypatch):
+    monkeypatch.setenv("HEADWATER_MAX_OVERDUE", "1s")
     hw.send("asked", "hello")
     hw.start("typo", kind="Ecko")
 

@@ -42,7 +42,9 @@ def report(name="holder", epoch=1, **fields):
 
 @pytest.fixture
 def fleet():
-    return Waiting()
+    fleet = Waiting()
+    fleet.start("COMPACTOR")
+    return fleet
 
 
 def test_each_kind_without_a_node_gets_one_alert_that_names_its_oldest_agents(fleet):
@@ -151,7 +153,7 @@ def test_agents_that_need_not_run_or_have_an_owner_are_not_overdue(fleet):
 def test_an_outage_of_kafka_counts_against_no_agent(fleet):
     fleet.put("a")
     fleet.after(30)
-    own = fleet.live.pop()
+    own = fleet.live.pop(0)
     assert (fleet.after(600), fleet.gauges()) == ([], [])
     fleet.live.append(own)
     assert fleet.after(50) == []
