@@ -44,7 +44,15 @@ from headwater.cli.output import (
 )
 from headwater.cli.values import parse_typed
 from headwater.config.durations import format_duration
-from headwater.errors import AgentNotFound, AgentOwned, CorruptData, HeadwaterError, RetryableError
+from headwater.config.files import read_limited
+from headwater.errors import (
+    AgentNotFound,
+    AgentOwned,
+    ConfigError,
+    CorruptData,
+    HeadwaterError,
+    RetryableError,
+)
 from headwater.text import suggested
 
 if TYPE_CHECKING:
@@ -486,9 +494,14 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
     from headwater.state.model import state_hash
     from headwater.upgrade.exports import read_export
 
-    if file.stat().st_size > _MAX_EXPORT_BYTES:
-        raise CorruptData(f"{file} is larger than any exported checkpoint", "size")
-    data = file.read_bytes()
+    try:
+        with file.open("rb") as stream:
+            data = bytes(read_limited(stream, _MAX_EXPORT_BYTES))
+    except ConfigError:
+        problem = (
+            f"is larger than any exported checkpoint; the limit is {_MAX_EXPORT_BYTES:,} bytes"
+        )
+        raise CorruptData(f"{file} {problem}", "size") from None
     found, document = read_export(decrypt_export(keyring_of(config_without_kafka()), data))
     version, digest = 0, state_hash(_checked(new_id), document)
     recovered: Recovered | None = None

@@ -526,7 +526,9 @@ def _parse_arguments(texts: Iterable[str]) -> dict[str, Any]:
             raise click.UsageError(f"{text!r} is not NAME=VALUE")
         try:
             arguments[name] = json.loads(value)
-        except json.JSONDecodeError:
+        except RecursionError:
+            raise click.UsageError(f"the value of {name} is nested too deeply") from None
+        except ValueError:
             arguments[name] = value
     return arguments
 

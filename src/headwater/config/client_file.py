@@ -15,11 +15,11 @@ from headwater.errors import ConfigError
 
 log = logging.getLogger("headwater.config")
 
-_ENTRY = re.compile(r"((?:\\.|[^\\=: \t\f])*)[ \t\f]*[=:]?(.*)")
+_ENTRY = re.compile(r"((?:\\.|[^\\=: \t\f])*+)[ \t\f]*[=:]?(.*)")
 _NAME = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_-]*)+|acks|retries|debug|partitioner|log_level")
 _ESCAPES = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 _JAAS_TOKEN = re.compile(
-    r"""//[^\n]*|/\*.*?\*/|("(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^\s=;"']+|\S)""", re.DOTALL
+    r"""//[^\n]*|/\*.*?\*/|("(?:\\.|[^"\\])*+"|'(?:\\.|[^'\\])*+'|[^\s=;"']+|\S)""", re.DOTALL
 )
 _PEM = re.compile(r"(-----BEGIN [A-Z0-9 ]+-----)([A-Za-z0-9+/=\s]+)(-----END [A-Z0-9 ]+-----)")
 _OAUTH = "sasl.oauthbearer."
@@ -179,7 +179,11 @@ def _translate_login(found: dict[str, str]) -> None:
 
 def _login_of(jaas: str) -> dict[str, str]:
     """The properties for ``Module required name="value" ...;``."""
-    tokens = list(filter(None, _JAAS_TOKEN.findall(jaas)))
+    tokens = []
+    for token in filter(None, (found[1] for found in _JAAS_TOKEN.finditer(jaas))):
+        tokens.append(token)
+        if token in ('"', "'") or token.startswith("/*"):  # not closed: it was searched to the end
+            break
     names, signs, values = (tokens[start:-1:3] for start in (2, 3, 4))
     if (
         len(tokens) % 3

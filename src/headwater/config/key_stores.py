@@ -21,7 +21,7 @@ def is_pem(store: str, location: str, declared_type: str) -> bool:
     unread = ""
     kind = declared_type.upper() or ("JKS" if location.lower().endswith(".jks") else "PKCS12")
     try:
-        data = _read(store, location)
+        data = read_store(store, location)
     except ConfigError as error:  # not final: a variable may still replace the location
         unread = f"{error}. "
     else:
@@ -65,7 +65,7 @@ def identity_pem(location: str, password: str, key_password: str = "") -> tuple[
 
 
 def _load(store: str, location: str, password: str) -> tuple[Any, str]:
-    data = _read(store, location)
+    data = read_store(store, location)
     try:
         from cryptography.exceptions import UnsupportedAlgorithm
         from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
@@ -84,7 +84,8 @@ def _load(store: str, location: str, password: str) -> tuple[Any, str]:
     return key, "".join(each.public_bytes(Encoding.PEM).decode() for each in certificates)
 
 
-def _read(store: str, location: str) -> bytes:
+def read_store(store: str, location: str) -> bytes:
+    """The file of the property ``store``.location. Raises :class:`ConfigError`."""
     try:
         with Path(location).open("rb") as file:
             return bytes(read_limited(file, _MAX_BYTES))

@@ -23,6 +23,14 @@ EMPTY = '""'
 """The value of a variable that means empty text; an empty variable counts as unset."""
 
 _MAX_FILE_BYTES = 1 << 20
+_MOST_PARTS, _MOST_WORDS = 32, 50_000
+_WORD = re.compile(r"""[\w-]++|"(?:[^"\\\n]|\\.)*+"?|'[^'\n]*+'?""")
+_TOML_TOKEN = re.compile(
+    r'#.*|"{3}(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}'
+    r"|'{3}(?:[^']|'(?!''))*+'{0,5}"
+    rf"|((?:{_WORD.pattern})(?:[ \t]*+\.[ \t]*+(?:{_WORD.pattern})){{0,{_MOST_PARTS}}})"
+)
+"""A comment, a text of several lines, or, as the group, words with dots between them."""
 _NOT_SETTINGS = re.compile(
     # Those of a local Kafka, and those that Kubernetes sets for a service named headwater-...
     r"^HEADWATER_KAFKA_(HEAP_MB$|ARCHIVE$|SERVICE_|PORT)|_SERVICE_HOST$|_PORT(_|$)"
@@ -72,15 +80,40 @@ def _settings_in(file: Path, names: Collection[str]) -> dict[str, Any]:
     return {"kafka": client_settings(text)}
 
 
+def _check_keys(text: str) -> None:
+    """The parser's time and memory grow with the square of a dotted key's parts."""
+    words = 0
+    for token in _TOML_TOKEN.finditer(text):
+        words += (parts := len(_WORD.findall(token[1] or "")))
+        if parts > _MOST_PARTS:
+            line = text.count("\n", 0, token.start()) + 1
+            raise ConfigError(f"line {line} has a dotted key over the limit of {_MOST_PARTS} parts")
+        if words > _MOST_WORDS:
+            raise ConfigError(f"it is over the limit of {_MOST_WORDS:,} names and values")
+
+
 def _parse(text: str) -> dict[str, Any]:
+    _check_keys(text)
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
         place = re.search(r" \(at [\w ,]+\)$", str(error))  # the rest may quote the file
+        if place and (sign := _pasted_sign(text, place[0])):
+            raise ConfigError(f"invalid TOML{place[0]}: {sign}") from None
         raise ConfigError(
             f'invalid TOML{place[0] if place else ""}; write each setting once, as name = "value", '
             "and text with backslashes in single quotes"
         ) from None
+
+
+def _pasted_sign(text: str, place: str) -> str:
+    """What a copy from a web page has left at the place of an error, if anything."""
+    if (found := re.search(r"line (\d+), column (\d+)", place)) is None:
+        return ""
+    rest = text.split("\n")[int(found[1]) - 1][int(found[2]) - 1 :]
+    if re.match("[\xa0\u2000-\u200b\u202f\u3000]", rest):
+        return f"replace the special space U+{ord(rest[0]):04X} with an ordinary one"
+    return "remove the Markdown fence" if rest.startswith("```") else ""
 
 
 def _from_environment(environ: Mapping[str, str], names: Collection[str]) -> dict[str, Any]:

@@ -12,6 +12,9 @@ from headwater.config import convert
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import ConfigError, UndecodableRecord
 
+_MOST_PROPERTIES, _LONGEST_NAME = 10_000, 255
+_TABLE = object()
+
 
 def converted(setting: Field[Any], value: object) -> Any:
     """A value as the type that its field declares. Raises :class:`ConfigError`."""
@@ -32,7 +35,13 @@ def as_table(value: object, name: str) -> Mapping[str, Any]:
 def as_properties(value: object, name: str) -> dict[str, Any]:
     """Kafka's properties by their dotted names, which TOML reads as nested tables."""
     found: dict[str, Any] = {}
-    for key, each in _flattened(as_table(value, name), ""):
+    for count, (key, each) in enumerate(_flattened(as_table(value, name), "")):
+        if count >= _MOST_PROPERTIES:
+            raise ConfigError(f"{name} is over the limit of {_MOST_PROPERTIES:,} properties")
+        if len(key) > _LONGEST_NAME:
+            raise ConfigError(f"{name} has a name over the limit of {_LONGEST_NAME} characters")
+        if each is _TABLE:
+            continue
         if key in found:
             raise ConfigError(f"{name}: {key} is set twice")
         found[key] = each
@@ -40,9 +49,11 @@ def as_properties(value: object, name: str) -> dict[str, Any]:
 
 
 def _flattened(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
+    """Also yields each nested table, as `_TABLE`, so that the caller can stop before it."""
     for key, value in table.items():
         # The one property whose value confluent-kafka takes as a dict.
         if isinstance(value, Mapping) and key != "default.topic.config":
+            yield f"{prefix}{key}", _TABLE
             yield from _flattened(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

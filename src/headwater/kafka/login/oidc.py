@@ -19,6 +19,7 @@ from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.login.tls import trusting
 from headwater.text import hide_passwords
 
+_MAX_ANSWER_BYTES = 1 << 20
 _TIMEOUT_S = 10.0
 
 
@@ -41,7 +42,7 @@ class OidcClient:
         try:
             answer = json.loads(body)
             return answer["access_token"], _expiry_s(answer), "", extensions
-        except (ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError, RecursionError):
             raise ConfigError(self._message("its answer has no token with an expiry")) from None
 
     def _post(self) -> bytes:
@@ -52,7 +53,12 @@ class OidcClient:
         context = trusting(self.ca_location, self.ca_pem)
         try:
             with urlopen(request, timeout=_TIMEOUT_S, context=context) as response:
-                return bytes(response.read())
+                body: bytes = response.read(_MAX_ANSWER_BYTES + 1)
+                if len(body) > _MAX_ANSWER_BYTES:
+                    problem = f"its answer is over the limit of {_MAX_ANSWER_BYTES:,} bytes"
+                    raise ConfigError(self._message(problem))
+                response.read()  # raises if the answer was cut off
+                return body
         except (OSError, HTTPException) as error:
             if _is_refusal(error):
                 advice = "check the client's id, secret and scope, and https.ca.location"

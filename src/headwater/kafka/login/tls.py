@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from headwater.config.key_stores import identity_pem
+from headwater.config.key_stores import identity_pem, read_store
 from headwater.errors import ConfigError
 
 
@@ -73,7 +73,7 @@ def _pem(properties: Mapping[str, Any], part: str) -> bytes:
     if text := properties.get(f"ssl.{part}.pem"):
         return str(text).encode()
     location = properties.get(f"ssl.{part}.location")
-    return Path(location).read_bytes() if location else b""
+    return read_store(f"ssl.{part}", location) if location else b""
 
 
 @contextmanager
