@@ -40,6 +40,7 @@ from headwater.errors import (
     OutcomeUnknown,
     RetryableError,
     TerminalError,
+    TooLarge,
     Unavailable,
     UnsupportedValue,
 )
@@ -538,7 +539,7 @@ def _detached(result: T) -> T:
     """A function's result without views of the draft, which are of no use after it."""
     try:
         copied: T = plain(result)
-    except UnsupportedValue:  # an object of the caller's own
+    except (UnsupportedValue, TooLarge):  # an object of the caller's own
         return result
     return copied
 

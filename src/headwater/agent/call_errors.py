@@ -12,6 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from headwater.errors import TooLarge
+from headwater.state.types import NO_TYPES
 from headwater.text import clean_text
 
 _LARGEST_VALUE, _LARGEST_ERROR = 4 << 10, 32 << 10
@@ -71,7 +73,8 @@ def _fields(error: BaseException, depth: int) -> dict[str, Any]:
 
 def _kept(value: Any) -> list[Any]:
     """The value in a list, which is empty if it is no small JSON value."""
-    with suppress(TypeError, ValueError, RecursionError):
+    with suppress(TypeError, ValueError, RecursionError, TooLarge):
+        NO_TYPES.limited(_LARGEST_ERROR).check_size(value)
         if len(text := json.dumps(value)) <= _LARGEST_VALUE:
             return [json.loads(text, object_hook=_without_secrets)]
     return []

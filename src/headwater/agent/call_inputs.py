@@ -121,7 +121,10 @@ def _digest(value: Any, depth: int = 0) -> bytes:
     types = Types.any().limited(_LARGEST_BYTES)
     with suppress(*_NOT_DATA):
         return sha256(canonical(types.store(value)[0])).digest()
-    parts = [_digest(part, depth + 1) for part in _parts(value)] if depth < _DEEPEST else []
+    given = _parts(value) if depth < _DEEPEST else ()
+    distinct = {id(part): part for part in given}
+    digests = {identity: _digest(part, depth + 1) for identity, part in distinct.items()}
+    parts = [digests[id(part)] for part in given]
     return sha256(canonical(parts)).digest() if any(parts) else b""
 
 

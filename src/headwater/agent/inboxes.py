@@ -65,6 +65,12 @@ def new_message(
     return StoredMessage(0, topic, packed, name, sender, now_ms, trace=current_traceparent())
 
 
+def message_types(config: Config, types: Types, agent_id: str) -> Types:
+    """``types`` with the limit of a payload, for :func:`new_message`."""
+    most = min(config.max_message_bytes, config.max_inbox_bytes, types.max_bytes)
+    return types.limited(most, f"a message to agent {agent_id!r}")
+
+
 def limits_for(config: Config, agent_id: str, message: StoredMessage) -> InboxLimits:
     """The limits of an inbox; :class:`TooLarge` for a message that no inbox takes."""
     most = min(config.max_message_bytes, config.max_inbox_bytes)
@@ -194,6 +200,8 @@ class Inboxes:
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
         types, now_ms = self.context.recovery.types, self.context.now_ms()
+        if not unlimited:
+            types = message_types(self.context.config, types, agent_id)
         message = new_message(types, payload, topic, key, sender, now_ms)
         limits = None if unlimited else limits_for(self.context.config, agent_id, message)
         return self._writer(agent_id).sending(message, limits, life)

@@ -36,6 +36,10 @@ from headwater.log.notes import (
     pack_metadata,
 )
 from headwater.log.records import Kind, encode_outside
+from headwater.state.types import NO_TYPES
+
+_NOTE = "a checkpoint's label and metadata"
+_NOTE_TYPES = NO_TYPES.limited(MAX_NOTE_BYTES)
 
 Metadata = Mapping[str, Any]
 
@@ -185,12 +189,17 @@ def new_note(
     kind = check_type(type_)
     if type(label) is not str:
         raise UnsupportedValue(f"a label is text, not {type(label).__name__}", ("label",))
+    details = dict(metadata or {})
+    try:
+        _NOTE_TYPES.check_size({"label": label, "metadata": details})
+    except TooLarge as error:
+        raise TooLarge(_NOTE, error.size_bytes, MAX_NOTE_BYTES, error.path[:1]) from None
     at = "" if version is None else f"{version}-"
     note = Note(
         id=f"{kind}-{at}{secrets.token_hex(4)}",
         type=kind.value,
         label=label,
-        metadata=pack_metadata(dict(metadata or {})),
+        metadata=pack_metadata(details),
         state_hash=state_hash,
         self_contained=self_contained,
     )
@@ -200,7 +209,7 @@ def new_note(
         raise UnsupportedValue(f"a label must be valid Unicode: {error}", ("label",)) from error
     if size > MAX_NOTE_BYTES:
         heavy = "metadata" if len(note.metadata) > len(label) else "label"
-        raise TooLarge("a checkpoint's label and metadata", size, MAX_NOTE_BYTES, (heavy,))
+        raise TooLarge(_NOTE, size, MAX_NOTE_BYTES, (heavy,))
     return note
 
 

@@ -30,6 +30,7 @@ from headwater import (
 from headwater.ext._common import agent_id, client_of, incompatible, needs_extra, upstream
 from headwater.ext._numbered import enclosing, make
 from headwater.ext._unclaimed import read, update
+from headwater.state.types import NO_TYPES
 
 with needs_extra("openai-agents"):
     from agents import (
@@ -129,6 +130,9 @@ class HeadwaterSession:
         """Append all of the items or none. They come back as from JSON."""
         if isinstance(items, str | Mapping):
             raise TypeError("add_items takes a list of items: write add_items([item])")
+        items = list(items)
+        types = NO_TYPES if self._hw is None else NO_TYPES.limited(self._hw.config.max_state_bytes)
+        types.check_size(items, ("messages",))
         if copies := _as_json(items):
             await self._write(f"add/{_digest(copies)}", lambda state: state.messages.extend(copies))
 

@@ -19,7 +19,13 @@ from headwater.agent.claim import same_session
 from headwater.agent.context import Context
 from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.inbox_writer import AgentExpiring, portions
-from headwater.agent.inboxes import RepeatedLetters, limits_for, new_message, refuse_repeats
+from headwater.agent.inboxes import (
+    RepeatedLetters,
+    limits_for,
+    message_types,
+    new_message,
+    refuse_repeats,
+)
 from headwater.agent.owning import own, releasing
 from headwater.agent.staging import glancing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
@@ -101,8 +107,9 @@ class Deliveries:
         sender: object,
     ) -> Staged[int]:
         """See ``Client.send``."""
-        types = self._context().recovery.types
-        message = new_message(types, payload, topic, key, sender, self._context().now_ms())
+        context = self._context()
+        types = message_types(context.config, context.recovery.types, agent_id)
+        message = new_message(types, payload, topic, key, sender, context.now_ms())
         receipt = yield from self._deliver(agent_id, first, [(message, None)])
         if receipt.full is not None:
             raise receipt.full

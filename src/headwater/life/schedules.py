@@ -16,7 +16,7 @@ from typing import Any, Literal, Self, get_args
 import msgspec
 
 from headwater.agent.context import Context
-from headwater.agent.inboxes import limits_for, new_message
+from headwater.agent.inboxes import limits_for, message_types, new_message
 from headwater.agent.owning import releasing
 from headwater.config.convert import as_choice
 from headwater.config.cron import Cron, portable
@@ -216,19 +216,20 @@ class Schedules:
         if warning := times.warning():
             log.warning("schedule %r: %s", name_of(agent_id), warning)
         written = " ".join(str(cron).split())
+        types = message_types(context.config, context.recovery.types, agent_id)
         definition = {
             "kind": kind_name(kind),
             "cron": times.expression,
             "written_cron": None if written == times.expression else written,
             "zone": times.zone,
-            "task": context.recovery.types.store(task, ("task",))[1],
+            "task": types.store(task, ("task",))[1],
             "state_version": version or context.state_version or version,
             "labels": as_labels({**as_labels(labels), SCHEDULE_KIND: name_of(agent_id)}),
             "missed": as_choice(missed, "missed", get_args(MissedPolicy)),
             "overlap": as_choice(overlap, "overlap", get_args(OverlapPolicy)),
         }
         # Also for a new schedule: a definition that is too large must not fail only as a change.
-        as_message = new_message(context.recovery.types, definition, CHANGES, None, "", 0)
+        as_message = new_message(types, definition, CHANGES, None, "", 0)
         limits_for(context.config, agent_id, as_message)
         first = definition | {"after_s": now_s}
         while not self._life.lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):

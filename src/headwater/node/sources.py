@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 from confluent_kafka.serialization import Deserializer, MessageField, SerializationContext
 
-from headwater.agent.inboxes import limits_for, new_message
+from headwater.agent.inboxes import limits_for, message_types, new_message
 from headwater.config import Config
 from headwater.errors import AgentCancelled, AgentExists, ConfigError, describe
 from headwater.kafka.source_consumer import RawRecord
@@ -150,6 +150,7 @@ def map_record(
         key = _as_text(source.key(record)) if source.key else None
         payload = source.payload(record) if source.payload else record.value
         topic = raw.topic if source.message_topic is None else source.message_topic
+        types = message_types(config, types, agent_id)
         message = new_message(types, payload, topic, key, raw.place, now_ms)
         message = message._replace(trace=traceparent_in(raw.headers))
         limits_for(config, agent_id, message)

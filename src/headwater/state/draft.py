@@ -6,7 +6,8 @@ The document is changed in place, and `Recorder.rollback` takes all of it back.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Any, Generic, TypeVar, overload
 
 import msgspec
@@ -33,7 +34,7 @@ from headwater.state.patch import (
 from headwater.state.runtime import RUNTIME
 from headwater.state.sequences import ListView, MessagesView, SetView, common_ends
 from headwater.state.tags import has_tags
-from headwater.state.types import NO_TYPES, Proxy, Types, shown_path
+from headwater.state.types import MOST_BYTES, NO_TYPES, Proxy, Types, shown_path
 from headwater.state.values import SCALARS, pack
 from headwater.state.views import READ_ONLY, VIEWS, MapView, View, unwrap_deep
 
@@ -41,7 +42,8 @@ __all__ = ["ListView", "MapView", "Recorder", "SetView", "StateView", "plain", "
 
 ENDED = "this state was used after its change ended; start a new one with agent.change()"
 _SHORT_TEXT = 4096
-_MOST_TAKEN_BYTES = 96 << 20
+_UNMEASURED_BYTES, _UNMEASURED_ITEMS = 1 << 18, 1 << 16
+_MOST_TAKEN_BYTES = MOST_BYTES
 """More than any patch may have: a draft ends here, before its values fill the memory."""
 
 T = TypeVar("T")
@@ -224,6 +226,28 @@ class Recorder:
             raise TooLarge("a change", size_bytes, limit, shown_path(place[:-1]))
         return taken
 
+    def take_entries(self, entries: dict[str, Any], path: Place) -> dict[str, tuple[Any, bytes]]:
+        """`take` for each entry of the map at ``path``. Large ones must also fit together."""
+        taken, unmeasured_until = {}, self._taken_bytes + _UNMEASURED_BYTES
+        for key, value in entries.items():
+            if self._taken_bytes > unmeasured_until:
+                self.types.check_size(entries, path)
+                unmeasured_until = _MOST_TAKEN_BYTES
+            taken[key] = self.take(value, (*path, key))
+        return taken
+
+    def listed(self, values: Iterable[Any], path: Place) -> list[Any]:
+        """Items as a list, which must not be changed. `TooLarge` ends an endless iterator."""
+        if type(values) is list:
+            return values
+        rest, wanted = iter(values), _UNMEASURED_ITEMS
+        items = list(islice(rest, wanted))
+        while len(items) == wanted:
+            self.types.check_size(items, path)
+            items += islice(rest, wanted)
+            wanted *= 2
+        return items
+
     def take_items(self, items: list[Any], path: Place, index: int) -> tuple[list[Any], bytes]:
         """`take` for items that are to stand in a list from ``index`` on."""
         try:
@@ -340,10 +364,11 @@ def _share_dict(
     if not kept:
         return False
     in_place = old.keys() if list(old) == list(items) else keys_in_place(old, items)
+    taken = recorder.take_entries({n: v for n, v in items.items() if n not in kept}, place)
     changed = {}
-    for name, item in items.items():
+    for name in items:
         if name not in kept:
-            items[name], changed[name] = recorder.take(item, (*place, name))
+            items[name], changed[name] = taken[name]
             continue
         items[name] = old[name]
         if name not in in_place:
@@ -517,4 +542,6 @@ def plain(value: Any) -> Any:
     if isinstance(value, View):
         return value.copy()
     types = Types.any()
+    if type(value) in (dict, list, tuple):
+        types.check_size(value)
     return types.load(types.store(unwrap_deep(value))[0])

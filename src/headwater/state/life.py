@@ -20,6 +20,7 @@ cleans     True once a node has had it whose class has ``on_cancel``
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -56,7 +57,7 @@ from headwater.state.runtime import (
 )
 from headwater.state.spawns import OUTBOX as OUTBOX
 from headwater.state.spawns import VERSIONS
-from headwater.state.types import Stored
+from headwater.state.types import NO_TYPES, Stored
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
@@ -111,7 +112,7 @@ class Failed:
         self, reason: object = "", *, agent_id: str = "", error: HeadwaterError | None = None
     ) -> None:
         if error is None:
-            text = str(reason)
+            text = _text_of(reason)
             if isinstance(reason, BaseException):
                 text = f"{type(reason).__name__}: {text}".removesuffix(": ")
             error = AgentFailed(agent_id, text or "no reason was given")
@@ -355,6 +356,16 @@ def run_again(draft: RuntimeDraft, retry: int, topic: str) -> None:
 
 def _entries(draft: RuntimeDraft) -> Any:
     return draft.view.tool_contexts[RUNTIME]
+
+
+def _text_of(reason: object) -> str:
+    """Abbreviated if it is a huge container, of whose text only the beginning would be kept."""
+    if isinstance(reason, dict | list | tuple):
+        try:
+            NO_TYPES.limited(1 << 20).check_size(reason)
+        except HeadwaterError:
+            return reprlib.repr(reason)
+    return str(reason)
 
 
 def _encodable(text: str, length: int) -> str:

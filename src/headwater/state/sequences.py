@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet
+from itertools import cycle, islice
 from operator import index as as_index
 from typing import Any
 
@@ -63,7 +64,7 @@ class ListView(View):
 
     def extend(self, values: Iterable[Any]) -> None:
         """As `list.extend`; where one value is unsupported, nothing changes."""
-        items = list(values)
+        items = self._recorder.listed(values, self._path)
         size = len(self._read())
         if len(items) == 1:
             self.append(items[0])
@@ -83,7 +84,7 @@ class ListView(View):
             index = index if index >= 0 else index + len(target)
             self._recorder.put(target, index, (*path, index), old, value)
             return
-        items = list(value)
+        items = self._recorder.listed(value, path)
         start, stop, step = index.indices(len(target))
         if step == 1:
             self._splice(start, max(start, stop), items)
@@ -149,7 +150,8 @@ class ListView(View):
         if times < 1:
             self.clear()
         else:
-            self.extend(list(self) * (as_index(times) - 1))
+            items = list(self)
+            self.extend(islice(cycle(items), len(items) * (as_index(times) - 1)))
         return self
 
     def __add__(self, other: Any) -> Any:

@@ -17,11 +17,11 @@ _PIECE = 1 << 20
 def flat_size(value: Any) -> int:
     """About the size of a dict or list of scalars, counting characters for bytes.
 
-    Negative if it holds anything else, or has a key that needs a tag.
+    Negative if it holds anything else, has a key that needs a tag, or has over a million items.
     """
     size = len(value)
     if size > _FEW:
-        return _size_of_many(value, size)
+        return _size_of_many(value, size) if size <= _PIECE else -1
     if type(value) is dict:
         for key in value:
             if type(key) is not str or MARK in key:
@@ -49,16 +49,19 @@ def _size_of_many(value: Any, count: int) -> int:
     return size + sum(map(length_hint, value)) if SCALARS.issuperset(map(type, value)) else -1
 
 
-def room_after(value: Any, room: int, level: int) -> int:
+def room_after(value: Any, room: int, level: int, toll: int = 0) -> int:
     """What is left of ``room`` after nested dicts and lists, counted as by `flat_size`.
 
     Negative if they do not fit, or hold anything but scalars, lists, and dicts with ordinary keys.
+    Each container and each 8 items of a long one also cost ``toll``, which bounds the time.
     """
     count = len(value)
     if level >= MAX_DEPTH or room < count:
         return -1
-    if count > _FEW and (size := _size_of_many(value, count)) >= 0:
-        return room - size
+    if count > _FEW:
+        room -= toll * (count // 8)
+        if (size := _size_of_many(value, count) if room >= 0 else 0) >= 0:
+            return room - size
     if type(value) is dict:
         for key in value:
             if type(key) is not str or MARK in key:
@@ -68,13 +71,13 @@ def room_after(value: Any, room: int, level: int) -> int:
     for item in value:
         kind = type(item)
         if kind is dict or kind is list:
-            if (room := room_after(item, room, level + 1)) < 0:
+            if (room := room_after(item, room, level + 1, toll)) < 0:
                 break
         elif kind is str or kind is bytes:
             room -= len(item)
         elif kind not in FIXED_SIZE:
             return -1
-    return room - count
+    return room - count - toll
 
 
 def measure_text(text: str) -> tuple[int, bool]:

@@ -31,6 +31,7 @@ from headwater.errors import (
 )
 from headwater.state import objects, tags
 from headwater.state.equivalents import as_builtin, in_known_zone
+from headwater.state.measuring import Oversized, ValueMeasure, note_place
 from headwater.state.objects import StoredObject, classes_in, family_of, name_of
 from headwater.state.sizes import FIXED_SIZE, flat_size, measure_text, room_after
 from headwater.state.special import RecordedZone, Refused
@@ -40,6 +41,10 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 _KEYS = (str, int, Enum, UUID, StoredObject)
 _MALFORMED = (ValueError, TypeError, AttributeError, OverflowError, UndecodableRecord)
+MOST_BYTES = 96 << 20
+"""More than any state or change may have."""
+_UNMEASURED_ITEMS, _UNMEASURED_CONTAINERS = 20_000, 200_000
+"""So many are converted, or only looked at, before a value is measured: ordinary ones never are."""
 
 
 class Proxy:
@@ -71,13 +76,12 @@ class Types:
     (``"module:Class"``) to classes. No value above ``max_bytes`` is stored. Thread-safe.
     """
 
-    def __init__(self, named: Iterable[Any] = (), *, max_bytes: int = sys.maxsize) -> None:
+    def __init__(self, named: Iterable[Any] = (), *, max_bytes: int = MOST_BYTES) -> None:
         if isinstance(named, str | type) or not isinstance(named, Iterable):
             raise ConfigError("types must be a list of classes, as in types=[Plan]")
-        self.max_bytes = max_bytes
+        self._set_limit(max_bytes, "a value")
         self.members: dict[Any, tuple[Enum, ...]] = {}
         """The members of named enums that equal a builtin, by that builtin."""
-        self._room = max_bytes // 4  # characters that certainly fit
         self._classes: dict[str, type] = {}
         self._takes_any = False
         for each in [named] if isinstance(named, Mapping) else named:
@@ -90,11 +94,16 @@ class Types:
         types._takes_any = True
         return types
 
-    def limited(self, max_bytes: int) -> Types:
-        """These types with another limit for values."""
+    def limited(self, max_bytes: int, what: str = "a value") -> Types:
+        """These types with another limit for values, which its error calls ``what``."""
         types = copy(self)
-        types.max_bytes, types._room = max_bytes, max_bytes // 4
+        types._set_limit(max_bytes, what)
         return types
+
+    def _set_limit(self, max_bytes: int, what: str) -> None:
+        self.max_bytes, self._what = max_bytes, what
+        self._room = max_bytes // 4  # characters that certainly fit
+        self._toll = self._room // _UNMEASURED_CONTAINERS
 
     def including(self, annotation: Any) -> Types:
         """These types and those in ``annotation``; `ConfigError` if its values cannot be stored."""
@@ -165,14 +174,49 @@ class Types:
                 if 0 <= flat_size(value) <= self._room and len(path) < MAX_DEPTH:
                     copied = value.copy()
                     return copied, _encode(copied)
-                if room_after(value, self._room, len(path)) >= 0:
+                if room_after(value, self._room, len(path), self._toll) >= 0:
                     packed = _encode(value)
                     return _decode(packed), packed
             elif kind in FIXED_SIZE or (kind in SCALARS and len(value) <= self._room):
                 return value, _encode(value)
         except (OverflowError, UnicodeEncodeError):  # a large int, a lone surrogate
             pass
-        writer = _ValueWriter(self)
+        try:
+            return self._write(_ValueWriter(self, _UNMEASURED_ITEMS), value, path)
+        except _ManyItems:
+            pass
+        self._convert(self.new_measure().add, value, path)
+        if kind in (dict, list) and room_after(value, sys.maxsize, len(path)) >= 0:
+            with suppress(OverflowError, UnicodeEncodeError):
+                packed = _encode(value)
+                return _decode(packed), packed
+        return self._write(_ValueWriter(self), value, path)
+
+    def check_size(self, value: Any, path: Sequence[PathItem] = ()) -> None:
+        """Raise `TooLarge` as `store` does, and `UnsupportedValue` for nesting that is too deep.
+        It copies nothing, and does not look into objects of classes that are not named.
+        """
+        if type(value) not in (dict, list) or room_after(value, self._room, 0, self._toll) < 0:
+            self._convert(self.new_measure().add, value, path)
+
+    def new_measure(self) -> ValueMeasure:
+        """What measures one value against the limit."""
+        return ValueMeasure(self.max_bytes, self._opened)
+
+    def _opened(self, value: Any) -> tuple[int, Any]:
+        if isinstance(value, Proxy):
+            return 0, value._stored()
+        cls = value.__class__
+        if cls is StoredObject:
+            return len(tags.OBJECT) + len(value.type_name), value.fields
+        if (family := family_of(cls)) is not None and self.accepts(cls):
+            with suppress(Refused):  # the writer decides
+                return len(tags.OBJECT) + len(name_of(cls)), family.fields(value)
+        return 0, str(value) if cls is Decimal else value
+
+    def _write(
+        self, writer: _ValueWriter, value: Any, path: Sequence[PathItem]
+    ) -> tuple[Any, bytes]:
         stored = self._convert(writer.write, value, path)
         return copy_and_pack(stored, path) if writer.needs_copy else (stored, pack(stored, path))
 
@@ -184,9 +228,9 @@ class Types:
     def _convert(self, write: Callable[..., Any], value: Any, path: Sequence[PathItem]) -> Any:
         try:
             return write(value, len(path))
-        except _Oversized as error:
+        except Oversized as error:
             where = shown_path((*path, *reversed(error.path)))
-            what = "a value, as far as it was measured,"
+            what = f"{self._what}, as far as it was measured,"
             raise TooLarge(what, error.size_bytes, self.max_bytes, where) from None
         except Refused as error:
             where = shown_path((*path, *reversed(error.path)))
@@ -314,21 +358,20 @@ def _shown_key(stored: str) -> PathItem:
     return key if type(key) is int else str(key).encode(errors="backslashreplace").decode()
 
 
-class _Oversized(Refused):
-    """A value over the limit, of which ``size_bytes`` were counted."""
-
-    def __init__(self, size_bytes: int) -> None:
-        super().__init__("too large")
-        self.size_bytes = size_bytes
+class _ManyItems(Exception):
+    """A value has so many items that it must be measured before it is copied."""
 
 
 class _ValueWriter:
-    """Makes the stored form of one value, and counts at most the bytes that it will have."""
+    """Makes the stored form of one value, and counts at most the bytes that it will have.
+    Raises `_ManyItems` before it converts more than ``most_items``.
+    """
 
-    __slots__ = ("_size_bytes", "_types", "_verbatim", "needs_copy")
+    __slots__ = ("_items_left", "_size_bytes", "_types", "_verbatim", "needs_copy")
 
-    def __init__(self, types: Types) -> None:
+    def __init__(self, types: Types, most_items: int = sys.maxsize) -> None:
         self._types = types
+        self._items_left = most_items
         self._size_bytes = 0
         self._verbatim = False
         """Whether the current part is in its stored form already."""
@@ -348,7 +391,7 @@ class _ValueWriter:
             self._size_bytes += 1
             value = _WRITERS.get(kind, _ValueWriter._other)(self, value, level)
         if self._size_bytes > self._types.max_bytes:
-            raise _Oversized(self._size_bytes)
+            raise Oversized(self._size_bytes)
         return value
 
     def key(self, key: Any, level: int) -> str:
@@ -372,13 +415,16 @@ class _ValueWriter:
         try:
             return self.write(value, level + 1)
         except Refused as error:
-            if type(error) is _Oversized and before * 2 >= error.size_bytes:
-                error.path.clear()  # it names the part that holds most of the bytes
-            else:
-                error.path.append(key)
+            note_place(error, key, before)
             raise
 
+    def _count(self, items: int) -> None:
+        self._items_left -= items
+        if self._items_left < 0:
+            raise _ManyItems
+
     def _dict(self, value: dict[Any, Any], level: int) -> dict[str, Any]:
+        self._count(len(value))
         stored = {}
         for key, item in value.items():
             name = self.key(key, level)
@@ -386,10 +432,13 @@ class _ValueWriter:
         return stored
 
     def _list(self, value: Any, level: int) -> list[Any]:
-        if len(value) > 16 and (size := _size_of_numbers(value)):
-            self._size_bytes += size
-            self.needs_copy = True
-            return value  # type: ignore[no-any-return]
+        if len(value) > 16:
+            self._count(len(value) // 16)
+            if size := _size_of_numbers(value):
+                self._size_bytes += size
+                self.needs_copy = True
+                return value  # type: ignore[no-any-return]
+        self._count(len(value))
         return [self._item(index, item, level) for index, item in enumerate(value)]
 
     def _tuple(self, value: tuple[Any, ...], level: int) -> tuple[Any, ...]:
@@ -398,6 +447,7 @@ class _ValueWriter:
 
     def _set(self, value: Any, level: int) -> Any:
         self.needs_copy = True
+        self._count(len(value))
         elements = [self.write(element, level + 1) for element in value]
         with suppress(TypeError):
             if len(stored := type(value)(elements)) == len(value):
@@ -442,7 +492,7 @@ class _ValueWriter:
                 return self._model(value, level)
             return self._object(StoredObject(name_of(cls), family.fields(value)), level)
         if isinstance(value, str | bytes) and len(value) > self._types.max_bytes:
-            raise _Oversized(len(value))
+            raise Oversized(len(value))
         builtin = as_builtin(value)
         if type(builtin) is not type(value):
             return self.write(builtin, level)
@@ -466,13 +516,16 @@ class _ValueWriter:
     def _model(self, model: Any, level: int) -> tuple[Any, ...]:
         fields: dict[str, Any] = {}
         as_json = []
-        for name, item in objects.MODELS.fields(model).items():
+        self._count(len(given := objects.MODELS.fields(model)))
+        for name, item in given.items():
             key = self.key(name, level)
             try:
                 fields[key] = self._item(key, item, level + 1)
             except Refused as error:
-                is_final = type(error) is _Oversized or error.reason == TOO_DEEP
-                if is_final or (text := objects.field_as_json(model, name)) is None:
+                if type(error) is Oversized or error.reason == TOO_DEEP:
+                    raise
+                self._types.new_measure().add({key: item}, level)
+                if (text := objects.field_as_json(model, name)) is None:
                     raise
                 fields[key] = self._item(key, text, level)
                 as_json.append(name)

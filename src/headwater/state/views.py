@@ -277,12 +277,12 @@ class MapView(View):
         """As `dict.update`; where one value is unsupported, nothing changes."""
         given = dict(other, **values)  # first: iterating a generator may change the state
         path, target, recorder = self._place(), self._target, self._recorder
-        taken = {}
+        new = {}
         for name, value in given.items():
             key = self._key(name)
             if recorder.origin(value) is not target.get(key, MISSING):
-                taken[key] = recorder.take(value, (*path, key))
-        for key, (copied, packed) in taken.items():
+                new[key] = value
+        for key, (copied, packed) in recorder.take_entries(new, path).items():
             recorder.put_taken(target, key, (*path, key), target.get(key, MISSING), copied, packed)
 
     def clear(self) -> None:

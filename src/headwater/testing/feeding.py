@@ -5,17 +5,19 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from headwater.errors import ConfigError, InboxFull
+from headwater.errors import ConfigError, InboxFull, UnsupportedValue
 from headwater.kafka.source_consumer import RawRecord
 from headwater.life.lifecycle import Lifecycle
 from headwater.log.deadletters import DeadLetter
 from headwater.log.inboxes import SourcePosition
 from headwater.node.hosted import AgentKind
 from headwater.node.sources import REFUSALS, SourceLetter, map_record, refused
+from headwater.state.types import NO_TYPES
 
 
 class MemoryTopics:
@@ -40,6 +42,8 @@ class MemoryTopics:
 
 
 def _as_json(value: Any) -> bytes:
+    with suppress(UnsupportedValue):  # a record that is nested too deeply becomes a dead letter
+        NO_TYPES.check_size(value)
     try:
         return msgspec.json.encode(value)
     except UnicodeEncodeError:  # half of an emoji, which needs an escape
