@@ -192,6 +192,19 @@ tests:
       - {alertname: HeadwaterNodesFull, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="SourceUnread"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterSourceUnread, eval_time: 9m}
+      - alertname: HeadwaterSourceUnread
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Records of a source wait, and no running node has its kind.
+              runbook: docs/monitoring.md#sourceunread
+      - {alertname: HeadwaterSourceUnread, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="QueueStalled"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterQueueStalled, eval_time: 9m}

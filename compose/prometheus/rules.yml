@@ -105,6 +105,12 @@ groups:
         annotations:
           summary: Agents wait, and all nodes with their kind are full.
           runbook: docs/monitoring.md#nodesfull
+      - alert: HeadwaterSourceUnread
+        expr: max(headwater_alerts{alert="SourceUnread"}) > 0
+        labels: {severity: high}
+        annotations:
+          summary: Records of a source wait, and no running node has its kind.
+          runbook: docs/monitoring.md#sourceunread
       - alert: HeadwaterQueueStalled
         expr: max(headwater_alerts{alert="QueueStalled"}) > 0
         labels: {severity: medium}

@@ -23,7 +23,6 @@ from headwater.fleet.alerts import (
 from headwater.fleet.components import SERVICES, agent_with_effects, process_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import Escalation, EscalationStatus, ProcessRole, RouteStatus
 from headwater.kafka.topics import connect_topics
 from headwater.recovery.partition_states import partition_states
@@ -31,6 +30,7 @@ from headwater.recovery.partition_states import partition_states
 from .escalation import Escalator
 from .fleet_view import FleetView
 from .overdue import OverdueWatch
+from .unread_sources import SOURCE_UNREAD, UnreadSources
 
 ConditionKey = tuple[str, str]
 """The name of an alert, and a component."""
@@ -73,6 +73,7 @@ class AlertWatch:
         self._lag_due_s = math.inf
         self._lag = 0
         self.overdue = OverdueWatch(config, fleet)
+        self.sources = UnreadSources(config, fleet)
 
     def run(self, stop: threading.Event) -> None:
         """Watch until ``stop`` is set."""
@@ -116,15 +117,18 @@ class AlertWatch:
                 *self._crash_loops(now_s),
                 *self._uncompacted(now_s),
                 *self.overdue.conditions(self._live, open_, now_s),
+                *self.sources.conditions(self._live, open_),
             )
         }
         for key, condition in observed.items():
             if key not in open_:
                 mark = last[key].failure_id if key in last else self._config.prefix
                 yield escalation_of(condition, mark, now_ms, self._by)
+        known = self.overdue.known(self._instances(ProcessRole.NODE))
+        known[SOURCE_UNREAD] = self.sources.is_known
         for each in filter(_is_open, escalations):
             key = condition_name(each), each.component
-            if key not in observed and self._has_ended(key, now_s):
+            if key not in observed and known.get(key[0], self._has_ended(key, now_s)):
                 yield resolved(each, now_ms, self._by)
 
     def _instances(self, role: ProcessRole) -> list[NodeProcess]:
@@ -148,8 +152,7 @@ class AlertWatch:
             return True  # routes are always known
         if kind == "kind":
             nodes = self._instances(ProcessRole.NODE)
-            is_listed = bool(nodes) and all(each.all_listed for each in nodes)
-            return self.overdue.can_deny(name, nodes) if name in OVERDUE_ALERTS else is_listed
+            return bool(nodes) and all(each.all_listed for each in nodes)
         if name == "AgentPaused":
             return not (
                 is_paused_by_node(self._fleet.route(subject)) or self._fleet.is_unknown(subject)

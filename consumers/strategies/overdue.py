@@ -18,7 +18,7 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.overdue import NOT_WOKEN, DueAgent, OverdueCheck
+from headwater.fleet.overdue import NOT_WOKEN, OVERDUE_ALERTS, DueAgent, OverdueCheck
 from headwater.fleet.records import ProcessRole
 from headwater.life.unwoken import UnwokenAgents
 from headwater.log.rules import Situation
@@ -77,9 +77,10 @@ class OverdueWatch:
             self.metrics = list(self._gauges(agents, live, now_s))
         return self._conditions
 
-    def can_deny(self, alert: str, nodes: Iterable[NodeProcess]) -> bool:
-        """Whether the last look would have found the agents of such an alert."""
-        return self._knows_log if alert == NOT_WOKEN else all(each.all_listed for each in nodes)
+    def known(self, nodes: Iterable[NodeProcess]) -> dict[str, bool]:
+        """For each alert, whether the last look would have found its agents."""
+        is_listed = all(each.all_listed for each in nodes)
+        return dict.fromkeys(OVERDUE_ALERTS, is_listed) | {NOT_WOKEN: self._knows_log}
 
     def _gauges(
         self, agents: Collection[DueAgent], live: Iterable[NodeProcess], now_s: float

@@ -194,6 +194,7 @@ class RecoveryService:
             self._overdue = alerts.overdue
             self._loops.start("alerts", alerts.run)
             self._loops.start("overdue", self._overdue.read_log)
+            self._loops.start("sources", alerts.sources.read_groups)
             log.info(
                 "strategies %s started: %s",
                 self._config.node_id, ", ".join(each.name for each in self._strategies),

@@ -4,6 +4,7 @@ import shlex
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from confluent_kafka.admin import NewTopic
 
 import headwater
 from consumers.strategies import alerting
@@ -15,6 +16,8 @@ from headwater.fleet.records import ProcessRole
 from headwater.fleet.routes import read_routes
 from headwater.kafka import clients
 from headwater.life import unwoken
+from headwater.node.hosted import kind_of
+from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of
 from headwater.recovery import Recovery
 from headwater.wire import MARKER
@@ -118,3 +121,43 @@ def test_doctor_needs_no_service_to_name_them(hw, monkeypatch):
         return {each["alert"]: each["component"] for each in details if "alert" in each}
 
     until(lambda: alerts() == {"AgentsNotWoken": "kind:Echo", "NoNodeForKind": "kind:Ecko"})
+
+
+def test_records_of_a_source_without_a_node_raise_an_alert(headwater_kafka, monkeypatch):
+    monkeypatch.setattr(alerting, "_LASTS_S", 0)
+    config = fleet_topics(headwater_kafka, partitions=1, lease="30s", max_overdue="1s")
+    topic, admin, producer = (
+        config.topic("tickets"),
+        clients.admin(config),
+        clients.producer(config),
+    )
+    admin.create_topics([NewTopic(topic, 2)])[topic].result()
+
+    class Ticket(Echo):
+        sources = (headwater.Source(topic),)
+
+    def produce(name, partition):
+        producer.produce(topic, b'"bye"', name.encode(), partition)
+        assert producer.flush(60) == 0
+
+    def host(name):
+        kinds = {"Ticket": kind_of(Ticket)}
+        node = Node(config.with_(node_id="n1"), kinds, NodeSettings(replicas=0))
+        node.start()
+        try:
+            until(lambda: name in hw.agents(status="done"))
+        finally:
+            node.drain("its kind is dropped")
+
+    def messages():
+        return [e.message for e in firing(service._fleet.escalations()) if e.name == "SourceUnread"]
+
+    beating = heartbeats_of(config.with_(node_id="s"), ProcessRole.STRATEGIES)
+    with headwater.connect(config) as hw, beating, healing(config) as service:
+        produce("first", 0)
+        host("first")
+        produce("in a partition that was empty", 1)
+        expected = f"no running node has the kind Ticket, and {topic} has 1 unread record"
+        assert until(messages) == [expected]
+        host("in a partition that was empty")
+        until(lambda: not messages())

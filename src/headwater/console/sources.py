@@ -5,13 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException
 from confluent_kafka.admin import AdminClient
 from msgspec.structs import replace
 
@@ -23,9 +21,7 @@ from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.processes import ProcessView
 from headwater.fleet.usage import LimitReport
 from headwater.kafka import clients
-from headwater.kafka.access import source_group
-from headwater.kafka.errors import mapped
-from headwater.kafka.offsets import LATEST, told_offsets
+from headwater.kafka.source_groups import GroupLags, source_lags
 from headwater.life.schedules import SchedulePlan, current_plan, name_of, run_id
 from headwater.life.selecting import Selection
 from headwater.life.status import StatusReader
@@ -41,9 +37,6 @@ LETTERS_READ = 500
 _FRESH_S = 3.0
 _GROUPS_S = 3.0
 _KEPT_READS = 16
-
-GroupLags = dict[tuple[str, str], dict[int, int]]
-"""By kind and topic, the lag of each partition."""
 
 
 @dataclass(slots=True)
@@ -151,23 +144,7 @@ class SourceReads:
         return clients.admin(self._recovery.config)
 
     def _group_lags(self) -> GroupLags:
-        """Kafka lists only the groups that this login may describe."""
-        admin, prefix = self._admin, source_group(self._recovery.config, "", "").removesuffix(".")
-        with mapped("listing consumer groups"):
-            listed = admin.list_consumer_groups(request_timeout=_GROUPS_S).result().valid
-        ask = partial(admin.list_consumer_group_offsets, request_timeout=_GROUPS_S)
-        names = [each.group_id for each in listed if each.group_id.startswith(prefix)]
-        answers = {name: ask([ConsumerGroupTopicPartitions(name)])[name] for name in names}
-        found: GroupLags = {}
-        for name, answer in answers.items():
-            with suppress(KafkaException, HeadwaterError):  # its lag is shown as unknown
-                places = [each for each in answer.result().topic_partitions if each.offset >= 0]
-                if places and name.endswith(f".{(topic := places[0].topic)}"):
-                    lags = found[name[len(prefix) : -len(topic) - 1], topic] = {}
-                    offsets = {each.partition: each.offset for each in places}
-                    ends = told_offsets(admin, topic, offsets, LATEST, _GROUPS_S)
-                    lags.update({n: max(0, end - offsets[n]) for n, end in ends.items()})
-        return found
+        return source_lags(self._admin, self._recovery.config, _GROUPS_S).lags
 
     def _places(self, kinds: list[str]) -> dict[str, int]:
         entries = self._statuses.places

@@ -129,6 +129,10 @@ RULES = {
         "Its records wait in Kafka. Read the node's log, and remove the cause.", "doctor",
         FailureType.PERFORMANCE_DEGRADATION,
     ),
+    "SourceUnread": AlertRule(
+        "Start a node with this kind. If the kind is retired, delete the source's consumer group.",
+        "nodes", FailureType.TIMEOUT,
+    ),
     "SourceRewound": AlertRule(
         "Agents keep what they got of the lost records. Find out why the topic lost them.",
         "doctor", severity=Severity.MEDIUM,

@@ -54,6 +54,11 @@ class AdminClient(Client):
             raise KafkaException(found)
         return found
 
+    def list_consumer_groups(self, request_timeout: float = _TIMEOUT_S) -> Future[Any]:
+        """As for a login that may describe none."""
+        listed = SimpleNamespace(valid=[], errors=[])
+        return self._future(lambda: self._request(lambda: listed, request_timeout))
+
     # Topics.
 
     def create_topics(

@@ -1,0 +1,60 @@
+"""The lag of sources by their consumer groups, which needs no node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException
+from confluent_kafka.admin import AdminClient
+
+from headwater.config import Config
+from headwater.errors import HeadwaterError
+from headwater.kafka.access import source_group
+from headwater.kafka.errors import mapped
+from headwater.kafka.offsets import EARLIEST, LATEST, told_offsets
+
+GroupLags = dict[tuple[str, str], dict[int, int]]
+"""By kind and topic, the lag of each partition."""
+
+
+class SourceLags(NamedTuple):
+    """The lags that are known, and whether every broker has answered."""
+
+    lags: GroupLags
+    is_complete: bool
+
+
+def source_lags(
+    admin: AdminClient,
+    config: Config,
+    timeout_s: float,
+    is_wanted: Callable[[str], bool] = lambda _: True,
+) -> SourceLags:
+    """Of the groups whose ids are wanted. Kafka lists only those that this login may describe."""
+    prefix = source_group(config, "", "").removesuffix(".")
+    with mapped("listing consumer groups"):
+        listed = admin.list_consumer_groups(request_timeout=timeout_s).result()
+    names = [each.group_id for each in listed.valid if each.group_id.startswith(prefix)]
+    answers = {
+        name: admin.list_consumer_group_offsets(
+            [ConsumerGroupTopicPartitions(name)], request_timeout=timeout_s
+        )[name]
+        for name in filter(is_wanted, names)
+    }
+    found, is_complete = GroupLags(), not listed.errors
+    for name, answer in answers.items():
+        try:
+            places = [each for each in answer.result().topic_partitions if each.offset >= 0]
+            if places and name.endswith(f".{(topic := places[0].topic)}"):
+                lags = found[name[len(prefix) : -len(topic) - 1], topic] = {}
+                offsets = {each.partition: each.offset for each in places}
+                numbers = admin.list_topics(topic, timeout_s).topics[topic].partitions.keys()
+                if unread := numbers - offsets.keys():  # an empty partition has no commit
+                    offsets |= told_offsets(admin, topic, unread, EARLIEST, timeout_s)
+                ends = told_offsets(admin, topic, offsets, LATEST, timeout_s)
+                lags.update({n: max(0, end - offsets[n]) for n, end in ends.items()})
+                is_complete &= ends.keys() >= numbers
+        except (KafkaException, HeadwaterError):
+            is_complete = False
+    return SourceLags(found, is_complete)
