@@ -106,10 +106,10 @@ class MeasuredConsole:
 
 def _measure(console: MeasuredConsole, agents: int, report: Report) -> None:
     began = time.monotonic()
-    for name, mark in (("first_list_s", '"agent-count">'), ("first_statuses_s", "<strong>")):
-        while f"{mark}{agents:,}<" not in console.get("/"):
+    for name, mark in (("first_list_s", ""), ("first_statuses_s", 'id="statuses"')):
+        while f'"agent-count">{agents:,}<' not in (page := console.get("/")) or mark not in page:
             if time.monotonic() - began > 120:
-                raise RuntimeError("the console does not count all agents")
+                raise RuntimeError(f"the console does not count all agents: {page[:4000]}")
             time.sleep(0.2)
         report.add(**{name: time.monotonic() - began})
     for number in range(ROUNDS):
@@ -144,6 +144,9 @@ def _write_fleet(config: Config, chains: list[Chain]) -> None:
             name, node_id = chain.key.decode(), f"n{number % NODES}"
             route = Route(agent_id=name, kind="Chat", node_id=node_id, epoch=1, updated_at=now)
             sent += notes.send(sender, name, status_note(route)), sender.send("routes", name, route)
+            if len(sent) >= 2000:  # one wait for all of them can exceed the send timeout
+                sender.settle(*sent)
+                sent.clear()
         for start in range(now - 840_000, now + 60_000, 5000):
             for component in ("fleet", "kind:Chat", *(f"node:n{n}" for n in range(NODES))):
                 for name in ("states", "changes", "steps", "step_ms"):
