@@ -267,9 +267,8 @@ class FleetView:
     def due_agents(
         self, live: Collection[NodeProcess], unwoken: Iterable[DueAgent]
     ) -> list[DueAgent]:
-        """The agents that should run, and wait."""
-        with self._changed:
-            return due_agents(self._routes, live, unwoken)
+        """The agents that should run, and wait. Takes no lock: a backlog delays no recovery."""
+        return due_agents(self._routes, live, unwoken)
 
     def is_routed(self, agent_id: str) -> bool:
         """Whether an agent has a route that asks for a node, or names one."""

@@ -33,6 +33,8 @@ log = logging.getLogger("headwater.strategies")
 
 _LOOK_S, _LOOKS = 5.0, 6
 """The longest time between two looks, and their least number within ``max_overdue``."""
+_AGENTS_A_SECOND = 5000
+"""A large backlog is looked at less often, so that it takes a few percent of a core."""
 _READ_S, _CALM_READ_S = 8.0, 600.0
 _WARN_S = 60.0
 _MOST_KINDS = 1000
@@ -68,10 +70,11 @@ class OverdueWatch:
     ) -> list[Condition]:
         """Those of the last look. ``open_`` has the names and components of alerts that fire."""
         if now_s >= self._next_s:
-            self._next_s = now_s + min(_LOOK_S, self._overdue_s / _LOOKS)
             self._knows_log = self._reads > 1  # one read cannot tell that a compactor stands still
             unwoken = [each for found in list(self._unwoken.values()) for each in found]
             agents = self._fleet.due_agents(live, unwoken)
+            pause_s = min(_LOOK_S, self._overdue_s / _LOOKS)
+            self._next_s = now_s + max(pause_s, len(agents) / _AGENTS_A_SECOND)
             self._conditions = self._check.look(agents, live, open_, now_s)
             self._is_alerting = any(name == NOT_WOKEN for name, _ in open_)
             self.metrics = list(self._gauges(agents, live, now_s))

@@ -9,6 +9,7 @@ from headwater.config import Config
 from headwater.fleet.components import source_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import KindReport, NodeMode
 from headwater.kafka import clients
 from headwater.kafka.access import source_group
 from headwater.kafka.source_groups import source_lags
@@ -34,7 +35,7 @@ class UnreadSources:
         self, live: Iterable[NodeProcess], open_: Collection[tuple[str, str]]
     ) -> Iterator[Condition]:
         """For the sources that two reads in a row have found, or whose alerts are ``open_``."""
-        hosted = {kind for each in live for kind in each.kinds}
+        hosted = {each.kind for each in _running_kinds(live)}
         for (kind, topic), lag in self._unread.items():
             key = SOURCE_UNREAD, source_component(kind, topic)
             if kind not in hosted and (key in open_ or (kind, topic) in self._before):
@@ -56,7 +57,10 @@ class UnreadSources:
         live, _ = self._fleet.live_and_silent()
         return all(
             group != source_group(self._config, kind.kind, source.topic)
-            for process in live
-            for kind in process.kinds.values()
+            for kind in _running_kinds(live)
             for source in kind.sources or ()
         )
+
+
+def _running_kinds(live: Iterable[NodeProcess]) -> list[KindReport]:
+    return [kind for each in live if each.mode is NodeMode.RUNNING for kind in each.kinds.values()]
