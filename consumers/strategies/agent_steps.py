@@ -98,7 +98,8 @@ def stop(context: RecoveryContext, agent: str) -> Origin | None:
     def detail() -> dict[str, Any]:
         found = running(context, agent)
         if found is None:
-            to_run = route is not None and route.needs_node
+            # A pending route keeps its place in the queue, and nodes take it up by themselves.
+            to_run = route is not None and route.needs_node and not route.pending
             return {"node_id": "", "kind": route.kind if route and to_run else "", "epoch": 0}
         return {"node_id": found.node_id, "kind": found.kind, "epoch": found.epoch}
 

@@ -6,14 +6,19 @@ owner's state is compared with the log.
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from headwater.client.hosting import lifecycle_of
 from headwater.errors import AgentNotFound, RetryableError
 from headwater.fleet.components import agent_of, agent_with_effects
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
-from headwater.recovery import Recovery
+from headwater.log.fold import Agent
+from headwater.recovery import Recovered, Recovery
+from headwater.recovery.replay import PartitionReplay
 from headwater.recovery.verify import Verified, verify
 from headwater.state.ledger import recorded_effects
 
@@ -38,6 +43,19 @@ def check_effects(failure: FailureEvent, context: RecoveryContext, agent_id: str
     if not any(recorded_effects(contexts, finished=False)):
         return StrategyResult(success=True, message=f"all effects of {agent_id} are decided")
     return StrategyResult(success=False, message=failure.description, again=False)
+
+
+def _from_events(recovery: Recovery, found: Recovered, first: int) -> Recovered:
+    """With the state that its kept events give, if these lead to its head."""
+    key = found.agent_id.encode()
+    replays = PartitionReplay(recovery, found.partition, [key], first)
+    deque(replays.steps([key], found.next_offset), 0)
+    replayed = replays.of(key)
+    if isinstance(replayed.error, RetryableError):
+        raise replayed.error
+    if replayed.error is not None or replayed.agent.head.hash != found.head.hash:
+        return found
+    return replace(found, agent=Agent(found.head, replayed.agent.document))
 
 
 class DataInconsistencyStrategy:
@@ -101,7 +119,11 @@ class DataInconsistencyStrategy:
     @staticmethod
     def _rewrite(context: RecoveryContext, agent: str) -> int:
         client = context.client
-        return lifecycle_of(client).repairer.rewrite(client.recover(agent, upgrade=False))
+        lifecycle, found = lifecycle_of(client), client.recover(agent, upgrade=False)
+        if context.failure.subject == SNAPSHOTS:  # which a recovery reads
+            replay = partial(_from_events, lifecycle.recovery, found)
+            found = lifecycle.recovery.from_oldest_event(found.partition, replay)
+        return lifecycle.repairer.rewrite(found)
 
     @staticmethod
     def _prove(context: RecoveryContext, agent: str, node_id: str) -> None:
