@@ -118,13 +118,14 @@ def retention_pass(params: dict[str, Any]) -> dict[str, Any]:
 
 def audit_round(params: dict[str, Any]) -> dict[str, Any]:
     """The index records that rounds of the audit's sweep read to choose and verify agents."""
-    from consumers.detectors.index_cursors import AGENTS_A_ROUND, IndexCursors
+    from consumers.detectors.index_cursors import AGENTS_A_ROUND, IndexCursors, SweepPosition
     from headwater.recovery import Recovery
     from headwater.recovery.verify import verify
 
     config, agents = _configured(params, counting=True), 0
     with closing(Recovery(config, DEFAULT_PARTITIONS)) as recovery:
         cursors = IndexCursors(recovery)
+        cursors.resume((), dict.fromkeys(range(DEFAULT_PARTITIONS), SweepPosition()))
         for _ in range(_AUDITED_PARTITIONS):
             _, ids = cursors.next_of_all(range(DEFAULT_PARTITIONS))
             agents += len(list(verify(recovery, ids)))

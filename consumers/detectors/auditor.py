@@ -6,7 +6,8 @@ events and compares the results, checks their changes of status, and verifies so
 Rounds of agents that have changed use at most 5 % of a core, and a sweep over all agents 1 %: each
 round is followed by a pause in proportion to its CPU time. New snapshots are checked at once
 (:mod:`.new_snapshots`), and the sweep skips what has just passed (:mod:`.verified`). Suspect agents
-are checked again before a failure is reported.
+are checked again before a failure is reported. A late sweep uses up to a fifth of a core. The sweep
+also checks what is derived from the log (:mod:`.derived`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import filterfalse
+from typing import TypeVar
 
 from headwater.clock import wall_ms
 from headwater.config import Config
@@ -52,10 +54,12 @@ from .data_inconsistency import (
     copy_differs,
     snapshots_differ,
 )
+from .derived import DerivedAudit
 from .detector import Finding, Topic, topic_of
-from .index_cursors import IndexCursors
+from .index_cursors import IndexCursors, SweepPosition
 from .new_snapshots import NewSnapshotChecker
 from .replay import ReplayResult, replay
+from .saved_sweeps import load_sweeps
 from .state_corruption import (
     TransitionHistory,
     corrupt_state,
@@ -69,13 +73,16 @@ log = logging.getLogger("headwater.detectors")
 FIRST = timedelta(seconds=10)
 """The time between the start and the first round."""
 
-_REST_TIMES, _SWEEP_REST_TIMES = 20, 100
+_REST_TIMES, _SWEEP_REST_TIMES, _LATE_REST_TIMES = 20, 100, 4
 _LEAST_REST_S = 1.0
 _SUSPECT_S = 60.0
 _POLL_S = 0.2
 # A log that ends early for so long has lost records; before, its leader may be a replaced one.
 _SHORT_S = 60.0
 _REPORT_S = 600.0
+_BATCHES = "index batches"
+
+T = TypeVar("T")
 
 
 class StateAuditor:
@@ -111,6 +118,14 @@ class StateAuditor:
         self._passed = VerifiedAgents(OffsetSurvey(config), self._recovery.scans)
         self._look_s = 0.0
         self._mine: frozenset[int] = frozenset()
+        self._resumed: frozenset[int] = frozenset()
+        self.derived = DerivedAudit(self._recovery, route, self._report, self._end)
+        self._sweeps: dict[int, SweepPosition] = {}
+
+    @property
+    def sweeps(self) -> dict[int, SweepPosition]:
+        """By partition, how far its last full sweep has come. Any thread may ask."""
+        return {n: each for n, each in self._sweeps.items() if n in self.scope.partitions}
 
     def start(self) -> None:
         """Start the thread."""
@@ -132,8 +147,8 @@ class StateAuditor:
 
     def _run(self) -> None:
         fresh, control = NewSnapshotChecker(self._recovery), None
-        next_s = sweep_s = time.monotonic() + self._first_s
-        again_s = 0.0
+        next_s = sweep_s = sample_s = time.monotonic() + self._first_s
+        again_s = derived_s = 0.0
         try:
             while not self._stop.is_set():
                 try:
@@ -148,9 +163,15 @@ class StateAuditor:
                     if time.monotonic() >= again_s:
                         again_s = _throttled(self._recheck, verifier)
                     if time.monotonic() >= sweep_s:
-                        sweep_s = _throttled(self._sweep, verifier, _SWEEP_REST_TIMES)
+                        rest = _LATE_REST_TIMES if self._cursors.is_late else _SWEEP_REST_TIMES
+                        sweep_s = _throttled(self._sweep, verifier, rest)
                     if time.monotonic() >= next_s:
                         next_s = _throttled(self._audit_changed, verifier)
+                    if time.monotonic() >= derived_s:
+                        derived_s = _throttled(self.derived.recheck, self.scope)
+                    if time.monotonic() >= sample_s:
+                        used = set(filterfalse(self._passed.is_unused, self._resumed))
+                        sample_s = _throttled(self.derived.sample, used, _SWEEP_REST_TIMES)
                 except RetryableError as error:
                     log.info("verifying agents failed, retrying: %s", error)
                     self._stop.wait(1.0)
@@ -168,6 +189,9 @@ class StateAuditor:
             # Another instance may have found other partitions correct; open failures are rechecked.
             self._mine, self._found, self._over = mine, {}, {}
             self._doubted.clear()
+            self._resumed &= mine
+            self._sweeps = {n: each for n, each in self._sweeps.items() if n in mine}
+            self._cursors.resume(self._resumed, {})
         fresh.follow(mine)
         self._cursors.expect_changes(fresh.grown)
         fresh.grown.clear()
@@ -176,23 +200,56 @@ class StateAuditor:
         if self.scope.partitions:
             number, ids = self._cursors.next_changed(self.scope.partitions)
             self._passed.of(number).difference_update(ids)
+            if (portion := self._cursors.portion).has_strays or portion.doubtful:
+                with _apart(events_component(number)):
+                    self.derived.check(portion, self.scope, is_last=False)
+            if portion.has_strays:
+                self._cursors.sweep_first([number])
             self._round(number, ids, verifier)
 
     def _sweep(self, verifier: CopyVerifier) -> None:
         """Also takes agents with open failures, which would otherwise wait for a whole sweep."""
         if not (partitions := self.scope.partitions):
             return
+        if new := partitions - self._resumed:
+            saved = load_sweeps(self._recovery.config, new)
+            self._cursors.resume(self._resumed, saved)
+            unsaved = dict.fromkeys(new, SweepPosition(covered_at=wall_ms()))
+            self._resumed, self._sweeps = self._resumed | new, self._sweeps | unsaved | saved
         if (now_s := time.monotonic()) >= self._look_s:
             self._look_s = now_s + min(LOOK_S, len(partitions) * _LEAST_REST_S)
             self._look(partitions, now_s)
         if has_failures := bool(self.scope.open or self._found):
             self._cursors.sweep_again(partitions)
-        number, ids = self._cursors.next_of_all(partitions)
+        if not (ready := set(filterfalse(self.derived.awaits_repair, partitions))):
+            return
+        number, ids = self._next_of_all(ready)
         if has_failures:
             self._passed.of(number).clear()
         reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
         here = {each for each in reported if self._recovery.partition_of(each) == number}
-        self._round(number, sorted({*ids, *here}), verifier)
+        portion, sweep = self._cursors.portion, self._cursors.sweeps[number]
+        try:
+            try:
+                if sweep.is_full and portion.end:
+                    self.derived.check(portion, self.scope, is_last=sweep.is_over)
+            finally:
+                self._round(number, sorted({*ids, *here}), verifier)
+        except Exception:
+            self._cursors.repeat()
+            raise
+        # A successor has to find an unconfirmed problem again.
+        if sweep.is_full and not self.derived.is_confirming(number):
+            self._sweeps = self._sweeps | {number: sweep}
+
+    def _next_of_all(self, partitions: set[int]) -> tuple[int, list[str]]:
+        try:
+            number, ids = self._cursors.next_of_all(partitions)
+        except CorruptData as error:
+            self._report(_broken_index(self._cursors.portion.number, str(error)))
+            raise
+        self._end(FailureType.STATE_CORRUPTION, events_component(number), _BATCHES)
+        return number, ids
 
     def _look(self, partitions: frozenset[int], now_s: float) -> None:
         """Find the partitions that need further rounds."""
@@ -431,13 +488,11 @@ def _apart(component: str) -> Iterator[None]:
         log.info("%s is audited later: %s", component, error)
 
 
-def _throttled(
-    work: Callable[[CopyVerifier], None], verifier: CopyVerifier, rest_times: int = _REST_TIMES
-) -> float:
+def _throttled(work: Callable[[T], None], argument: T, rest_times: int = _REST_TIMES) -> float:
     """Run a task, and return when the next one may start to keep the share of CPU time."""
     began_s, least_s = time.thread_time(), _LEAST_REST_S
     try:
-        work(verifier)
+        work(argument)
     except RetryableError as error:
         log.info("verifying agents failed, retrying: %s", error)
     except Exception:
@@ -460,6 +515,11 @@ def _broken_log(partition: int, why: str) -> Finding:
         first_symptom_at=wall_ms(),
         context={"check": "log", "partition": partition, "problem": why},
     )
+
+
+def _broken_index(partition: int, why: str) -> Finding:
+    said = f"partition {partition} of the index has damaged records: {why}"
+    return replace(_broken_log(partition, why), subject=_BATCHES, description=said)
 
 
 class AuditDetector:

@@ -117,6 +117,7 @@ class AuditScope:
     standbys: Assignment = field(default_factory=lambda: Assignment((), 1))
     open: tuple[FailureEvent, ...] = ()
     left: tuple[FailureEvent, ...] = ()
+    has_compactor: bool = False
 
     def agents_with(self, of: FailureType | None = None, *, snapshots: bool) -> set[str]:
         """The agents of open failures, optionally of one type: those about snapshots, or all

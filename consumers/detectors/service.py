@@ -17,7 +17,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from headwater.clock import Clock, next_in_phase, suspended_clock
+from headwater.clock import Clock, next_in_phase, suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError, TopicMismatch
 from headwater.fleet.assignment import Assignment
@@ -60,6 +60,7 @@ from .node_failure import TO_RUN, NodeFailureDetector, lost_clients, unseen_node
 from .operations import OPERATIONS, OperationDetector
 from .performance_degradation import PerformanceDegradationDetector
 from .resource_exhaustion import ResourceExhaustionDetector, is_gone
+from .saved_sweeps import SAVE_S, SweepSaver
 from .timeout import TimeoutDetector
 
 log = logging.getLogger("headwater.detectors")
@@ -162,6 +163,7 @@ class DetectionService:
             sender=self._journal.sender,
             via=via,
         )
+        self._saver = SweepSaver(config)
         processes, silent_s = self._heartbeats.latest, self._canaries.silent_s
         self._operations = OperationDetector(config, self._is_mine, via)
         self._nodes = NodeFailureDetector(
@@ -211,6 +213,7 @@ class DetectionService:
             PeriodicTask("metrics", self._read_metrics, _METRICS_S),
             PeriodicTask("open failures", self._list_open, _LOOK_S),
             PeriodicTask("scope", self._update_audit_scope, _SCOPE_S),
+            PeriodicTask("position of the audit", self._save_sweeps, SAVE_S),
             PeriodicTask("forgetting", self._forget_silent_nodes, _FORGET_EVERY_S),
             *(
                 PeriodicTask(d.type.value, partial(self._report, d), every_s)
@@ -229,11 +232,23 @@ class DetectionService:
         return loop_problem(ran_s, joined=self._membership.member.joined)
 
     def metrics(self) -> Iterable[MetricFamily]:
-        """The open failures of its partitions, and its own errors."""
+        """The open failures of its partitions, its own errors, and the progress of its audit."""
         counts = {of: sum(each.type is of for each in self.open_failures) for of in FailureType}
         errors = sum(job.errors for job in self._jobs)
         yield gauge("failures_open", "Failures that have not ended.", counts, "type")
         yield counter("detector_errors", "Checks that raised an exception.", errors)
+        about = "Time since the last complete sweep of the audit began."
+        yield gauge("audit_sweep_age_seconds", about, self._sweep_ages_s(), "partition")
+        taken, missed = self._auditor.derived.sampled, self._auditor.derived.unsampled
+        yield counter("audit_samples", "Checkpoints and segments that were checked.", taken, "of")
+        yield counter("audit_sample_errors", "Samples that could not be read.", missed, "of")
+
+    def _sweep_ages_s(self) -> dict[int, float]:
+        sweeps, now_ms = self._auditor.sweeps, wall_ms()
+        return {n: max(now_ms - each.covered_at, 0) / 1000 for n, each in sweeps.items()}
+
+    def _save_sweeps(self, now_s: float) -> None:
+        self._saver.save(self._membership.member.consumer, self._auditor.sweeps)
 
     def _list_open(self, now_s: float) -> None:
         if self._ready():
@@ -424,6 +439,10 @@ class DetectionService:
                 if event.subject != OPERATIONS
             ),
             left=tuple(e for e in self._mine(FailureType.NODE_FAILURE) if "owned" in e.context),
+            has_compactor=any(
+                each.beat.role is ProcessRole.COMPACTOR and now_s - each.read_s < each.lease_s
+                for each in self._heartbeats.others.values()
+            ),
         )
 
     def _forget_silent_nodes(self, now_s: float) -> None:

@@ -31,13 +31,19 @@ from headwater.recovery.layers import (
 )
 from headwater.text import suggested
 
+from ..detectors import derived
 from .agent_steps import replica_nodes, running, send_command, start, stop
 from .context import RecoveryContext
+from .index_repair import repair_life, repair_pages
 from .strategy import StrategyResult
 
 LOST = "lost"
 """In the context of a drill's failure: the layers that it treats as lost."""
 _CLAIM = timedelta(seconds=20)
+_REMEDIES = {
+    derived.CHECKPOINTS: "make a new checkpoint, and delete this one",
+    derived.BACKUP: "`headwater backup verify` lists the agents that this affects",
+}
 
 
 class StateCorruptionStrategy:
@@ -51,8 +57,15 @@ class StateCorruptionStrategy:
         return failure_type is FailureType.STATE_CORRUPTION
 
     def recover(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
-        """Stop, restore, start."""
+        """Stop, restore, start. What is only derived from the log is repaired without that."""
+        if failure.subject in (derived.INDEX, derived.ROUTES):
+            return repair_pages(context, failure.context["partition"])
+        if failure.subject in _REMEDIES:
+            said = f"{failure.description}; {_REMEDIES[failure.subject]}"
+            return StrategyResult(success=False, message=said, again=False)
         agent = agent_of(failure.component)
+        if failure.subject == derived.LIFE:
+            return repair_life(context, agent)
         if failure.context.get("check") == "transitions":
             # The state is proved, and others may have acted on it.
             said = (

@@ -96,6 +96,9 @@ class ScratchStore:
             checkpoint_keys=lambda: (each.key for each in self.checkpoints.records),
         )
 
+    def invalidate(self) -> None:
+        """It has no pages."""
+
     def values(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
         """The values of the keys that the index has."""
         return {key: value for key in keys if (value := self.index.get(key))}

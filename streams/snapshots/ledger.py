@@ -35,7 +35,7 @@ from headwater.log.fold import (
 )
 from headwater.log.inboxes import is_inbox
 from headwater.log.large import decode_large
-from headwater.log.life_table import LifeTable, life_in
+from headwater.log.life_table import LifeTable
 from headwater.log.lists import (
     UNMARKED,
     WITH_POLICY,
@@ -45,7 +45,7 @@ from headwater.log.lists import (
     key_in,
     rows_of,
 )
-from headwater.log.lives import LIFE_HEADER, LIFE_KEY, RUNTIME_MARK
+from headwater.log.lives import LIFE_HEADER, LIFE_KEY, LOST_LIFE, NO_LIFE, RUNTIME_MARK, life_in
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, decode_entry
@@ -137,7 +137,7 @@ class Ledger:
             else self.listed(UNMARKED if by_time else WITH_POLICY)
         )
         self._swept_ms = 0
-        self._is_swept = False
+        self._is_swept = self._needs_pages = False
         self.has_more_due = True
         """Whether :meth:`remind` has left work for its next call."""
 
@@ -329,6 +329,7 @@ class Ledger:
                 # The clock of the process that made the checkpoint may be ahead.
                 self._schedule.changed(agent.key, min(agent.marked_at, now_ms or agent.marked_at))
         rows, self._was_complete = self._changed_rows(pending.agents), self.is_complete
+        self._needs_pages = self.lives.needs_pages and not self._replays
         return Batch(
             start=pending.start,
             position=position,
@@ -353,6 +354,7 @@ class Ledger:
             if before != after or key in keys:
                 life = index.get(LIFE_KEY, key)
                 former = life_in(index.before.get(LIFE_KEY + key, life))
+                former = NO_LIFE if former is LOST_LIFE else former  # so that its duty is listed
                 rows |= changes_between(
                     rows_of(key, before, former), rows_of(key, after, life_in(life))
                 )
@@ -375,6 +377,8 @@ class Ledger:
         """The last harvest is committed. Forgets all but ``kept`` agents, if pages have them."""
         self.committed_offset = batch.position.next_offset
         self.lives.committed(batch.rows)
+        if self._needs_pages and self.index.older is not None:
+            self.index.older.invalidate()
         self._noted.trim(self._pending.agents)
         agents = self._agents
         for key in self.index.forget(kept, lambda key: key in agents and agents[key].dirty):

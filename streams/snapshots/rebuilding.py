@@ -10,9 +10,8 @@ from headwater.errors import HeadwaterError
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.fold import Head
 from headwater.log.inboxes import inbox_id, is_inbox
-from headwater.log.life_table import life_in
 from headwater.log.lists import ADDED, AgentFacts, Rows, rows_of
-from headwater.log.lives import LIFE_KEY, SLEEPER_KEY, LifeEntry, encode_life
+from headwater.log.lives import LIFE_KEY, LOST_LIFE, SLEEPER_KEY, LifeEntry, encode_life, life_in
 from headwater.log.snapshots import IndexEntry, decode_entry
 
 UNREADABLE = AgentFacts(exists=True)
@@ -26,18 +25,21 @@ def facts_of(head: Head, marked_version: int, own_policy: bytes) -> AgentFacts:
 
 def rebuilt(index: Mapping[bytes, bytes], partitions: int) -> tuple[Rows, dict[bytes, bytes]]:
     """All rows of the lists, and the records to write with them. An agent that has had a record or
-    a message since it fell asleep is awake in these.
+    a message since it fell asleep is awake in these, and a lost life entry owes its derivation.
     """
     rows: Rows = {}
     records: dict[bytes, bytes] = {}
     keys = {key.removeprefix(LIFE_KEY).removeprefix(POLICY_KEY) for key in index}
+    slept = {value for key, value in index.items() if key.startswith(SLEEPER_KEY)}
     for key in (each for each in keys if each and not each.startswith(b"!") and not is_inbox(each)):
         life, own = life_in(index.get(LIFE_KEY + key, b"")), index.get(POLICY_KEY + key, b"")
         if (entry := _entry(index, key)) is not None:
             facts = facts_of(entry.head, entry.checkpoint_version, own)
         else:
             facts = UNREADABLE if index.get(key) else AgentFacts(has_policy=bool(own))
-        if life.sleep is not None:
+        if life is LOST_LIFE or (key in slept and facts.exists and not index.get(LIFE_KEY + key)):
+            records[LIFE_KEY + key] = encode_life(life := LOST_LIFE)
+        elif life.sleep is not None:
             inbox = inbox_id(key.decode(), partitions).encode()
             if _still_sleeps(life, entry, _entry(index, inbox)):
                 records[SLEEPER_KEY + inbox] = key

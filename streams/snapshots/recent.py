@@ -20,6 +20,9 @@ class OlderIndex(Protocol):
     def check(self) -> None:
         """Raise if any thread has missed a page or a record: a takeover builds them anew."""
 
+    def invalidate(self) -> None:
+        """Have :meth:`check` raise."""
+
     def values(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
         """The values of those keys that have one in the pages."""
 

@@ -188,7 +188,7 @@ class Readers:
     def __init__(self, config: Config, partitions: int) -> None:
         self.partitions = partitions
         self.damaged: set[int] = set()
-        """The partitions of which a page or a record was missing."""
+        """The partitions whose pages and lists have to be built anew."""
         self.rebuilding = threading.Lock()
         self.threads = ElasticThreads(2 * partitions + 1, "compactor-reads")
         """For the reads of a takeover that need not wait for its fencing."""
@@ -238,7 +238,10 @@ class _PagedIndex:
 
     def check(self) -> None:
         if self._partition in self._damaged:
-            raise Unavailable("the index lacks a record that its pages lead to")
+            raise Unavailable("the pages and lists of the index have to be built anew")
+
+    def invalidate(self) -> None:
+        self._damaged.add(self._partition)
 
     def values(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
         lists = self.lists

@@ -14,11 +14,13 @@ from headwater.fleet.deriving import RecordedRoutes
 from headwater.fleet.records import RouteStatus
 from headwater.life.cancelling import complete_cancellation
 from headwater.life.lifecycle import Lifecycle
+from headwater.life.rederiving import rederive_life, without_doubtful_status
 from headwater.life.restoring import complete_undo
 from headwater.log.deletions import Deletion
 from headwater.log.fold import Head
 from headwater.log.lives import (
     Duty,
+    LifeDamage,
     LifeEntry,
     after_missed_deletion,
     after_release,
@@ -55,11 +57,13 @@ def settle_life(
     head, last = found.head, recovery.deletions.last(agent_id)
     if last is not None and last.version > head.version:
         return  # it is changing right now
-    if last is not None:
-        life = after_missed_deletion(life, last.version, last.epoch, last.at)
+    life = _trusted(life, last)
     if notes := recorded.unseen(life, head):
         propose(life, found.next_offset)
         directory.write(agent_id, {}, *notes)
+        return
+    if life.damage == LifeDamage.FOUND:
+        propose(rederive_life(recovery, found, life, last), found.next_offset)
         return
     life = with_runtime(life, runtime := runtime_of(found.agent.document))
     life = life if head.owned else after_release(life)
@@ -78,6 +82,12 @@ def settle_life(
     elif not (head.owned and leave_to_owner(len(runtime.get(OUTBOX, ())))):
         _do_duties(lifecycle, found, life, last)
         propose(life.without(*Duty), found.next_offset)
+
+
+def _trusted(life: LifeEntry, last: Deletion | None) -> LifeEntry:
+    if last is not None:
+        life = after_missed_deletion(life, last.version, last.epoch, last.at)
+    return without_doubtful_status(life) if life.damage == LifeDamage.FOUND else life
 
 
 def _derive(lifecycle: Lifecycle, life: LifeEntry, head: Head, recorded: RecordedRoutes) -> None:

@@ -6,29 +6,29 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
-from headwater.errors import UndecodableRecord
 from headwater.log.deletions import ERASES
 from headwater.log.fold import Head, genesis
 from headwater.log.inboxes import RUN_MARK, agent_of_inbox, inbox_id, is_inbox, run_request_in
 from headwater.log.lists import DUE, due_prefix, key_in
 from headwater.log.lives import (
     LIFE_KEY,
-    NO_LIFE,
+    LOST_LIFE,
     RUNTIME_MARK,
     SLEEPER_KEY,
     WAKE_AHEAD_MS,
     Duty,
+    IndexRepair,
     LifeEntry,
     SleepNote,
     after_note,
     after_patch,
     after_record,
     after_run_request,
-    decode_life,
     decode_life_note,
     encode_life,
     ops_in,
 )
+from headwater.log.lives import life_in as life_in
 from headwater.log.records import StateChange
 
 _WAKES_AT_ONCE = 200
@@ -61,14 +61,6 @@ class LifeIndex(Protocol):
         """Read the records of these agents together."""
 
 
-def life_in(value: bytes) -> LifeEntry:
-    """The entry in a value. A damaged one is derived again, from the state and ``routes``."""
-    try:
-        return decode_life(value) if value else NO_LIFE
-    except UndecodableRecord:
-        return NO_LIFE.owing(Duty.REVIEW)
-
-
 class LifeTable:
     """``head_of`` finds a head in the same partition.
 
@@ -83,6 +75,8 @@ class LifeTable:
         self.woken: deque[tuple[bytes, int]] = deque()
         """The agents that a message or their due time has woken, each with its epoch."""
         self.on_woken: Callable[[], None] = lambda: None
+        self.needs_pages = False
+        """Whether to build pages and lists anew. The rows of a damaged entry are unknown."""
         self._partitions = partitions
         self._index = index
         self._head_of = head_of
@@ -102,7 +96,8 @@ class LifeTable:
         return [life_in(value) for value in self._index.peek(LIFE_KEY, keys)]
 
     def _change(self, key: bytes, change: Callable[[LifeEntry], LifeEntry]) -> None:
-        if (life := change(before := self.get(key))) != before:
+        if (life := change(before := self.get(key))) != before or before is LOST_LIFE:
+            self.needs_pages |= before is LOST_LIFE
             self._index.put(LIFE_KEY, key, encode_life(life))
             self.changed.append(key)
 
@@ -128,6 +123,7 @@ class LifeTable:
         if is_inbox(key):
             return False
         self._change(key, lambda life: after_note(life, note, head, change.incarnation))
+        self.needs_pages |= note.repair in (IndexRepair.PAGES, IndexRepair.ENTRY)
         if note.sleep is not None and (sleep := self.get(key).sleep) is not None:
             name = inbox_id(head.agent_id, self._partitions)
             self._index.put(SLEEPER_KEY, name.encode(), key)
@@ -145,6 +141,7 @@ class LifeTable:
 
     def _take_of_inbox(self, before: Head, change: StateChange, patch: bytes) -> None:
         if sleeper := self._index.get(SLEEPER_KEY, change.agent_id.encode()):
+            self._replace_if_lost(sleeper)
             self.wake(sleeper)
         if RUN_MARK in patch and (request := run_request_in(ops_in(patch))) is not None:
             self._take_run_request(change.agent_id, *request)
@@ -170,6 +167,13 @@ class LifeTable:
             self.woken.append((key, sleep.epoch))
             self.on_woken()
 
+    def _replace_if_lost(self, key: bytes) -> None:
+        """An agent that has slept has an entry, and no route that would reveal its loss."""
+        value = self._index.get(LIFE_KEY, key)
+        if life_in(value) is LOST_LIFE or not (value or self._head_of(key) is None):
+            self._change(key, lambda _: LOST_LIFE)
+            self.needs_pages = True
+
     def _is_due(self, sleep: SleepNote) -> bool:
         return sleep.due_at is not None and due_prefix(sleep.due_at) < self._woken_below
 
@@ -182,6 +186,7 @@ class LifeTable:
         due = [key_in(row) for row in rows[:_WAKES_AT_ONCE] if row < below]
         self._index.load(due)
         for key in due:
+            self._replace_if_lost(key)
             if (sleep := self.get(key).sleep) is not None and self._is_due(sleep):
                 self.wake(key)
         self._next_due = rows[len(due)] if len(due) < len(rows) else None

@@ -70,6 +70,26 @@ DELETIONS = (Duty.DELETE, Duty.EXPIRE, Duty.ERASE)
 """The ways to delete an agent, each more thorough than the one before."""
 
 
+class LifeDamage(StrEnum):
+    """How far the repair of a damaged entry has come. The audit reports an entry with any."""
+
+    FOUND = "found"
+    DERIVED = "derived"
+    PARTLY_DERIVED = "partly"
+    """Retention had deleted some of the life's events, and so perhaps notes."""
+
+
+class IndexRepair(StrEnum):
+    """What a note asks of the compactor."""
+
+    PAGES = "pages"
+    """Build the partition's pages, lists and keys of sleepers anew, and compare ``routes``."""
+    ENTRY = "entry"
+    """The same, and derive this agent's life entry again."""
+    REPORTED = "reported"
+    """Forget the entry's `LifeDamage`."""
+
+
 class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether an agent should run, and as which kind; fields as in ``schemas/Route.avsc``. A note
     ``by_owner`` is void once another process has claimed the agent.
@@ -169,7 +189,7 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An act outside of the chain. ``at`` is in ms since 1970. A note that ``is_imported`` from
     ``routes`` yields to those with a later time. Beside ``sleep``, ``status`` counts only if the
     entry has none: the route that is removed may have been its only record. ``spared_epoch`` makes
-    later notes of expiries void, up to this epoch.
+    later notes of expiries void, up to this epoch. ``repair`` is an `IndexRepair`.
     """
 
     at: int
@@ -181,6 +201,7 @@ class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     cancel: CancelNote | None = None
     is_imported: bool = False
     spared_epoch: int = 0
+    repair: str = ""
 
 
 class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -193,7 +214,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     rises with each duty, so that two entries are equal only if none was added in between.
 
     ``asked`` is the id of the newest message that asks for a run, until the agent has taken all up
-    to it. ``reopened`` and ``retry`` are the runtime entries.
+    to it. ``reopened`` and ``retry`` are the runtime entries. ``damage`` is a `LifeDamage`.
 
     ``lists_set_aside`` repeats ``has_set_aside``, except in entries of releases that gave a
     finished agent no row for it: the rows of a stored entry must never change.
@@ -226,6 +247,12 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     seal: ExpirySeal | None = None
     spared_epoch: int = 0
     lists_set_aside: bool = False
+    damage: str = ""
+
+    @property
+    def has_status(self) -> bool:
+        """Whether it has a kind and a valid status."""
+        return bool(self.kind) and self.status in _STATUSES
 
     @property
     def is_finished(self) -> bool:
@@ -262,6 +289,8 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
 
 NO_LIFE = LifeEntry()
+LOST_LIFE = LifeEntry(damage=LifeDamage.FOUND).owing(Duty.REVIEW)
+"""Stands for an undecodable entry, until the reconciler has derived that again."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _entries, _notes = msgspec.msgpack.Decoder(LifeEntry), msgspec.msgpack.Decoder(LifeNote)
@@ -278,6 +307,14 @@ def decode_life(value: bytes) -> LifeEntry:
         return _entries.decode(value)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UndecodableRecord(f"undecodable life entry: {error}") from error
+
+
+def life_in(value: bytes) -> LifeEntry:
+    """The entry in a value, which may be empty or undecodable."""
+    try:
+        return decode_life(value) if value else NO_LIFE
+    except UndecodableRecord:
+        return LOST_LIFE
 
 
 def decode_life_note(header: bytes) -> LifeNote:
@@ -310,7 +347,14 @@ def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) 
         life = _with_cancel(life, note.cancel)
     if note.spared_epoch > life.spared_epoch:
         life = replace(life, spared_epoch=note.spared_epoch)
+    life = _with_repair(life, note.repair)
     return life if note.deletion is None else _with_deletion(life, note.deletion, head)
+
+
+def _with_repair(life: LifeEntry, repair: str) -> LifeEntry:
+    if repair == IndexRepair.ENTRY:
+        return replace(life.awake().owing(Duty.REVIEW), damage=LifeDamage.FOUND)
+    return replace(life, damage="") if repair == IndexRepair.REPORTED else life
 
 
 def _with_deletion(life: LifeEntry, note: DeletionNote, head: Head) -> LifeEntry:
@@ -392,7 +436,8 @@ def after_missed_deletion(life: LifeEntry, version: int, epoch: int, at: int) ->
     if life.born_epoch >= epoch > 0 or life.epoch > epoch:  # a later start or note was seen
         return replace(life, born_version=version, born_epoch=max(epoch, life.born_epoch))
     labels = life.labels if life.labels_at > at else {}
-    return replace(after_deletion(life, version, epoch, at), labels=labels).owing(Duty.INBOX)
+    after = after_deletion(life, version, epoch, at)
+    return replace(after, labels=labels, damage=life.damage).owing(Duty.INBOX)
 
 
 def after_release(life: LifeEntry) -> LifeEntry:

@@ -23,7 +23,7 @@ from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, ReaderPool
 from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
-from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
+from headwater.log.lives import LIFE_KEY, LifeEntry, life_in
 from headwater.log.pages import NO_ROOT, ROOT_KEY, PageRoot, RootPointer, decode_root, is_paged
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
@@ -103,11 +103,8 @@ class IndexPartition:
         return _decoded(key, self.entries.get(key))
 
     def life(self, key: bytes) -> LifeEntry:
-        """An agent's life entry; an empty one if it has none that can be decoded."""
-        if (value := self.lives.get(key)) is not None:
-            with suppress(UndecodableRecord):
-                return decode_life(value)
-        return NO_LIFE
+        """An agent's life entry; an empty one if it has none, and `LOST_LIFE` for a damaged one."""
+        return life_in(self.lives.get(key, b""))
 
 
 def _decoded(key: bytes, value: bytes | None) -> IndexEntry | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -61,6 +61,13 @@ def find_tail(index: Topic, partition: int, first: int, end: int) -> int | None:
     return first
 
 
+def _rows_in(page: bytes) -> Rows:
+    try:
+        return decode_rows(page)
+    except UndecodableRecord as error:
+        raise PagesOutdated from error
+
+
 class _PageCache:
     """The most recent pages, each with its offset, by their places. Thread-safe."""
 
@@ -96,6 +103,15 @@ class PageReader:
 
     def values(self, root: PageRoot, keys: Collection[bytes]) -> dict[bytes, bytes]:
         """The newest values of those keys that have one."""
+        wanted = {key: at for key, at in self.offsets(root, keys).items() if at != REMOVED}
+        batches = self._index.pick(self._partition, set(wanted.values())) if wanted else ()
+        found = {each.key() or b"": each.value() or b"" for batch in batches for each in batch}
+        if found.keys() != wanted.keys():
+            raise PagesOutdated
+        return found
+
+    def offsets(self, root: PageRoot, keys: Collection[bytes]) -> dict[bytes, int]:
+        """The offsets in the rows of those keys that have one."""
         left, offsets = {key: key_hash(key) for key in keys}, {}
         for level, run in (each for each in enumerate(root.runs) if each[1].rows):
             numbers = {key: page_number(each, run.bits) for key, each in left.items()}
@@ -104,8 +120,27 @@ class PageReader:
                 if (offset := offset_in(found[run.first + number], left[key])) is not None:
                     offsets[key] = offset
                     del left[key]
-        values = self._read(set(offsets.values()) - {REMOVED})
-        return {key: values[offset] for key, offset in offsets.items() if offset != REMOVED}
+        return offsets
+
+    def each(self, offsets: Sequence[int]) -> Iterator[tuple[int, bytes]]:
+        """Offset and value of any number of pages, which are not kept."""
+        for start in range(0, len(offsets), _CACHED_PAGES):
+            yield from self._read(set(offsets[start : start + _CACHED_PAGES])).items()
+
+    def find_rows(self, run: ListRun, rows: Collection[bytes]) -> Rows:
+        """What a run has of some scattered rows. Reads the pages of each height together."""
+        found: Rows = {}
+        below = {run.top: list(rows)} if run.rows and rows else {}
+        for height in range(run.height, -1, -1):
+            wanted, below = below, {}
+            for offset, value in self.each(sorted(wanted)):
+                firsts = list(page := _rows_in(value))
+                for row in wanted[offset]:
+                    if height and (after := bisect_right(firsts, row)):
+                        below.setdefault(page[firsts[after - 1]], []).append(row)
+                    elif not height and row in page:
+                        found[row] = page[row]
+        return found
 
     def rows(self, run: ListRun, start: bytes = b"") -> Iterator[tuple[bytes, int]]:
         """The rows of a run from ``start`` on. Reads further ahead the more are taken."""
@@ -116,10 +151,7 @@ class PageReader:
         while portion := offsets[taken : taken + min(taken + 1, _MOST_AT_ONCE)]:
             found = self._cached(self._list_pages, dict(zip(portion, portion, strict=True)))
             for offset in portion:
-                try:
-                    page = decode_rows(found[offset])
-                except UndecodableRecord as error:
-                    raise PagesOutdated from error
+                page = _rows_in(found[offset])
                 if height:
                     first = max(bisect_right(list(page), start) - 1, 0)
                     yield from self._below(list(page.values())[first:], height - 1, start)
@@ -168,6 +200,13 @@ class IndexLists:
         found = self.merged(len(self.root.lists), max(prefix, start))
         within = takewhile(lambda each: each[0].startswith(prefix), found)
         return list(islice((row for row, change in within if change != GONE), limit))
+
+    def lacking(self, rows: Collection[bytes]) -> set[bytes]:
+        """Those of some rows that the lists do not have. Raises `PagesOutdated`."""
+        found = {row: self.changes[row] for row in rows if row in self.changes}
+        for run in self.root.lists:
+            found |= self.pages.find_rows(run, [row for row in rows if row not in found])
+        return {row for row in rows if found.get(row, GONE) == GONE}
 
     def counts(self) -> dict[bytes, int]:
         """The numbers of agents by the value of their stage."""

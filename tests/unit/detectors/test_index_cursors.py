@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Message
 
 from consumers.detectors import index_cursors
-from consumers.detectors.index_cursors import IndexCursors
+from consumers.detectors.index_cursors import IndexCursors, SweepPosition
 from headwater.kafka.reader import Topic
 
 
@@ -78,3 +78,40 @@ def test_an_unused_partition_is_read_only_once_it_may_have_changed():
     assert (index.changed(), index.swept(), index.records) == ("", "", 0)
     index.cursors.expect_changes({0})
     assert index.changed() == "a"
+
+
+def test_a_successor_continues_a_sweep_and_knows_when_it_began(monkeypatch):
+    before, after = ListedIndex("abcdefg"), ListedIndex("abcdefgh")
+    before.cursors.resume((), {0: SweepPosition(covered_at=5)})
+    monkeypatch.setattr(index_cursors, "wall_ms", lambda: 7)
+    assert before.swept() == "abc" and not before.cursors.is_late
+    monkeypatch.setattr(index_cursors, "wall_ms", lambda: 8 + index_cursors.LATE_MS)
+    after.cursors.resume((), before.cursors.sweeps)
+    rounds = [
+        (after.swept(), after.cursors.sweeps[0].covered_at, after.cursors.is_late) for _ in "123"
+    ]
+    assert rounds == [("def", 5, True), ("g", 7, False), ("abc", 7, False)]
+
+
+def test_a_position_beyond_the_end_of_the_index_is_dropped():
+    index = ListedIndex("ab")
+    index.cursors.resume((), {0: SweepPosition(offset=50, end=90)})
+    assert index.swept() == "ab"
+
+
+def test_without_a_position_a_large_partition_is_swept_around_a_random_offset(monkeypatch):
+    monkeypatch.setattr(index_cursors, "_LARGE", 4)
+    monkeypatch.setattr(index_cursors.random, "randrange", lambda *_: 4)
+    index = ListedIndex("abcdefgh")
+    assert [index.swept() for _ in range(5)] == ["efg", "h", "abc", "d", ""]
+
+
+@pytest.mark.parametrize(("failures", "rest", "is_covered"), [(2, "abcd", True), (3, "d", False)])
+def test_a_failed_round_is_repeated_or_else_leaves_the_sweep_incomplete(failures, rest, is_covered):
+    index = ListedIndex("abcd")
+    index.cursors.resume((), {0: SweepPosition(covered_at=5)})
+    for _ in range(failures):
+        assert index.swept() == "abc"
+        index.cursors.repeat()
+    assert index.swept() + index.swept() == rest
+    assert (index.cursors.sweeps[0].covered_at > 5) == is_covered
