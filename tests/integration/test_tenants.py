@@ -142,7 +142,7 @@ def test_a_reader_sees_every_page_and_runs_the_reading_commands(bolt, tmp_path):
     with serving(bolt.config("reader")) as url:
         eventually(lambda: fetch(f"{url}/readyz").status == 200, PATIENCE_S, "the console reads")
         paths = ["", "agents", "agents?kind=Echo", "agents/shown", "agents/done", "incidents"]
-        paths.append(f"incidents/{alert.failure_id}")
+        paths += "sources", f"incidents/{alert.failure_id}"
         for path in [*paths, *(f"agents/own?at=1&tab={tab}" for tab in tabs)]:
             assert fetch(f"{url}/{path}").status == 200, path
         assert "secret of bolt" in fetch(f"{url}/agents/own").text
