@@ -52,7 +52,7 @@ ended = threading.Event()
 
 
 class Report(HostedAgent):
-    max_running = 2
+    max_running, deadline = 2, "1h"
 
     async def step(self, agent):
         async with MODEL:

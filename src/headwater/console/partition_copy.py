@@ -25,7 +25,7 @@ from headwater.log.lists import (
     stage_of,
     stage_prefix,
 )
-from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, decode_life
+from headwater.log.lives import LIFE_KEY, LifeEntry, life_in
 from headwater.log.snapshots import decode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import next_life
@@ -127,7 +127,7 @@ class PartitionCopy:
             elif key == name:
                 self._hold(key, (_head_in(key, value), held[1]))
             else:
-                self._hold(key, (held[0], _life_in(value)))
+                self._hold(key, (held[0], life_in(value or b"")))
 
     def _read_unknown(self, lists: IndexLists) -> None:
         if self._unknown is None:
@@ -163,7 +163,10 @@ class PartitionCopy:
         missing = [key for key, each in found.items() if each is None]
         read = self._index.begin_lookup(missing, lives=True).finish()
         for key in missing:
-            found[key] = agent = _head_in(key, read.entries.get(key)), _life_in(read.lives.get(key))
+            found[key] = agent = (
+                _head_in(key, read.entries.get(key)),
+                life_in(read.lives.get(key, b"")),
+            )
             self._hold(key, agent)
         return {key: each for key, each in found.items() if each}
 
@@ -203,10 +206,3 @@ def _head_in(key: bytes, value: bytes | None) -> Head:
         with suppress(UndecodableRecord):
             return decode_entry(value).head
     return genesis(key.decode(errors="replace"))
-
-
-def _life_in(value: bytes | None) -> LifeEntry:
-    if value is not None:
-        with suppress(UndecodableRecord):
-            return decode_life(value)
-    return NO_LIFE

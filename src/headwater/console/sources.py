@@ -47,6 +47,8 @@ class SourceRow:
     topic: str
     lags: dict[int, int] = field(default_factory=dict)
     nodes: list[str] = field(default_factory=list)
+    may_be_read: bool = False
+    """A node runs its kind and names no source, as all nodes before 0.9.0 do."""
 
 
 class ScheduleRow(NamedTuple):
@@ -76,14 +78,11 @@ def source_rows(processes: list[ProcessView], groups: GroupLags) -> list[SourceR
             for source in kind.sources or ():
                 row = rows.setdefault((kind.kind, source.topic), SourceRow(kind.kind, source.topic))
                 row.lags.update(source.lags if view.is_live else ())
+                row.nodes += [view.node_id] * (view.mode == "RUNNING")
+    live = [view.process for view in processes if view.process and view.mode == "RUNNING"]
+    unreported = {k.kind for each in live for k in each.kinds.values() if k.sources is None}
     for row in rows.values():
-        # A node of an earlier release names only its kinds.
-        for view in (each for each in processes if each.mode == "RUNNING"):
-            report = view.process and view.process.kinds.get(row.kind)
-            if report and (
-                report.sources is None or row.topic in (s.topic for s in report.sources)
-            ):
-                row.nodes.append(view.node_id)
+        row.may_be_read = row.kind in unreported
     return [rows[key] for key in sorted(rows)]
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 from confluent_kafka import Message
+from msgspec import structs
 
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
@@ -31,7 +32,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
-from headwater.fleet.usage import LimitReport
+from headwater.fleet.usage import KIND_USAGE, LimitReport
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.shared_consumer import SharedConsumer
@@ -135,9 +136,14 @@ class NodeProcess:
             self._take_agents(beat)
         if beat.agents_complete:
             self._note_range(beat)
-            self.kinds = {k.kind: k for k in beat.kinds}
+            self.kinds = {k.kind: self._with_usage(k) for k in beat.kinds}
             self.peers = {p.node_id: p for p in beat.peers}
-            self.resources, self.limits = beat.resources, beat.limits or []
+            self.resources, self.limits = beat.resources, beat.limits or self.limits
+
+    def _with_usage(self, kind: KindReport) -> KindReport:
+        known = self.kinds.get(kind.kind, kind)
+        usage = {name: getattr(kind, name) or getattr(known, name) for name in KIND_USAGE}
+        return structs.replace(kind, **usage)
 
     @property
     def busy(self) -> dict[str, AgentReport]:

@@ -276,7 +276,7 @@ class LatencyBucket(_Part, frozen=True, kw_only=True):
 class KindReport(_Part, frozen=True, kw_only=True):
     """A kind of agent, with the counts and durations of its steps since the process started.
     ``queued`` counts the agents that wait for a place, on this node or on none; None for a kind
-    without limits. Before 0.9.0, the limits and ``sources`` are None.
+    without limits. The limits and ``sources`` may be None while they are unchanged.
     """
 
     kind: str
@@ -351,8 +351,8 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     upgrade, processes of an older release read only those.
 
     ``saturated`` says whether a node leaves new agents to others, and ``hosted`` how many it has;
-    both are None before 0.8.0. ``formats`` is on some of a detector's canaries. A node's complete
-    heartbeats have the ``limits`` that it has used.
+    both are None before 0.8.0. ``formats`` is on some of a detector's canaries. ``limits`` are those
+    that a node has used; they may be None while they are unchanged.
     """
 
     node_id: str

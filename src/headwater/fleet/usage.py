@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+KIND_USAGE = ("max_running", "max_running_per_label", "sources")
+"""The fields of a kind's report that a heartbeat may leave out while they stay the same."""
+
 
 class SourceReport(msgspec.Struct, frozen=True, kw_only=True):
     """A source of a kind. ``lags`` has each partition that this node reads, with the number of

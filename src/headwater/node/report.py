@@ -25,7 +25,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
-from headwater.fleet.usage import LimitReport, SourceReport
+from headwater.fleet.usage import KIND_USAGE, LimitReport, SourceReport
 from headwater.log.causes import QUEUED
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.host import AgentHost
@@ -36,7 +36,7 @@ AGENTS_BYTES = 400_000
 
 # The other half is for agents that have not changed, so that each of them is listed in turn.
 _CHANGED_BYTES = AGENTS_BYTES // 2
-_COMPLETE_S = 1.0
+_COMPLETE_S, _USAGE_S = 1.0, 15.0
 # While heartbeats are slow, complete ones are sent less often: building them takes time.
 _STRAINED_S = 2.0
 # Between complete heartbeats, at most so many agents are listed only because they made a step.
@@ -64,6 +64,8 @@ class HeartbeatReporter:
         self._predecessor_killed_by = predecessor_killed_by
         self._clock = clock
         self._next_complete_s = 0.0
+        self._usage: object = None
+        self._next_usage_s = 0.0
         self._listed_through = ""
         interval_s = host.client.config.timing.heartbeat.total_seconds()
         self._beats = max(1, int(_COMPLETE_S / interval_s) - 1)
@@ -106,13 +108,21 @@ class HeartbeatReporter:
         return (
             required
             | self._list_agents(reports)
+            | self._kinds_and_limits(now_s)
             | {
-                "kinds": [each.to_record() for each in self._kinds()],
-                "limits": msgspec.to_builtins(self.limits) or None,
                 "peers": [peer.to_record() for peer in self.peers()],
                 "resources": None if self.resources is None else self.resources.to_record(),
             }
         )
+
+    def _kinds_and_limits(self, now_s: float) -> dict[str, Any]:
+        """Sources and limits that have not changed are repeated only now and then."""
+        kinds, limits = [each.to_record() for each in self._kinds()], self.limits
+        usage = limits, [each["sources"] for each in kinds]
+        if usage == self._usage and now_s < self._next_usage_s:
+            return {"kinds": [each | dict.fromkeys(KIND_USAGE) for each in kinds]}
+        self._usage, self._next_usage_s = usage, now_s + _USAGE_S
+        return {"kinds": kinds, "limits": msgspec.to_builtins(limits) or None}
 
     def _kinds(self) -> list[KindReport]:
         slots = list(self._host.slots.values())
@@ -126,7 +136,7 @@ class HeartbeatReporter:
         return [
             kind_report(kind, agents[name], failing[name], queued.get(name), self.sources(name))
             if name in self._host.kinds
-            else KindReport(kind=name, queued=queued.get(kind.name), sources=[])
+            else KindReport(kind=name, queued=queued.get(kind.name))
             for name, kind in self._host.kinds_by_name.items()
         ]
 
@@ -259,6 +269,6 @@ def kind_report(
         queued=queued,
         max_running=kind.max_running or None,
         max_running_per_label=kind.max_running_per_label or None,
-        sources=sources,
+        sources=sources or None,
         changes=statistics.changes,
     )

@@ -10,6 +10,7 @@ import click
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from headwater import ConfigError
 from headwater.cli.console import console_socket
@@ -18,6 +19,7 @@ from headwater.console import access
 from headwater.console.chat import chat_of
 from headwater.console.markup import command_line, templates
 from headwater.console.plots import plots_of
+from headwater.console.sources import source_rows
 from headwater.console.tables import FleetTables
 from headwater.console.values import branches, descend, differing, preview
 from headwater.fleet.alerts import Alert, escalation_of
@@ -26,6 +28,7 @@ from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import ReceivedHeartbeat
 from headwater.fleet.records import AgentReport, Heartbeat, KindReport, Metric, ProcessRole, Route
 from headwater.fleet.status import life_status
+from headwater.fleet.usage import LimitReport, SourceReport
 from headwater.log.lives import NO_LIFE
 from headwater.state.types import Types
 from tests.support.runs import find_runs, read_runs
@@ -244,6 +247,21 @@ def test_an_agent_is_failing_also_while_its_step_is_retried(restarts, status):
 def test_a_pending_agent_of_a_hosted_kind_is_no_alert():
     route = Route(agent_id="a", kind="Chat", node_id="", updated_at=1)
     assert tables_with([route], kinds=[KindReport(kind="Chat")]).unescalated() == []
+
+
+def test_a_source_that_only_its_group_names_has_no_nodes():
+    processes = tables_with([], kinds=[KindReport(kind="Chat")]).processes()
+    rows = source_rows(processes, {("Chat", "a"): {0: 7}, ("Gone", "b"): {}})
+    found = [(row.lags, row.nodes, row.may_be_read) for row in rows]
+    assert found == [({0: 7}, [], True), ({}, [], False)]
+
+
+def test_a_heartbeat_without_sources_and_limits_keeps_the_last_ones():
+    kind = KindReport(kind="Chat", max_running=2, sources=[SourceReport(topic="a")])
+    limits = [LimitReport(name="model")]
+    process = tables_with([], kinds=[kind], limits=limits).processes()[0].process
+    process.take(replace(process.beat, kinds=[KindReport(kind="Chat", steps=1)], limits=None), 1)
+    assert (process.kinds, process.limits) == ({"Chat": replace(kind, steps=1)}, limits)
 
 
 def test_steps_that_time_out_are_plotted_as_errors():
