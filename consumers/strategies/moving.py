@@ -46,7 +46,7 @@ _HANDLED_S = 3.0
 _IN_QUEUE = "(queued)"
 """In place of the node of an agent that was taken over, and then released to its queue."""
 _AT_REST = "(needs no node)"
-"""In place of the node of an agent that sleeps, has finished, or was stopped."""
+"""In place of the node of an agent that sleeps, has finished, or was stopped or deleted."""
 WITHOUT_NODE = (_IN_QUEUE, _AT_REST)
 _IN_VAIN_BYTES = 2000
 
@@ -216,14 +216,19 @@ class AgentMover:
         before = self.origins.get(agent)
         return left_nodes(self._context.fleet.route(agent), 0 if before is None else before.epoch)
 
+    def _deleted(self, agent: str) -> str:
+        """Not part of :meth:`elsewhere`, which waits call often, because it reads the log."""
+        fleet = self._context.fleet
+        return "" if self.owner or fleet.route(agent) or fleet.is_unknown(agent) else _AT_REST
+
     def exclude(self, agent: str, node_id: str) -> None:
         """Do not start the agent on this node again."""
         self._tried.setdefault(agent, set()).add(node_id)
 
     def find_moved(self, agents: Iterable[str]) -> None:
-        """Record agents that already run on another node."""
+        """Record agents that already run on another node, or no longer need one."""
         for agent in agents:
-            if place := self.elsewhere(agent):
+            if place := self.elsewhere(agent) or self._deleted(agent):
                 self._items[agent] = RecoveryItem(agent_id=agent, ok=True, node_id=place)
         self._context.journal.update(items=self.items)
 

@@ -207,6 +207,15 @@ def node(world):
     assert world.hw.status("awake") == "waiting"
 
 
+def deleted(world):
+    world.hold_at("move")
+    world.fail_node()
+    until(lambda: world.held)
+    world.hw.delete("awake")
+    world.rest_meanwhile(restart=True)
+    world.results()
+
+
 def suspects(world, strikes, step):
     FleetView.strikes = lambda *_: dict.fromkeys(RESTING, strikes)
     node_failure.steps_of = lambda _: {"awake": 1}

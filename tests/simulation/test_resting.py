@@ -15,7 +15,9 @@ CASES = "node quarantine trial partition timeout timeouts exhaustion degradation
     [
         ("planned", "node quarantine timeout exhaustion"),
         pytest.param(
-            "planned", "trial strikes partition timeouts degradation", marks=pytest.mark.long
+            "planned",
+            "trial deleted strikes partition timeouts degradation",
+            marks=pytest.mark.long,
         ),
         *(pytest.param(each, CASES, marks=pytest.mark.long) for each in ("before", "reported")),
     ],

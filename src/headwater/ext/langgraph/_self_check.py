@@ -28,7 +28,7 @@ class _Answered(TypedDict):
     answers: dict[str, Any]
 
 
-def check_langgraph(base: type[HostedAgent], subclass: type[HostedAgent]) -> None:
+def check_langgraph(base: type, subclass: type[HostedAgent]) -> None:
     """Raise ``ConfigError`` unless a new subclass of ``HostedGraph`` would get its answers."""
     if subclass.__module__ != __name__ and (problem := _problem(base)):
         raise incompatible(
