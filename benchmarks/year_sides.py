@@ -6,10 +6,12 @@ from __future__ import annotations
 
 import os
 import statistics
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -130,3 +132,38 @@ def audit_round(params: dict[str, Any]) -> dict[str, Any]:
             _, ids = cursors.next_of_all(range(DEFAULT_PARTITIONS))
             agents += len(list(verify(recovery, ids)))
     return {"records": _read[config.topic("index")] / agents * AGENTS_A_ROUND}
+
+
+def audit_sweep(params: dict[str, Any]) -> dict[str, Any]:
+    """A detector whose audit does not pause, until it has swept all agents or ``seconds`` pass."""
+    from consumers.detectors import auditor, service
+    from headwater.fleet.records import FailureType
+
+    auditor._LEAST_REST_S, auditor._POLL_S, auditor._SWEEP_REST_TIMES = 0.01, 0.001, 0
+    detector = service.DetectionService(_configured(params), audit_after=timedelta(0))
+    audit, stop, rss_mb = detector._auditor, threading.Event(), 0.0
+    swept, done, sweep = Counter[str](), set[int](), audit._sweep
+
+    def counting(verifier: Any) -> None:
+        began_s, wall_s = time.thread_time(), time.monotonic()
+        sweep(verifier)
+        if (portion := audit._cursors.portion).end and portion.number not in done:
+            swept.update(agents=len(portion.ids), us=round((time.thread_time() - began_s) * 1e6))
+            swept.update(wall_us=round((time.monotonic() - wall_s) * 1e6))
+            done.update([portion.number] * audit._cursors.sweeps[portion.number].is_over)
+
+    vars(audit)["_sweep"] = counting
+    (thread := threading.Thread(target=detector.run, args=[stop])).start()
+    until_s = time.monotonic() + params["seconds"]
+    while len(done) < DEFAULT_PARTITIONS and time.monotonic() < until_s:
+        time.sleep(0.2)
+        rss_mb = max(rss_mb, _process()["rss_mb"])
+    stop.set()
+    thread.join()
+    return {
+        "swept": swept["agents"],
+        "cpu_us_an_agent": swept["us"] / swept["agents"],
+        "wall_us_an_agent": swept["wall_us"] / swept["agents"],
+        "peak_rss_mb": rss_mb,
+        "failures": sum(len(audit.findings(of)) for of in FailureType),
+    }

@@ -81,6 +81,10 @@ _POLL_S = 0.2
 _SHORT_S = 60.0
 _REPORT_S = 600.0
 _BATCHES = "index batches"
+# A round needs a few records from the middle of a partition; reading far ahead only takes memory.
+_SHORT_SCANS = {"queued.min.messages": 1000, "fetch.message.max.bytes": 256 << 10}
+# It needs hundreds of pages, each of which would otherwise take a round trip.
+_MANY_POINTS = {"fetch.message.max.bytes": 64 << 10}
 
 T = TypeVar("T")
 
@@ -106,6 +110,8 @@ class StateAuditor:
         self._first_s = first.total_seconds()
         self._route = route
         self._recovery = Recovery(config, agents_partitions)
+        self._recovery.scans.tune(_SHORT_SCANS)
+        self._recovery.points.tune(_MANY_POINTS)
         self._loops = LoopThreads()
         self._stop = self._loops.stopping
         self._found: dict[Topic, Finding] = {}

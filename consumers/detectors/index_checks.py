@@ -56,7 +56,7 @@ class IndexView:
         first, self.end = topic.range(number)
         start = find_tail(topic, number, first, self.end)
         self._start = self.end if start is None else start
-        pages = PageReader(recovery.points, number)
+        pages = PageReader(recovery.near, number)
         self._tail = IndexTail(pages, recovery.skips, 0, is_whole=start == first)
         for batch in topic.batches(number, self._start, self.end):
             self._tail.take(batch)

@@ -114,6 +114,10 @@ class ReaderPool:
         self._sweeper: threading.Thread | None = None
         self._closed = threading.Event()
 
+    def tune(self, tuning: dict[str, Any]) -> None:
+        """Override properties of the readers that it makes from now on."""
+        self._tuning = {**self._tuning, **tuning}
+
     def topic(self, name: str) -> Topic:
         """The topic of this name, without the prefix, as these readers see it."""
         return Topic(self._config.topic(name), self)

@@ -33,6 +33,7 @@ from headwater.log.snapshots import (
     fold_chain,
     fold_to_version,
 )
+from headwater.recovery.bulk import read_chains
 from headwater.recovery.chains import SnapshotChain, SnapshotReader, walk_back
 from headwater.recovery.layers import head_before
 from headwater.recovery.past import Missing
@@ -205,9 +206,10 @@ def begin_replays(
     """
     found: dict[bytes, Replay] = {}
     anchors: dict[bytes, _Anchor] = {}
-    for key, entry in entries.items():
+    for read in (each for portion in read_chains(recovery, partition, entries) for each in portion):
+        key, reader = read.key, strict_snapshots(recovery, partition, read.values)
         try:
-            anchors[key] = _anchor(strict_snapshots(recovery, partition), entry, first, position)
+            anchors[key] = _anchor(reader, entries[key], first, position)
         except PROOF_ERRORS as error:
             found[key] = Replay(new_agent(key.decode(errors="replace")), error=error)
     until = max((each.replay.offset for each in anchors.values()), default=first)
