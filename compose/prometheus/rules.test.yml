@@ -114,6 +114,19 @@ tests:
       - {alertname: HeadwaterBackupStale, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="AuditOverdue"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterAuditOverdue, eval_time: 9m}
+      - alertname: HeadwaterAuditOverdue
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: The audit has not reached all agents for a day.
+              runbook: docs/monitoring.md#auditoverdue
+      - {alertname: HeadwaterAuditOverdue, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="AgentFailing"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterAgentFailing, eval_time: 9m}

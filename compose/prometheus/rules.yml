@@ -57,6 +57,13 @@ groups:
         annotations:
           summary: The backup has not been complete for a day.
           runbook: docs/monitoring.md#backupstale
+      - alert: HeadwaterAuditOverdue
+        expr: max(headwater_alerts{alert="AuditOverdue"}) > 0
+        for: 1m
+        labels: {severity: medium}
+        annotations:
+          summary: The audit has not reached all agents for a day.
+          runbook: docs/monitoring.md#auditoverdue
       - alert: HeadwaterAgentFailing
         expr: max(headwater_alerts{alert="AgentFailing"}) > 0
         for: 1m

@@ -44,6 +44,7 @@ def run(
         service = DetectionService(config, audit_after=audit_after)
         running[:] = [service]
         monitor.watch(service)
+        monitor.conditions = service.conditions
         service.run(stop)
 
     def observe() -> Condition | None:

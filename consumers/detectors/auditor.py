@@ -30,6 +30,7 @@ from headwater.errors import (
     CorruptData,
     HeadwaterError,
     RetryableError,
+    TerminalError,
     UndecodableRecord,
 )
 from headwater.fleet.commands import CommandClient
@@ -218,10 +219,7 @@ class StateAuditor:
         if not (partitions := self.scope.partitions):
             return
         if new := partitions - self._resumed:
-            saved = load_sweeps(self._recovery.config, new)
-            self._cursors.resume(self._resumed, saved)
-            unsaved = dict.fromkeys(new, SweepPosition(covered_at=wall_ms()))
-            self._resumed, self._sweeps = self._resumed | new, self._sweeps | unsaved | saved
+            self._resume(new)
         if (now_s := time.monotonic()) >= self._look_s:
             self._look_s = now_s + min(LOOK_S, len(partitions) * _LEAST_REST_S)
             self._look(partitions, now_s)
@@ -247,6 +245,16 @@ class StateAuditor:
         # A successor has to find an unconfirmed problem again.
         if sweep.is_full and not self.derived.is_confirming(number):
             self._sweeps = self._sweeps | {number: sweep}
+
+    def _resume(self, new: frozenset[int]) -> None:
+        self._sweeps = dict.fromkeys(new, SweepPosition(covered_at=wall_ms())) | self._sweeps
+        try:
+            saved = load_sweeps(self._recovery.config, new)
+        except TerminalError as error:
+            log.warning("the audit begins new sweeps: %s", error)
+            saved = {}
+        self._cursors.resume(self._resumed, saved)
+        self._resumed, self._sweeps = self._resumed | new, self._sweeps | saved
 
     def _next_of_all(self, partitions: set[int]) -> tuple[int, list[str]]:
         try:

@@ -21,6 +21,7 @@ from headwater.clock import Clock, next_in_phase, suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError, TopicMismatch
 from headwater.fleet.assignment import Assignment
+from headwater.fleet.conditions import Condition
 from headwater.fleet.feed import Feed, decoded, shared_consumer
 from headwater.fleet.formats import FormatWitness
 from headwater.fleet.nodes import (
@@ -119,6 +120,7 @@ _SCOPE_S = 1.0
 _LOOK_S = 1.0
 _FORGET_EVERY_S = 60.0
 _FORGET_AFTER_S = 3600.0
+_SWEEP_S, _CATCH_UP_S = 86_400.0, 900.0
 _PLACES = HEARTBEATS.partitions or 1
 
 
@@ -242,6 +244,15 @@ class DetectionService:
         taken, missed = self._auditor.derived.sampled, self._auditor.derived.unsampled
         yield counter("audit_samples", "Checkpoints and segments that were checked.", taken, "of")
         yield counter("audit_sample_errors", "Samples that could not be read.", missed, "of")
+
+    def conditions(self) -> list[Condition] | None:
+        """Whether the audit is overdue; unknown while a new instance may yet catch up."""
+        if not (late := sorted(n for n, age_s in self._sweep_ages_s().items() if age_s > _SWEEP_S)):
+            return []
+        if self._clock() < self._started_s + _CATCH_UP_S:
+            return None
+        said = f"the audit has not reached all agents of the partitions {late} for a day"
+        return [Condition("AuditOverdue", "service:detector", said)]
 
     def _sweep_ages_s(self) -> dict[int, float]:
         sweeps, now_ms = self._auditor.sweeps, wall_ms()

@@ -48,6 +48,7 @@ _REPORTERS = {
     "PartitionParked": ProcessRole.COMPACTOR,
     "ReconcilerFailing": ProcessRole.COMPACTOR,
     "BackupFailing": ProcessRole.BACKUP,
+    "AuditOverdue": ProcessRole.DETECTOR,
     "BackupStale": ProcessRole.RETENTION,
     "SourceDeadLetters": ProcessRole.NODE,
     "SourceBlocked": ProcessRole.NODE,

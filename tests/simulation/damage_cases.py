@@ -22,7 +22,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 import headwater
-from consumers.detectors import auditor, derived, index_cursors
+from consumers.detectors import auditor, derived, index_cursors, service
 from consumers.detectors.saved_sweeps import load_sweeps
 from consumers.detectors.service import DetectionService
 from consumers.strategies import index_repair
@@ -396,6 +396,11 @@ def sweep_across_restarts(hw):
     until(lambda: len(starts) == 4)
     assert starts[3] == before.offset > starts[1]
     assert abs(age_s() - before_s - (sim.now - at_s)) < 0.1
+    assert detectors[-1].conditions() == []
+    service._SWEEP_S = before_s
+    assert detectors[-1].conditions() is None
+    service._CATCH_UP_S = 0
+    assert [each.name for each in detectors[-1].conditions()] == ["AuditOverdue"]
 
 
 result = world.run()

@@ -85,6 +85,10 @@ RULES = {
     "BackupStale": AlertRule(
         "Start the backup, or release it if it will not run again.", "backup run"
     ),
+    "AuditOverdue": AlertRule(
+        "Damage may go unnoticed. Read the detectors' logs for errors, or add a detector.",
+        "verify", severity=Severity.MEDIUM,
+    ),
     "AgentFailing": AlertRule(
         "Its node keeps retrying. Remove the cause of the error, or stop the agent.",
         "audit --agent={name}", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
