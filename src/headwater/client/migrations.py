@@ -23,7 +23,7 @@ from headwater.state.life import FRESH
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
 from headwater.state.runtime import runtime_of
-from headwater.state.types import MOST_BYTES, Types
+from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION, version_of
 
 log = logging.getLogger("headwater.migrations")
@@ -105,9 +105,6 @@ class Migrations:
 
         Raises :class:`UpgradeFailed` for what a function raises, or makes that is no state.
         """
-        return self._apply(state, version, MOST_BYTES)
-
-    def _apply(self, state: AgentState, version: int, max_bytes: int) -> AgentState:
         agent_id = state.agent_id
         for step in range(version, self.current):
             function = self._steps[step]
@@ -121,7 +118,7 @@ class Migrations:
                         f"its result has the agent_id {state.agent_id!r}, not {agent_id!r}; change "
                         "the state that it is given, or pass that agent_id to the new one"
                     )
-                document_of(state, Types.any().limited(max_bytes))
+                state.to_document()
             except Exception as error:
                 raise UpgradeFailed(agent_id, step, _name(function), error) from error
         return state
@@ -133,8 +130,7 @@ class Migrations:
         version = self.needed(agent_id, document["session_id"], document["metadata"])
         if version is None or is_fresh(document, recovered.version):
             return recovered
-        state = AgentState.from_document(agent_id, document, recovered.types)
-        state = self._apply(state, version, recovered.types.max_bytes)
+        state = self.apply(AgentState.from_document(agent_id, document, recovered.types), version)
         return dataclasses.replace(
             recovered,
             agent=dataclasses.replace(agent, document=document_of(state, recovered.types)),
@@ -181,7 +177,7 @@ def upgrade_session(session: Session | UnclaimedSession, migrations: Migrations)
         if is_fresh(session._document, known):
             after.metadata[STATE_VERSION] = migrations.current
         else:
-            after = migrations._apply(after, version, session.recovered.types.max_bytes)
+            after = migrations.apply(after, version)
         session._expect_version(migrations.current)
         try:
             if isinstance(session, Session):

@@ -20,6 +20,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.runtime import ExecutionInfo
 
+from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible
 
 TaskPlace = tuple[str, str, str, str]
@@ -53,7 +54,7 @@ class TaskOutput:
         stored: list[_StoredWrite] = []
         for channel, value in list(self._writes)[position:]:
             with suppress(TypeError):  # no checkpoint has it either, as of an UntrackedValue
-                stored += [(channel, None if channel == RESUME else self._serde.dumps_typed(value))]
+                stored += [(channel, None if channel == RESUME else dump(self._serde, value))]
         return stored
 
     def replay(self, stored: Iterable[_StoredWrite]) -> None:

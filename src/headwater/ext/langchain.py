@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ConfigError, Session, current_agent
+from headwater.ext._bounded import dump
 from headwater.ext._common import needs_extra
 from headwater.ext.graph_threads.marks import MARK
 
@@ -293,7 +294,7 @@ class _LedgerCall:
 
     def _dump(self, first_write: int) -> Any:
         output = self.task.output
-        recorded = {_SERIALIZED: self.task.saver.serde.dumps_typed(self.returned)}
+        recorded = {_SERIALIZED: dump(self.task.saver.serde, self.returned)}
         more: dict[str, Any] = {_OUTPUT: output.since(first_write)}
         if not self.idempotent:
             more |= {_PLACE: output.place, _CALL: self._digest()}

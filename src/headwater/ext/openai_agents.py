@@ -27,6 +27,8 @@ from headwater import (
     current_agent,
     plain,
 )
+from headwater.errors import describe
+from headwater.ext._bounded import bounded, bounded_result
 from headwater.ext._common import agent_id, client_of, incompatible, needs_extra, upstream
 from headwater.ext._numbered import enclosing, make
 from headwater.ext._unclaimed import read, update
@@ -270,7 +272,7 @@ class DurableModel(Model):
     def __init__(self, model: Model) -> None:
         if not isinstance(model, Model):
             raise ConfigError(
-                f"expected a Model, such as OpenAIProvider().get_model(NAME), not {model!r}"
+                f"expected a Model, such as OpenAIProvider().get_model(NAME), not {describe(model)}"
             )
         self._model = model
         # Model has defaults for these, so __getattr__ would not be asked.
@@ -409,6 +411,7 @@ def _request(args: Sequence[Any], options: Mapping[str, Any]) -> str:
 
 
 def _digest(value: Any) -> str:
+    bounded(value)
     text = json.dumps(value, sort_keys=True, default=lambda v: to_jsonable_python(v, fallback=str))
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
@@ -419,6 +422,7 @@ def _dumped(value: Any) -> Any:
 
 def _as_plain(output: Any, *, has_schema: bool) -> Any:
     """A tool's output as JSON data of which the SDK makes the same item for the model."""
+    bounded_result(output)
     parts = output if isinstance(output, list | tuple) else [output]
     content = ToolOutputText | ToolOutputImage | ToolOutputFileContent
     if has_schema or any(isinstance(part, content) for part in parts):
@@ -434,7 +438,7 @@ def _last(state: Any, limit: int | None) -> list[TResponseInputItem]:
 
 
 def _as_json(items: list[TResponseInputItem]) -> Any:
-    return json.loads(json.dumps(list(items)))
+    return json.loads(json.dumps(bounded(list(items))))
 
 
 def _check_compaction_hooks() -> None:

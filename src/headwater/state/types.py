@@ -33,6 +33,7 @@ from headwater.state import objects, tags
 from headwater.state.equivalents import as_builtin, in_known_zone
 from headwater.state.measuring import Oversized, ValueMeasure, note_place
 from headwater.state.objects import StoredObject, classes_in, family_of, name_of
+from headwater.state.repeats import check_repeats
 from headwater.state.sizes import FIXED_SIZE, flat_size, measure_text, room_after
 from headwater.state.special import RecordedZone, Refused
 from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP, copy_and_pack, pack, unpack
@@ -76,7 +77,7 @@ class Types:
     (``"module:Class"``) to classes. No value above ``max_bytes`` is stored. Thread-safe.
     """
 
-    def __init__(self, named: Iterable[Any] = (), *, max_bytes: int = MOST_BYTES) -> None:
+    def __init__(self, named: Iterable[Any] = (), *, max_bytes: int = sys.maxsize) -> None:
         if isinstance(named, str | type) or not isinstance(named, Iterable):
             raise ConfigError("types must be a list of classes, as in types=[Plan]")
         self._set_limit(max_bytes, "a value")
@@ -102,7 +103,7 @@ class Types:
 
     def _set_limit(self, max_bytes: int, what: str) -> None:
         self.max_bytes, self._what = max_bytes, what
-        self._room = max_bytes // 4  # characters that certainly fit
+        self._room = min(max_bytes, MOST_BYTES) // 4  # characters that certainly fit
         self._toll = self._room // _UNMEASURED_CONTAINERS
 
     def including(self, annotation: Any) -> Types:
@@ -181,6 +182,7 @@ class Types:
                 return value, _encode(value)
         except (OverflowError, UnicodeEncodeError):  # a large int, a lone surrogate
             pass
+        self._check_repeats(value)
         try:
             return self._write(_ValueWriter(self, _UNMEASURED_ITEMS), value, path)
         except _ManyItems:
@@ -197,7 +199,13 @@ class Types:
         It copies nothing, and does not look into objects of classes that are not named.
         """
         if type(value) not in (dict, list) or room_after(value, self._room, 0, self._toll) < 0:
+            self._check_repeats(value)
             self._convert(self.new_measure().add, value, path)
+
+    def _check_repeats(self, value: Any) -> None:
+        """Without a limit, a value may have any size that it has in memory already."""
+        if self.max_bytes == sys.maxsize:
+            check_repeats(value, lambda each: self._opened(each)[1])
 
     def new_measure(self) -> ValueMeasure:
         """What measures one value against the limit."""

@@ -146,8 +146,8 @@ class Waiting(headwater.HostedAgent):
         (lambda h, value: h.start("b", kind=Waiting, task=value), LIMIT),
         (lambda h, value: h.send("a", value), 1 << 20),
         (lambda h, value: new_note("manual", "", {"k": value}), 64 << 10),
-        (lambda h, value: headwater.plain(value), 96 << 20),
-        (lambda h, value: AgentState("a", task=value).to_document(), 96 << 20),
+        (lambda h, value: headwater.plain(value), 1 << 30),
+        (lambda h, value: AgentState("a", task=value).to_document(), 1 << 30),
     ],
 )
 def test_the_error_names_the_limit_that_applies(call, limit):
@@ -163,3 +163,28 @@ def test_what_only_describes_a_huge_value_does_not_expand_it():
     assert '"attributes": {"code": 7}' in dump_error(error)
     assert headwater.Failed(value).reason.startswith("[[[")
     assert CallInputs(partial(len, value), lambda: None, False).changed() == ()
+
+
+def test_a_copy_that_is_not_stored_may_exceed_any_state():
+    parts = ["x" * (1 << 20)] * 100
+    state = AgentState("a", messages=parts)
+    assert len(headwater.plain(parts)) == len(state.to_document()["messages"]) == 100
+    assert state != AgentState("a")
+
+
+@pytest.mark.long
+def test_the_largest_state_may_repeat_one_part():
+    types, rows = Types(max_bytes=80 << 20), [{"text": "x" * 1000, "at": [1.5, -200]}] * 81_000
+    document = AgentState("a", messages=rows).to_document(types)
+    assert 79 << 20 < len(pack(document)) < 80 << 20
+    assert len(headwater.plain(AgentState.from_document("a", document))["messages"]) == len(rows)
+
+
+def test_only_the_last_upgrade_must_fit_the_limit():
+    migrations = headwater.Migrations()
+    migrations.upgrade(from_version=1)(lambda state: state.data.update(text="x" * 20_000))
+    migrations.upgrade(from_version=2)(lambda state: state.data.update(text="short"))
+    with Harness(Waiting, max_state_bytes=10_000) as harness:
+        harness.start("a", kind=Waiting)
+        found = harness.hw.recover("a")
+    assert migrations.upgraded(found).state.data["text"] == "short"

@@ -21,6 +21,8 @@ from typing import Any
 from langchain_core.messages import BaseMessage
 from pydantic import BaseModel
 
+from headwater.ext._bounded import bounded
+
 CALL = "__headwater_call"
 """The channel of a pending write that has a caller, a number, and the digests of that call."""
 
@@ -54,10 +56,10 @@ class Calls:
 
         An id that is not in ``stored``, the caller's input and results, may be a new random one.
         """
-        exact = _text(self._identify(name, given))
+        exact = _text(bounded(self._identify(name, given)))
         inputs = [exact, _TIME.sub(_unless_recent, exact)]
         if _ID.search(exact):
-            known = _text(stored)
+            known = _text(bounded(stored))
             inputs.append(_ID.sub(lambda id_: id_[0] if id_[0] in known else "id", inputs[-1]))
         texts = [ascii((name, shape, each)) for shape in (sorted(nodes), []) for each in inputs]
         return [hashlib.sha256(text.encode()).hexdigest()[:24] for text in dict.fromkeys(texts)]

@@ -13,6 +13,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from msgspec import DecodeError, msgpack, structs
 
 from headwater import ConfigError, Conflict, PointNotFound
+from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible, is_missing, require, upstream
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
@@ -66,12 +67,6 @@ def config_of(thread_id: str, ns: str, id_: str) -> RunnableConfig:
 def is_in_run(config: RunnableConfig) -> bool:
     """Whether a running graph makes the call."""
     return "__pregel_runtime" in config["configurable"]
-
-
-def dump(serde: SerializerProtocol, value: Any) -> Serialized:
-    """A value as immutable bytes."""
-    type_, data = serde.dumps_typed(value)
-    return type_, bytes(data)
 
 
 def dump_writes(

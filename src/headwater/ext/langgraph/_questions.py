@@ -22,6 +22,7 @@ from langgraph.types import Interrupt, _validate_resume
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import to_jsonable_python
 
+from headwater.ext._bounded import bounded
 from headwater.ext._common import incompatible
 
 _ANY = TypeAdapter[Any](Any)
@@ -345,7 +346,7 @@ def _is_in_tool(frame: FrameType | None) -> bool:
 
 def as_data(value: Any) -> Any:
     """A value as JSON's types."""
-    return to_jsonable_python(value, bytes_mode="base64", serialize_unknown=True)
+    return to_jsonable_python(bounded(value), bytes_mode="base64", serialize_unknown=True)
 
 
 def comparable(value: Any) -> Any:

@@ -36,6 +36,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from headwater import AsyncClient, Client, ConfigError, Conflict
+from headwater.errors import describe
 from headwater.ext._common import client_of
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
@@ -97,11 +98,13 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         cache_bytes: int = 256 << 20,
     ) -> None:
         if on_conflict not in ("fork", "refuse"):
-            raise ConfigError(f"on_conflict must be 'fork' or 'refuse', not {on_conflict!r}")
+            raise ConfigError(
+                f"on_conflict must be 'fork' or 'refuse', not {describe(on_conflict)}"
+            )
         if isinstance(labels, Mapping):
             raise ConfigError("labels are keys of a run's config, such as ['user_id'], not values")
         if type(cache_bytes) is not int or cache_bytes < 0:
-            raise ConfigError(f"cache_bytes must be a number of bytes, not {cache_bytes!r}")
+            raise ConfigError(f"cache_bytes must be a number of bytes, not {describe(cache_bytes)}")
         super().__init__(serde=serde)
         self._hw = None if hw is None else client_of(hw)
         self._refuses, self._label_keys = on_conflict == "refuse", as_names(labels)
@@ -369,7 +372,9 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Delete all but what the threads continue from; with ``"delete"``, the threads."""
         if strategy not in ("keep_latest", "delete", "delete_all"):  # the Agent Server's word
-            raise ValueError(f"strategy must be 'keep_latest' or 'delete', not {strategy!r}")
+            raise ValueError(
+                f"strategy must be 'keep_latest' or 'delete', not {describe(strategy)}"
+            )
         for thread in map(self._store.thread, as_names(thread_ids)):
             if strategy != "keep_latest":
                 thread.delete()

@@ -35,6 +35,7 @@ from pydantic_ai.models import Model
 from pydantic_ai.tools import AgentDepsT
 
 from headwater import EffectUnknown, Session, current_agent
+from headwater.ext._bounded import bounded_result
 from headwater.ext._numbered import enclosing, make
 
 _Options = Mapping[str, bool]
@@ -43,6 +44,14 @@ _Body = Callable[[], Awaitable[object]]
 _PAYLOAD = "pydantic-ai.json"
 _histories: dict[str | None, Sequence[ModelMessage]] = {}
 """By id: the messages with which each run in progress began."""
+
+
+class _BoundedCodec:
+    def dump(self, tp: Any, value: Any) -> Any:
+        return JSON_CODEC.dump(tp, value if current_agent() is None else bounded_result(value))
+
+    def load(self, tp: Any, payload: Any) -> Any:
+        return JSON_CODEC.load(tp, payload)
 
 
 class HeadwaterDurability(BaseDurabilityCapability[AgentDepsT]):
@@ -56,7 +65,7 @@ class HeadwaterDurability(BaseDurabilityCapability[AgentDepsT]):
         engine_name="Headwater",
         durable_unit_noun="effect",
         durable_container_noun="step",
-        codec=JSON_CODEC,
+        codec=_BoundedCodec(),
         unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
         nondeterminism_error_types=(EffectUnknown,),
     )

@@ -26,6 +26,7 @@ from pydantic_ai.conversation_store import (
 from pydantic_ai.messages import ModelMessagesTypeAdapter
 
 from headwater import AsyncClient, Client, plain
+from headwater.ext._bounded import bounded
 from headwater.ext._common import agent_id, client_of
 from headwater.ext._unclaimed import read, update
 
@@ -118,7 +119,7 @@ def _record(state: Any) -> ConversationRecord | None:
 
 def _put(state: Any, record: ConversationRecord) -> None:
     stored = state.data.setdefault("record", {})
-    for name, value in _RECORDS.dump_python(record, mode="json").items():
+    for name, value in _RECORDS.dump_python(bounded(record), mode="json").items():
         if name not in stored or repr(plain(stored[name])) != repr(value):  # 1 is not True
             stored[name] = value
 
@@ -208,7 +209,7 @@ def _branch(head_id: str | None, state: Any) -> list[_Entry]:
 
 
 def _dump(entry: ConversationEntry) -> _Entry:
-    (message,) = ModelMessagesTypeAdapter.dump_python([entry.message], mode="json")
+    (message,) = ModelMessagesTypeAdapter.dump_python([bounded(entry.message)], mode="json")
     return {**message, "entry_id": entry.id, "parent_id": entry.parent_id}
 
 
