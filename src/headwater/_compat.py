@@ -224,7 +224,7 @@ def former_recovery_json(recovery: Mapping[str, Any] | None) -> dict[str, Any]:
 
 def level_for(wait: bool, level: Any) -> Any:
     """The level of a change for which ``wait=`` was given."""
-    deprecated(f"wait={wait}", "omit it" if wait else "use level=headwater.WEAK")
+    deprecated(f"wait={bool(wait)}", "omit it" if wait else "use level=headwater.WEAK")
     return (level or "EVENTUAL") if wait else "WEAK"
 
 

@@ -65,12 +65,19 @@ def format_path(path: Sequence[PathItem]) -> str:
     return text or "state"
 
 
+def is_huge_number(value: object) -> bool:
+    """Whether it is an integer that Python may refuse to convert to text."""
+    return isinstance(value, int) and value.bit_length() > 2000
+
+
 def describe(value: object) -> str:
     """A wrong value for an error message. Only short texts and numbers are shown: containers,
     addresses and longer texts may hold secrets.
     """
     if isinstance(value, str) and (len(value) > 40 or any(sign in value for sign in "\n=@")):
         return f"a text of {len(value):,} characters"
+    if is_huge_number(value):
+        return "a number of over 600 digits"
     if value is None or isinstance(value, str | int | float):
         return repr(value)
     return f"a value of type {type(value).__name__}"

@@ -43,6 +43,7 @@ from headwater.errors import (
     TooLarge,
     Unavailable,
     UnsupportedValue,
+    describe,
 )
 from headwater.recovery import Recovered
 from headwater.state.draft import StateView, plain
@@ -408,7 +409,7 @@ class SharedState:
             raise ConfigError("versions=False requires LAST_WRITER_WINS: nothing detects conflicts")
         if not (callable(resolution) or isinstance(resolution, Resolution)):
             raise ConfigError(
-                f"conflicts=LAST_WRITER_WINS, MULTI_VALUE or a function, not {resolution!r}"
+                f"conflicts=LAST_WRITER_WINS, MULTI_VALUE or a function, not {describe(resolution)}"
             )
         self._agent_id = agent_id
         self._log = log

@@ -18,21 +18,25 @@ TEXT_LENGTH = 1000
 """Characters that a record keeps of such a text, unless a caller allows fewer."""
 
 _MEGABYTE = 1_000_000
-_USER_PASSWORD = re.compile(r"(://[^/:]*:)(.*)(?=@)")
+_USER_PASSWORD = re.compile(r"(://[^/:]*:)(.*)", re.DOTALL)
+"""For an address up to its last ``@``."""
 _QUERY_SECRET = re.compile(
-    r"([?&;][\w.-]*(?:pass|pwd|secret|token|key|sig|credential|odbc_connect)[\w.-]*=)([^&]*)",
+    r"([?&;](?=[\w.-]*?(?:pass|pwd|secret|token|key|sig|credential|odbc_connect))"
+    r"[\w.-]*+=)([^&]*)",
     re.IGNORECASE,
 )
 
 
 def without_password(url: str) -> str:
     """An address as it may be shown: without the user's password, and secrets in its query."""
-    return _USER_PASSWORD.sub(r"\1***", _QUERY_SECRET.sub(r"\1***", url))
+    login, at, rest = _QUERY_SECRET.sub(r"\1***", url).rpartition("@")
+    return _USER_PASSWORD.sub(r"\1***", login) + at + rest
 
 
 def hide_passwords(text: str, url: str) -> str:
     """``text`` without the secrets of ``url``, or the parts into which parsers split them."""
-    found = _QUERY_SECRET.findall(url) + _USER_PASSWORD.findall(_QUERY_SECRET.sub("", url))
+    login = _QUERY_SECRET.sub("", url).rpartition("@")[0]
+    found = _QUERY_SECRET.findall(url) + _USER_PASSWORD.findall(login)
     parts = {part for _, secret in found for part in (secret, *re.split("[@/:?#]", secret)) if part}
     forms = {form for part in parts for form in (part, quote(part), unquote(part))}
     for form in sorted(forms, key=len, reverse=True):

@@ -71,6 +71,17 @@ def test_former_wrappings_leave_without_another_write(
     assert [each["master_key"] for each in status(key=new)[1]["data_keys"]] == [id_of(new)] * 2
 
 
+def test_keys_with_the_settings_of_earlier_releases_only_warn(headwater_kafka, monkeypatch):
+    unset = {"segment.ms": "", "min.cleanable.dirty.ratio": ""}
+    _, key = rotated(headwater_kafka, monkeypatch, unset, 0)
+    result = run("doctor", key=key)
+    assert result.exit_code == 0 and "segment.ms" in result.output, result.output
+    with headwater.connect(encryption_key=key) as hw:
+        with hw.agent("a") as agent, agent.change() as state:
+            state.step = 1
+        assert hw.recover("a").state.step == 1
+
+
 def test_former_wrappings_are_reported_while_they_stay(headwater_kafka, monkeypatch):
     old, new = rotated(headwater_kafka, monkeypatch, {"segment.ms": ""}, 0)
     code, found = status("--fail-on", "wrapping", key=new)

@@ -2,13 +2,20 @@
 
 import io
 import os
+from dataclasses import fields
 
 import pytest
 from click.testing import CliRunner
 
-from headwater import Config, ConfigError
+from headwater import Config, ConfigError, Limit
+from headwater.agent.notes import check_type
 from headwater.cli import change, cli
+from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.kafka.login import oidc
+from headwater.log.past import parse_token
+from headwater.states import TierStates
+from headwater.text import hide_passwords, without_password
+from headwater.tiers import open_tier
 
 DOTTED = ".".join("a" * 2000)
 
@@ -79,3 +86,42 @@ def test_an_import_from_a_pipe_has_the_limit_of_a_file(monkeypatch):
     result = CliRunner().invoke(cli, ["checkpoint", "import", f"/dev/fd/{reading}", "--as", "a"])
     os.close(reading)
     assert result.exit_code == 1 and "the limit is 100 bytes" in result.output
+
+
+@pytest.mark.parametrize("name", [*(each.name for each in fields(Config)), "kafka.a", "topics.a"])
+def test_a_number_too_long_to_print_names_its_setting(tmp_path, name):
+    (file := tmp_path / "headwater.toml").write_text(f"{name} = 0x{'f' * 5000}")
+    servers = {} if name == "bootstrap_servers" else {"bootstrap_servers": "127.0.0.1:1"}
+    with pytest.raises(ConfigError, match=name):
+        Config.load({"HEADWATER_CONFIG": str(file)}, **servers)
+
+
+class Unprintable(list):
+    def __repr__(self):
+        pytest.fail("the text of a list can have any size")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda value: TierStates(open_tier("memory:"), codec=value),
+        lambda value: CheckpointPolicy(trigger=value),
+        lambda value: Config(bootstrap_servers="127.0.0.1:1", metrics_listen=value),
+        lambda value: Config(bootstrap_servers="127.0.0.1:1", kafka={"acks": [value]}),
+        lambda value: Limit("calls", rate=value),
+        lambda value: parse_token(value, 0),
+        check_type,
+    ],
+)
+def test_a_list_for_an_option_is_refused_without_its_text(call):
+    with pytest.raises(ConfigError, match="a value of type Unprintable"):
+        call(Unprintable([1]))
+
+
+@pytest.mark.parametrize("part", ["key", "://:", "&key"])
+def test_a_long_address_is_searched_once_and_refused(part):
+    url = "?" + part * 300_000
+    assert without_password(f"{url}&token=hidden") == f"{url}&token=***"
+    assert hide_passwords("it is hidden", f"{url}&token=hidden") == "it is ***"
+    with pytest.raises(ConfigError, match="limit of 65,536 characters"):
+        open_tier(url)

@@ -211,7 +211,8 @@ def as_most(value: object, name: str) -> int:
 def _as_rate(rate: object) -> tuple[int, int]:
     """The number of starts, and their period in ms."""
     with suppress(ValueError, ConfigError):
-        count, _, period = (part.strip() for part in str(rate).partition("/"))
+        text = rate if isinstance(rate, str) else ""
+        count, _, period = (part.strip() for part in text.partition("/"))
         if period[-1:].isalpha():
             span = parse_duration(f"1{period}" if period[0].isalpha() else period)
             if (period_ms := round(span.total_seconds() * 1000)) > 0:

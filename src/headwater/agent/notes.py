@@ -22,6 +22,7 @@ from headwater.errors import (
     TooLarge,
     Unavailable,
     UnsupportedValue,
+    describe,
 )
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import UnprovenDelivery
@@ -215,8 +216,7 @@ def new_note(
 
 def check_type(type_: str) -> CheckpointType:
     """The type of that name; :class:`ConfigError` if it is unknown."""
-    try:
-        return CheckpointType(type_)
-    except ValueError:
+    if type_ not in list(CheckpointType):  # the enum's own error would quote all of it
         names = ", ".join(CheckpointType)
-        raise ConfigError(f"a checkpoint's type is one of {names}, not {type_!r}") from None
+        raise ConfigError(f"a checkpoint's type is one of {names}, not {describe(type_)}")
+    return CheckpointType(type_)

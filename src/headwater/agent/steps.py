@@ -17,7 +17,7 @@ from headwater.agent.writing import WritingSession
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
-from headwater.errors import ConfigError, HeadwaterError, SessionClosed
+from headwater.errors import ConfigError, HeadwaterError, SessionClosed, describe
 from headwater.log.lives import SleepNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.state.ids import SCHEDULE_KIND
@@ -299,7 +299,8 @@ class StepCycle:
         if isinstance(result, Wait | Done | DoneType | Failed):
             return result, no_pause
         raise TypeError(
-            f"a step must return None, a timedelta, Wait(), Done() or Failed(), not {result!r}"
+            "a step must return None, a timedelta, Wait(), Done() or Failed(), "
+            f"not {describe(result)}"
         )
 
     def _has_leftovers(self) -> bool:

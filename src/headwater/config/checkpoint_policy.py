@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 from typing import TypedDict
 
 from headwater.config.convert import DurationLike
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, describe
 
 TRIGGERS = ("time", "state", "step", "hybrid")
 
@@ -54,7 +54,9 @@ class CheckpointPolicy:
 
     def __post_init__(self) -> None:
         if self.trigger not in TRIGGERS:
-            raise ConfigError(f"trigger must be one of {', '.join(TRIGGERS)}, not {self.trigger!r}")
+            raise ConfigError(
+                f"trigger must be one of {', '.join(TRIGGERS)}, not {describe(self.trigger)}"
+            )
         if self.interval <= timedelta(0):
             raise ConfigError(f"interval must be positive, not {self.interval}")
         if self.every_steps < 1:

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from headwater.config.durations import parse_duration
 from headwater.config.levels import Level
-from headwater.errors import ConfigError, describe
+from headwater.errors import ConfigError, describe, is_huge_number
 
 DurationLike = timedelta | float | str
 """A duration, a number of seconds, or text such as ``"1h30m"``."""
@@ -46,7 +46,8 @@ def _refused(name: str, value: object, expected: str) -> ConfigError:
 
 def _word(value: object) -> str:
     """Text or a number in lower case; empty for any other type."""
-    return str(value).strip().lower() if isinstance(value, str | Real) else ""
+    is_word = isinstance(value, str | Real) and not is_huge_number(value)
+    return str(value).strip().lower() if is_word else ""
 
 
 def check_names(given: Iterable[str], known: Collection[str], what: str) -> None:
@@ -75,7 +76,7 @@ def as_duration(value: object, name: str) -> timedelta:
     """A duration; a number means seconds. Only a :class:`timedelta` may be negative."""
     if isinstance(value, timedelta):
         return value
-    if not isinstance(value, str | Real):
+    if not isinstance(value, str | Real) or is_huge_number(value):
         raise _refused(name, value, "a timedelta, seconds, or text such as 30s")
     try:
         return parse_duration(str(value))
@@ -123,7 +124,11 @@ def as_text(value: object, name: str) -> str:
     """Text without surrounding spaces, also from a whole number, a UUID or a path."""
     if isinstance(value, str):
         return value.strip()
-    if isinstance(value, bool) or not isinstance(value, int | UUID | PathLike):
+    if (
+        isinstance(value, bool)
+        or not isinstance(value, int | UUID | PathLike)
+        or is_huge_number(value)
+    ):
         raise _refused(name, value, "text")
     return str(value)
 

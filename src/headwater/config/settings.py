@@ -231,7 +231,8 @@ class Config:
         object.__setattr__(self, "encryption_key", _as_key_source(self.encryption_key))
         object.__setattr__(self, "bootstrap_servers", _as_servers(self.bootstrap_servers))
         object.__setattr__(self, "profile", as_choice(self.profile, "profile", PROFILES))
-        if str(self.metrics_listen).strip().lower() in ("off", "no", "false"):
+        listen: object = self.metrics_listen
+        if listen is False or as_text(listen, "metrics_listen").lower() in ("off", "no", "false"):
             object.__setattr__(self, "metrics_listen", "off")
         for name, setting in _FIELDS.items():
             object.__setattr__(self, name, converted(setting, getattr(self, name)))

@@ -10,10 +10,11 @@ from typing import Any
 
 from headwater.config import convert
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
-from headwater.errors import ConfigError, UndecodableRecord
+from headwater.errors import ConfigError, UndecodableRecord, describe, is_huge_number
 
 _MOST_PROPERTIES, _LONGEST_NAME = 10_000, 255
 _TABLE = object()
+_NESTED = (list, tuple, Mapping)
 
 
 def converted(setting: Field[Any], value: object) -> Any:
@@ -42,6 +43,10 @@ def as_properties(value: object, name: str) -> dict[str, Any]:
             raise ConfigError(f"{name} has a name over the limit of {_LONGEST_NAME} characters")
         if each is _TABLE:
             continue
+        items = each.values() if isinstance(each, Mapping) else each
+        for item in items if isinstance(each, _NESTED) else [each]:
+            if isinstance(item, _NESTED) or is_huge_number(item):
+                raise ConfigError(f"{name}.{key}: cannot use {describe(item)} in a property")
         if key in found:
             raise ConfigError(f"{name}: {key} is set twice")
         found[key] = each

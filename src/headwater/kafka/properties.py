@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from typing import Any, Literal
 
 from headwater.config import Config
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, describe
 
 ClientKind = Literal["producer", "consumer", "admin"]
 
@@ -132,5 +132,5 @@ def _ms(properties: Mapping[str, Any], name: str) -> int:
         return int(properties[name])
     except (TypeError, ValueError):
         raise ConfigError(
-            f"kafka property {name} is a number of milliseconds, not {properties[name]!r}"
+            f"kafka property {name} is a number of milliseconds, not {describe(properties[name])}"
         ) from None

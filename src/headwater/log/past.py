@@ -13,7 +13,7 @@ from math import inf
 
 import msgspec
 
-from headwater.errors import ConfigError, UndecodableRecord
+from headwater.errors import ConfigError, UndecodableRecord, describe
 
 PAST_HEADER = "past"
 """The name of the header, whose value is :meth:`CausalPast.encode`."""
@@ -126,4 +126,5 @@ def parse_token(token: str, now_s: float) -> CausalPast:
     try:
         return decode_past(urlsafe_b64decode(token + "=" * (-len(token) % 4)), now_s)
     except (UndecodableRecord, binascii.Error, TypeError, ValueError) as error:
-        raise ConfigError(f"{token!r} is not a token of a read or a connection: {error}") from error
+        problem = f"{describe(token)} is not a token of a read or a connection: {error}"
+        raise ConfigError(problem) from error

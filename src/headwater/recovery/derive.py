@@ -8,7 +8,7 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 
 from headwater.config import Config
-from headwater.errors import ConfigError
+from headwater.errors import ConfigError, describe
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.offsets import offset_of
@@ -76,7 +76,7 @@ class Derivations:
             derivations = list(made) if isinstance(made, Iterable) else [made]
             for each in derivations:
                 if not isinstance(each, Derivation):
-                    raise ConfigError(f"{name}: {each!r} is not a Derivation")
+                    raise ConfigError(f"{name}: {describe(each)} is not a Derivation")
                 _check(each)
                 if each.agent_id in found:
                     raise ConfigError(f"{name}: agent {each.agent_id!r} has another derivation")

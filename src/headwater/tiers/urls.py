@@ -19,6 +19,7 @@ from headwater.tiers.memory import MemoryStore
 from headwater.tiers.store import TIMEOUT_S, ByteStore
 from headwater.tiers.tier import Tier
 
+_LONGEST = 1 << 16
 # One letter and a colon would be a drive of Windows.
 _SCHEME = re.compile(r"([a-z][a-z0-9]+)(\+[a-z0-9]+)?:", re.IGNORECASE)
 _TIMEOUT = re.compile(r"(?<=[?&])call_timeout=([^&]*)&?")
@@ -49,7 +50,8 @@ def open_tier(
 
     Raises :class:`ConfigError` for an address that cannot be used, or where a package is missing.
     """
-    text = os.fspath(url)
+    if len(text := os.fspath(url)) > _LONGEST:
+        raise ConfigError(f"a tier's address is over the limit of {_LONGEST:,} characters")
     keyring = keyring_of(config or _stored_key_setting())
     found = _SCHEME.match(text)
     scheme = found[1].lower() if found else "file"

@@ -22,7 +22,7 @@ from enum import StrEnum
 
 import snappy
 
-from headwater.errors import ConfigError, CorruptData, DecompressionBomb
+from headwater.errors import ConfigError, CorruptData, DecompressionBomb, describe
 from headwater.wire.lz4_formats import compress_frame, decompress_frame
 
 MEGABYTE = 1 << 20
@@ -95,7 +95,7 @@ def compress(data: bytes, codec: Codec) -> bytes:
 def check_codec(name: str) -> None:
     """Raise :class:`ConfigError` unless ``name`` is one of :data:`CODECS`."""
     if name not in CODECS:
-        raise ConfigError(f"a codec is one of {', '.join(CODECS)}, not {name!r}")
+        raise ConfigError(f"a codec is one of {', '.join(CODECS)}, not {describe(name)}")
 
 
 def compressed(data: bytes, codec: str = "by-size") -> Compressed:
