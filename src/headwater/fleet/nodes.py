@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 
 import msgspec
 from confluent_kafka import Message
-from msgspec import structs
 
 from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
@@ -143,7 +142,7 @@ class NodeProcess:
     def _with_usage(self, kind: KindReport) -> KindReport:
         known = self.kinds.get(kind.kind, kind)
         usage = {name: getattr(kind, name) or getattr(known, name) for name in KIND_USAGE}
-        return structs.replace(kind, **usage)
+        return msgspec.structs.replace(kind, **usage)
 
     @property
     def busy(self) -> dict[str, AgentReport]:

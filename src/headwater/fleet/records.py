@@ -351,8 +351,8 @@ class Heartbeat(FleetRecord, frozen=True, kw_only=True):
     upgrade, processes of an older release read only those.
 
     ``saturated`` says whether a node leaves new agents to others, and ``hosted`` how many it has;
-    both are None before 0.8.0. ``formats`` is on some of a detector's canaries. ``limits`` are those
-    that a node has used; they may be None while they are unchanged.
+    both are None before 0.8.0. ``formats`` is on some of a detector's canaries. ``limits`` are
+    those that a node has used; they may be None while they are unchanged.
     """
 
     node_id: str
