@@ -10,7 +10,7 @@ from headwater import Unavailable
 from headwater.kafka import reader
 from headwater.kafka.topics import connect_topics
 from headwater.log import lists, pages
-from headwater.log.lives import LIFE_KEY
+from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots import POSITION_KEY
 from headwater.recovery import Recovery, index
@@ -77,7 +77,8 @@ def test_look_ups_agree_with_a_model_through_takeovers_and_an_older_compactor(wr
     with closing(Recovery(config, 1)) as plain, closing(Recovery(config, 1, True)) as following:
         for number in range(30):
             keys = [chance.choice([b"", LIFE_KEY]) + key for key in chance.sample(KEYS, 25)]
-            records = {key: None if chance.random() < 0.1 else b"%d" % number for key in keys}
+            value = encode_life(LifeEntry(revision=number))
+            records = {key: None if chance.random() < 0.1 else value for key in keys}
             if number == 7:
                 skip = Skip(offset=1, digest=bytes(32), reason="r", decided_by="d", decided_at=1)
                 records[skip.key] = encode_skip(skip)

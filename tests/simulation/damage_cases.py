@@ -233,9 +233,13 @@ def life_without_a_detector(hw, name, how):
     repaired(f"agent:{name}")
 
 
-def life_whose_events_are_deleted(hw):
+def delete_events(hw):
     ends = {0: hw._recovery.lookup(0, b"asleep")[1]}
     delete_before(clients.admin(hw.config), world.topic("events"), ends, 30)
+
+
+def life_whose_events_are_deleted(hw):
+    delete_events(hw)
     spoil_lives("cut")
     start("detector", "strategies")
     escalated("asleep was derived again, but labels")
@@ -355,6 +359,22 @@ def states(hw, failure_type, nodes="one"):
     until(lambda: life(hw, "asleep").sleep)
     assert steps.count("asleep") == 1
     all_go_on(hw)
+
+
+def states_that_nothing_proves(hw):
+    delete_events(hw)
+    for name in STAGES:
+        spoil("snapshots", name.encode() + b"\0", flipped)
+    start("detector", "strategies")
+    for name in STAGES:
+        escalated(f"{name} has no recoverable state")
+    Booth.is_open = True
+    for name in ("asleep", "timed", "queued"):
+        assert hw.result(name, timeout=90) == name
+    assert steps.count("finished") == steps.count("stopped") == 1
+    start("detector")
+    sim.sleep(60)
+    assert [each.cleared for each in incidents()] == [True] * len(STAGES)
 
 
 def samples(hw):

@@ -20,6 +20,7 @@ FURTHER = (
     "route",
     "states STATE_CORRUPTION",
     "states STATE_CORRUPTION none",
+    "states_that_nothing_proves",
     "samples",
 )
 
