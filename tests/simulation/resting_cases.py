@@ -36,6 +36,7 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, Severity
 from headwater.fleet.tables import read_tables
+from headwater.node.command_queue import ReplyStream
 from headwater.node.hosted import kind_of
 from headwater.node.sleeping import Sleepers
 from tests.simulation import family, kernel, services
@@ -214,6 +215,17 @@ def deleted(world):
     world.hw.delete("awake")
     world.rest_meanwhile(restart=True)
     world.results()
+
+
+def confirmed(world):
+    """A node dies as it confirms a start. Without its route, no recovery would find the agent."""
+    ReplyStream.finish, finish = lambda *_: world.sim.kill(world.nodes["a"]), ReplyStream.finish
+    with closing(CommandClient(world.hw.config, "operator")) as control:
+        control.send(control.command("a", CommandKind.START, [("new", "Chat")]))
+    until(lambda: not world.nodes["a"].alive)
+    ReplyStream.finish = finish
+    world.fail_node()
+    assert "new" in [item.agent_id for item in world.results()[0].items]
 
 
 def suspects(world, strikes, step):

@@ -19,7 +19,8 @@ CASES = "node quarantine trial partition timeout timeouts exhaustion degradation
             "trial deleted strikes partition timeouts degradation",
             marks=pytest.mark.long,
         ),
-        *(pytest.param(each, CASES, marks=pytest.mark.long) for each in ("before", "reported")),
+        pytest.param("before", f"{CASES} confirmed", marks=pytest.mark.long),
+        pytest.param("reported", CASES, marks=pytest.mark.long),
     ],
 )
 def test_a_recovery_succeeds_without_touching_agents_that_need_no_node(moment, cases):

@@ -187,6 +187,8 @@ class CommandExecutor:
         )
         for result in results:
             reply.add(claimed(result))
+        if explicit:  # the reply must not overtake the only records that say that they should run
+            self._host.outbox.flush()
 
     def _routes(self, agents: Iterable[str], explicit: bool) -> dict[str, Route | None]:
         """The routes of agents to start. A known one may lack a pause or resume just before, so it
