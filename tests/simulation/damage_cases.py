@@ -212,6 +212,8 @@ LIVES = {
 
 
 def spoil_lives(how):
+    for log in brokers.cluster.topics[world.topic("routes")]:  # as an hour later
+        spoil("routes", b"!labels/", lambda _: None, log.number)
     for name, change in LIVES[how].items():
         spoil("index", LIFE_KEY + name.encode(), change)
     start("compactor")
