@@ -213,7 +213,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: high}
             exp_annotations:
-              summary: Records of a source wait, and no running node has its kind.
+              summary: Records of a source wait, and no node reads them.
               runbook: docs/monitoring.md#sourceunread
       - {alertname: HeadwaterSourceUnread, eval_time: 30m}
   - interval: 1m
@@ -229,6 +229,19 @@ tests:
               summary: Agents wait for a place or a permit, and their queue does not move.
               runbook: docs/monitoring.md#queuestalled
       - {alertname: HeadwaterQueueStalled, eval_time: 30m}
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="ScheduleBlocked"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterScheduleBlocked, eval_time: 9m}
+      - alertname: HeadwaterScheduleBlocked
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: A schedule waits for a run that does not finish.
+              runbook: docs/monitoring.md#scheduleblocked
+      - {alertname: HeadwaterScheduleBlocked, eval_time: 30m}
   - interval: 1m
     input_series:
       - {series: 'headwater_alerts{alert="AgentsNotClaimed"}', values: 0x9 1x9 0x30}

@@ -116,7 +116,7 @@ groups:
         expr: max(headwater_alerts{alert="SourceUnread"}) > 0
         labels: {severity: high}
         annotations:
-          summary: Records of a source wait, and no running node has its kind.
+          summary: Records of a source wait, and no node reads them.
           runbook: docs/monitoring.md#sourceunread
       - alert: HeadwaterQueueStalled
         expr: max(headwater_alerts{alert="QueueStalled"}) > 0
@@ -124,6 +124,12 @@ groups:
         annotations:
           summary: Agents wait for a place or a permit, and their queue does not move.
           runbook: docs/monitoring.md#queuestalled
+      - alert: HeadwaterScheduleBlocked
+        expr: max(headwater_alerts{alert="ScheduleBlocked"}) > 0
+        labels: {severity: medium}
+        annotations:
+          summary: A schedule waits for a run that does not finish.
+          runbook: docs/monitoring.md#scheduleblocked
       - alert: HeadwaterAgentsNotClaimed
         expr: max(headwater_alerts{alert="AgentsNotClaimed"}) > 0
         labels: {severity: high}

@@ -50,6 +50,7 @@ _REPORTERS = {
     "BackupFailing": ProcessRole.BACKUP,
     "AuditOverdue": ProcessRole.DETECTOR,
     "BackupStale": ProcessRole.RETENTION,
+    "ScheduleBlocked": ProcessRole.NODE,
     "SourceDeadLetters": ProcessRole.NODE,
     "SourceBlocked": ProcessRole.NODE,
     "SourceRewound": ProcessRole.NODE,
@@ -74,7 +75,7 @@ class AlertWatch:
         self._lag_due_s = math.inf
         self._lag = 0
         self.overdue = OverdueWatch(config, fleet)
-        self.sources = UnreadSources(config, fleet)
+        self.sources = UnreadSources(config)
 
     def run(self, stop: threading.Event) -> None:
         """Watch until ``stop`` is set."""

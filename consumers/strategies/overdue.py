@@ -40,7 +40,10 @@ _WARN_S = 60.0
 _MOST_KINDS = 1000
 _GAUGES = {
     "pending": ("a node", (Situation.PENDING, Situation.DOWN)),
-    "queued": ("a place or a permit", (Situation.QUEUED, Situation.LIMITED)),
+    "queued": (
+        "a place, a permit or a thread",
+        (Situation.QUEUED, Situation.LIMITED, Situation.RUNNING),
+    ),
 }
 
 

@@ -1,4 +1,4 @@
-"""Watches for records of a source whose kind no node runs. They have no agent yet to be overdue."""
+"""Watches for records of a source that no node reads. They have no agent yet to be overdue."""
 
 from __future__ import annotations
 
@@ -9,13 +9,9 @@ from headwater.config import Config
 from headwater.fleet.components import source_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.records import KindReport, NodeMode
 from headwater.kafka import clients
-from headwater.kafka.access import source_group
 from headwater.kafka.source_groups import source_lags
 from headwater.text import counted
-
-from .fleet_view import FleetView
 
 SOURCE_UNREAD = "SourceUnread"
 
@@ -25,8 +21,8 @@ _LEAST_S = 1.0
 class UnreadSources:
     """One thread runs :meth:`read_groups`. ``is_known`` says whether its last read was complete."""
 
-    def __init__(self, config: Config, fleet: FleetView) -> None:
-        self._config, self._fleet = config, fleet
+    def __init__(self, config: Config) -> None:
+        self._config = config
         self._before: Collection[tuple[str, str]] = ()
         self._unread: dict[tuple[str, str], int] = {}
         self.is_known = False
@@ -35,32 +31,23 @@ class UnreadSources:
         self, live: Iterable[NodeProcess], open_: Collection[tuple[str, str]]
     ) -> Iterator[Condition]:
         """For the sources that two reads in a row have found, or whose alerts are ``open_``."""
-        hosted = {each.kind for each in _running_kinds(live)}
+        # A former name has no deadline, and its kind reads in another group.
+        renamed = {k.kind for each in live for k in each.kinds.values() if not k.deadline_ms}
         for (kind, topic), lag in self._unread.items():
             key = SOURCE_UNREAD, source_component(kind, topic)
-            if kind not in hosted and (key in open_ or (kind, topic) in self._before):
+            if kind not in renamed and (key in open_ or (kind, topic) in self._before):
                 unread = f"{topic} has {counted(lag, 'unread record')}"
-                yield Condition(*key, f"no running node has the kind {kind}, and {unread}")
+                yield Condition(*key, f"{unread}, and no node reads it for the kind {kind}")
 
     def read_groups(self, stop: threading.Event) -> None:
         """Once in each ``max_overdue``, until ``stop`` is set."""
         config, admin = self._config, None
         while not stop.wait(max(config.max_overdue.total_seconds(), _LEAST_S)):
             admin = clients.admin(config) if admin is None else admin
-            found = source_lags(admin, config, config.read_timeout.total_seconds(), self._is_left)
+            found = source_lags(
+                admin, config, config.read_timeout.total_seconds(), unread_only=True
+            )
             unread = {key: lag for key, lags in found.lags.items() if (lag := sum(lags.values()))}
             self.is_known &= found.is_complete  # no alert may end by a read that lacks its source
             self._before, self._unread = self._unread, unread
             self.is_known = found.is_complete
-
-    def _is_left(self, group: str) -> bool:
-        live, _ = self._fleet.live_and_silent()
-        return all(
-            group != source_group(self._config, kind.kind, source.topic)
-            for kind in _running_kinds(live)
-            for source in kind.sources or ()
-        )
-
-
-def _running_kinds(live: Iterable[NodeProcess]) -> list[KindReport]:
-    return [kind for each in live if each.mode is NodeMode.RUNNING for kind in each.kinds.values()]

@@ -1,7 +1,9 @@
 """Agents that wait for a compactor or a node are named by an alert, on a real broker."""
 
 import shlex
+import threading
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import pytest
 from confluent_kafka.admin import NewTopic
@@ -22,8 +24,10 @@ from headwater.process.program import heartbeats_of
 from headwater.recovery import Recovery
 from headwater.wire import MARKER
 from tests.integration.test_monitoring import read, run, until
+from tests.support.console import serving
 from tests.support.healing import fleet_topics, healing
 from tests.support.living import Echo, Sleeper, node_in_process
+from tests.support.receiver import get
 from tests.support.stage import compacting
 
 pytestmark = pytest.mark.kafka
@@ -157,7 +161,55 @@ def test_records_of_a_source_without_a_node_raise_an_alert(headwater_kafka, monk
         produce("first", 0)
         host("first")
         produce("in a partition that was empty", 1)
-        expected = f"no running node has the kind Ticket, and {topic} has 1 unread record"
+        expected = f"{topic} has 1 unread record, and no node reads it for the kind Ticket"
         assert until(messages) == [expected]
         host("in a partition that was empty")
         until(lambda: not messages())
+
+
+def test_waits_on_a_healthy_node_raise_alerts(headwater_kafka, monkeypatch):
+    monkeypatch.setattr(alerting, "_LASTS_S", 0)
+    waits = {"max_overdue": "1s", "max_queue_stall": "2s"}
+    config, freed = (
+        fleet_topics(headwater_kafka, partitions=1, lease="30s", **waits),
+        threading.Event(),
+    )
+
+    class Long(headwater.HostedAgent):
+        deadline = 600
+
+        def step(self, agent):
+            return headwater.Done(freed.wait(500))
+
+    class Refused(headwater.HostedAgent):
+        async def step(self, agent):
+            if not freed.is_set():
+                raise headwater.RetryAfter(0.3)
+            return headwater.Done()
+
+    def alerts():
+        return {(each.name, each.component): each for each in firing(service._fleet.escalations())}
+
+    blocked = "ScheduleBlocked", "agent:headwater.schedule:tick"
+    refused, starved = ("QueueStalled", "kind:Refused"), ("NodesFull", "kind:Long")
+    with ExitStack() as stack:
+        stack.enter_context(heartbeats_of(config.with_(node_id="s"), ProcessRole.STRATEGIES))
+        service, hw = map(stack.enter_context, (healing(config), headwater.connect(config)))
+        kinds = {each.__name__: kind_of(each) for each in (Long, Refused)}
+        node = Node(config.with_(node_id="n1"), kinds, NodeSettings(replicas=0, threads=1))
+        node.start()
+        stack.callback(node.drain, "the test has ended")
+        stack.callback(freed.set)
+        hw.schedule("tick", kind=Refused, cron="*/2 * * * * *", overlap="wait")
+        for key in blocked, refused:
+            alert = until(lambda key=key: alerts().get(key), str(key))
+            assert hw.schedules()[0].last_run_id in alert.message
+            assert run(config, *alert.words).exit_code == 0
+        for name in "ab":
+            hw.start(name, kind=Long)
+        assert until(lambda: alerts().get(starved), "no thread").message.startswith("1 agent ")
+        with serving(config) as url:
+            page = partial(get, url.removeprefix("http://").rstrip("/"), "/agents/b")
+            until(lambda: "all threads of a node" in page()[1], "its page has the alert")
+        freed.set()
+        until(lambda: not alerts().keys() & {blocked, refused, starved}, "they resolve")

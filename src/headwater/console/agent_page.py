@@ -16,8 +16,10 @@ from headwater.console.reads import PageReads
 from headwater.console.values import branches, descend, preview
 from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
-from headwater.fleet.components import agent_component, effects_component
+from headwater.fleet.components import agent_component, effects_component, kind_component
 from headwater.fleet.effects import STARTED, effect_status
+from headwater.fleet.overdue import OVERDUE_ALERTS
+from headwater.fleet.records import RouteStatus
 from headwater.life.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.records import check_agent_id
@@ -72,7 +74,11 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
         page["content"] = page["content"] or TABS[tab](tabs)
     except HeadwaterError as error:
         page["error"] = error
-    return page | {"tab": tab} | _statuses(cluster.statuses, head.agent_id, page)
+    page |= {"tab": tab} | _statuses(cluster.statuses, head.agent_id, page)
+    if (route := page.get("route")) is not None and route.status is RouteStatus.RUNNING:
+        of_kind = (a for a in page["alerts"].values() if a.component == kind_component(route.kind))
+        page["unescalated"] += [each for each in of_kind if each.name in OVERDUE_ALERTS]
+    return page
 
 
 def _statuses(reader: StatusReader, agent_id: str, page: PageData) -> PageData:

@@ -106,16 +106,16 @@ RULES = {
         for_kind="nodes",
     ),
     "NoNodeForKind": AlertRule(
-        "Start a node with this kind. If its name is misspelt, delete the agents.", "nodes",
+        "Start a node with this kind. For schedules, any node will do.", "nodes",
         FailureType.TIMEOUT,
     ),
     "NodesFull": AlertRule(
-        "Add a node with this kind, or raise --max-agents.", "nodes",
+        "Add a node with this kind, or raise --max-agents or --threads.", "nodes --agents",
         FailureType.RESOURCE_EXHAUSTION,
     ),
     "QueueStalled": AlertRule(
-        "Find what holds the places or permits. End it, or raise the limit.", "nodes --agents",
-        FailureType.TIMEOUT, Severity.MEDIUM,
+        "Find what holds the places or permits. End it, or raise the limit.", "locate -- {name}",
+        FailureType.TIMEOUT, Severity.MEDIUM, "agents --kind={name} --status=running",
     ),
     "AgentsNotClaimed": AlertRule(
         "Check that a detector runs, and search the nodes' logs for these agents.", "doctor",
@@ -124,6 +124,10 @@ RULES = {
     "AgentsNotWoken": AlertRule(
         "Start a compactor, or remove what stops it. The agents then continue.", "doctor",
         FailureType.TIMEOUT,
+    ),
+    "ScheduleBlocked": AlertRule(
+        "Let that run finish, or cancel it. The schedule then continues.", "schedules list",
+        FailureType.TIMEOUT, Severity.MEDIUM,
     ),
     "SourceDeadLetters": AlertRule(
         "No agent got these records. Read their reasons, and redeliver them after a fix.",
@@ -134,7 +138,7 @@ RULES = {
         FailureType.PERFORMANCE_DEGRADATION,
     ),
     "SourceUnread": AlertRule(
-        "Start a node with this kind. If the kind is retired, delete the source's consumer group.",
+        "Start a node with this source. If the source is retired, delete its consumer group.",
         "nodes", FailureType.TIMEOUT,
     ),
     "SourceRewound": AlertRule(
@@ -150,7 +154,7 @@ RULES = {
         "drill {name} --shadow", FailureType.PERFORMANCE_DEGRADATION,
     ),
     "DrillOverdue": AlertRule(
-        "Restart its scheduler, or end its schedule with `headwater drill forget`.",
+        "Restart its scheduler, or end its schedule with `headwater drill forget DRILL`.",
         "drill history", FailureType.TIMEOUT, Severity.MEDIUM,
     ),
     "ServiceDown": AlertRule(

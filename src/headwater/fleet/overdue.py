@@ -18,12 +18,14 @@ from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole, RouteStatus
 from headwater.fleet.routes import RouteTable
 from headwater.fleet.status import is_queued
+from headwater.log.causes import DEFERRED, NO_THREAD
 from headwater.log.rules import AWAITED, Awaited, Situation
 from headwater.text import clean_text, counted
 
 _NAMED, _NAME_LENGTH = 3, 200
 _LISTED_S = 60.0
 """Within this time, heartbeats have listed all agents to a new observer."""
+_DELAYS = {NO_THREAD.name: Situation.RUNNING, DEFERRED.name: Situation.FAILING}
 _AT_WORK = (AgentMode.RUNNING, AgentMode.BACKING_OFF)
 
 
@@ -51,8 +53,13 @@ class Obstacle(NamedTuple):
 
 _NO_NODE = Obstacle("NoNodeForKind", "no running node has this kind")
 _FULL = Obstacle("NodesFull", "all nodes with this kind are full or overloaded")
-_NO_PLACE = Obstacle("QueueStalled", "no place within max_running has become free", True)
+_NO_PLACE = Obstacle("QueueStalled", "others keep the places of the kind or of a label", True)
 _NO_PERMIT = Obstacle("QueueStalled", "a limit has granted no permit", True)
+_ON_NODE = {
+    Situation.LIMITED: _NO_PERMIT,
+    Situation.RUNNING: Obstacle("NodesFull", "other steps keep all threads of a node", True),
+    Situation.FAILING: Obstacle("QueueStalled", "a provider keeps asking for a later retry", True),
+}
 _UNCLAIMED = Obstacle("AgentsNotClaimed", "nodes with this kind have room, but no claim succeeds")
 _UNMOVED = Obstacle("AgentsNotClaimed", "no node has taken over from the last one")
 _NO_COMPACTOR = Obstacle("AgentsNotWoken", "no compactor runs")
@@ -69,8 +76,8 @@ _Group = tuple[str, Obstacle]
 def due_agents(
     routes: RouteTable, live: Collection[NodeProcess], unwoken: Iterable[DueAgent] = ()
 ) -> list[DueAgent]:
-    """The agents that wait for a node, a place or a permit; and of the ``unwoken`` ones, which the
-    log has shown, those that have neither a route nor a live owner.
+    """The agents that wait for a node, a place, a permit, a thread or a provider. Of the ``unwoken``
+    ones, which the log has shown, it leaves out the agents with a route or a live owner.
     """
     found: dict[str, tuple[DueAgent, float]] = {
         each[0].agent_id: each for each in _without_node(routes, live)
@@ -83,12 +90,16 @@ def due_agents(
         for name in agents.keys() & found.keys():
             if agents[name].epoch >= found[name][1]:  # else its claim is only an attempt
                 del found[name]
-    limited = (
-        DueAgent(each.agent_id, each.kind, Situation.LIMITED, (each.epoch, each.version, each.step))
-        for process in live
-        for each in process.limited.values()
-    )
-    return [*(agent for agent, _ in found.values()), *limited]
+    return [*(agent for agent, _ in found.values()), *(a for each in live for a in _on_node(each))]
+
+
+def _on_node(node: NodeProcess) -> Iterator[DueAgent]:
+    for each in node.limited.values():
+        mark = each.epoch, each.version, each.step
+        yield DueAgent(each.agent_id, each.kind, Situation.LIMITED, mark)
+    for each in node.busy.values():
+        if each.cause is not None and each.cause.name in _DELAYS and each.state in _AT_WORK:
+            yield DueAgent(each.agent_id, each.kind, _DELAYS[each.cause.name], each.step)
 
 
 def _without_node(
@@ -121,8 +132,8 @@ def _obstacle(kind: str, situation: Situation, live: Collection[NodeProcess]) ->
     if awaited is Awaited.WAKE:
         has_compactor = any(each.beat.role is ProcessRole.COMPACTOR for each in live)
         return _UNWOKEN if has_compactor else _NO_COMPACTOR
-    if awaited is Awaited.PERMIT:
-        return _NO_PERMIT
+    if awaited in (Awaited.PERMIT, Awaited.OWNER):
+        return _ON_NODE[situation]
     if not nodes:
         return _NO_NODE
     limited = {each.kind for node in nodes for each in node.limited.values()}
@@ -217,8 +228,15 @@ class OverdueCheck:
             waiting.sort(key=lambda each: (self.seen_s(each), each.since_ms))
             oldest = {each.situation: each for each in reversed(waiting)}.values()
             if any(self._is_overdue(e, obstacle, now_s, is_open=key in open_) for e in oldest):
-                found.setdefault(key, _condition(kind, obstacle, waiting))
+                found.setdefault(key, _condition(kind, obstacle, self._stuck(waiting, obstacle)))
         return list(found.values())
+
+    def _stuck(self, oldest_first: list[DueAgent], obstacle: Obstacle) -> list[DueAgent]:
+        """Only the front, if the rest of the line moves."""
+        line, front_s = self._lines[_line_of(oldest_first[0])], self.seen_s(oldest_first[0])
+        if obstacle in _ABSENT or line.moved_s == line.front_moved_s:
+            return oldest_first
+        return [each for each in oldest_first if self.seen_s(each) <= front_s + self._overdue_s / 2]
 
     def _is_overdue(
         self, agent: DueAgent, obstacle: Obstacle, now_s: float, *, is_open: bool

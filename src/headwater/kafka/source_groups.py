@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException
+from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, KafkaException
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
@@ -26,21 +25,21 @@ class SourceLags(NamedTuple):
 
 
 def source_lags(
-    admin: AdminClient,
-    config: Config,
-    timeout_s: float,
-    is_wanted: Callable[[str], bool] = lambda _: True,
+    admin: AdminClient, config: Config, timeout_s: float, *, unread_only: bool = False
 ) -> SourceLags:
-    """Of the groups whose ids are wanted. Kafka lists only those that this login may describe."""
+    """``unread_only`` leaves out groups with members. Kafka lists only the groups that this login
+    may describe.
+    """
     prefix = source_group(config, "", "").removesuffix(".")
     with mapped("listing consumer groups"):
         listed = admin.list_consumer_groups(request_timeout=timeout_s).result()
-    names = [each.group_id for each in listed.valid if each.group_id.startswith(prefix)]
+    groups = (e for e in listed.valid if not unread_only or e.state is ConsumerGroupState.EMPTY)
+    names = [each.group_id for each in groups if each.group_id.startswith(prefix)]
     answers = {
         name: admin.list_consumer_group_offsets(
             [ConsumerGroupTopicPartitions(name)], request_timeout=timeout_s
         )[name]
-        for name in filter(is_wanted, names)
+        for name in names
     }
     found, is_complete = GroupLags(), not listed.errors
     for name, answer in answers.items():

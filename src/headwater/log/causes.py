@@ -34,6 +34,8 @@ NODE = Cause(name="node")
 ASLEEP = Cause(name="asleep")
 QUEUED = Cause(name="queued")
 """It waits for a permit, or for a place within ``max_running``."""
+NO_THREAD = Cause(name="no_thread")
+"""Its step is due on its node, and has not begun."""
 COMMANDED = Cause(name="commanded")
 """A command waits for the agent, so a node claims it even without such a place."""
 FAILED_OUTCOME = Cause(name="failed")

@@ -91,8 +91,8 @@ class Reaction(StrEnum):
 
 
 class Awaited(StrEnum):
-    """What an agent needs before it can do work that is due. `fleet/overdue.py` watches the first
-    four. ``docs/life-rules.md`` has the alerts of each.
+    """What an agent needs before it can do work that is due. `fleet/overdue.py` watches all but
+    the last two. ``docs/life-rules.md`` has the alerts of each.
     """
 
     CLAIM = auto()

@@ -480,6 +480,11 @@ class AgentSlot:
         is_late = not idle and self.run is not None and now_s > self._due_s() + _MISSED_START_S
         return is_late and not self._is_queued
 
+    @property
+    def lacks_thread(self) -> bool:
+        """:meth:`missed_start` at present."""
+        return self.missed_start(self._clock())
+
     def _due_s(self) -> float:
         return max(self.next_step_s, self.step_started_s + self.step_interval_s)
 

@@ -45,7 +45,7 @@ from headwater.node.limited import deferral_s
 from headwater.node.outbox import Outbox
 from headwater.node.places import Places
 from headwater.node.routing import RouteChecks
-from headwater.node.schedules import built_in_kinds
+from headwater.node.schedules import BlockedSchedules, built_in_kinds
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
@@ -97,7 +97,8 @@ class AgentHost:
         self.client = client
         self.life = lifecycle_of(client)
         self.kinds = kinds
-        self.kinds_by_name = by_every_name(kinds) | built_in_kinds(kinds)
+        self.blocked_schedules = BlockedSchedules()
+        self.kinds_by_name = by_every_name(kinds) | built_in_kinds(kinds, self.blocked_schedules)
         self.outbox = outbox
         self.fenced = self.draining = self.restarting = False
         # The failures for which the node is read-only; "" for a person's command.

@@ -264,6 +264,7 @@ class Node:
         ]
         self.lease.headers = lambda: condition_headers(
             [condition for intake in intakes for condition in intake.conditions()]
+            + self.host.blocked_schedules.conditions()
         )
         loops.start("resources", self._measure)
         loops.start("topics", self.host.life.recovery.guard.watch)

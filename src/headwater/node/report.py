@@ -26,7 +26,7 @@ from headwater.fleet.records import (
     Resources,
 )
 from headwater.fleet.usage import KIND_USAGE, LimitReport, SourceReport
-from headwater.log.causes import QUEUED
+from headwater.log.causes import NO_THREAD, QUEUED
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
@@ -244,7 +244,9 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
     }
     if mode is AgentMode.WAITING:
         return record | STORED_WAITING | ({"cause": QUEUED} if is_limited else {})
-    return record | {"cause": slot.error_cause} if record["last_error"] else record
+    if record["last_error"]:
+        return record | {"cause": slot.error_cause}
+    return record | {"cause": NO_THREAD} if slot.lacks_thread else record
 
 
 def kind_report(

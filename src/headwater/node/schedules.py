@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, ClassVar
 
 from msgspec.structs import asdict
 
@@ -18,14 +18,18 @@ from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.agent.steps import Wait
 from headwater.client.hosting import lifecycle_of
+from headwater.clock import suspended_clock
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
 from headwater.errors import AgentExists, Fenced, SessionClosed, TerminalError, Unavailable
+from headwater.fleet.components import agent_component
+from headwater.fleet.conditions import Condition
 from headwater.life.schedules import CHANGES, SchedulePlan, name_of, run_id
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.recovery import Recovered
 from headwater.state.ids import SCHEDULE_KIND
-from headwater.state.life import StartRecord, outcome_of, start_of
+from headwater.state.life import STARTED_AT, StartRecord, outcome_of, start_of
+from headwater.state.runtime import runtime_of
 from headwater.state.types import Stored
 from headwater.state.values import unpack
 
@@ -38,10 +42,32 @@ _CHECKS_S = (2, 60)
 """The least and the most between two checks of a run for which the next one waits."""
 
 
+class BlockedSchedules:
+    """The schedules of a node whose next run has waited too long for the last one. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, tuple[Condition, float]] = {}
+
+    def report(self, agent_id: str, run: str) -> None:
+        """This lasts until the schedule has missed a check here: it may be deleted or moved."""
+        message = f"schedule {name_of(agent_id)} is overdue, because its run {run} has not finished"
+        condition = Condition("ScheduleBlocked", agent_component(agent_id), message)
+        self._found[agent_id] = condition, suspended_clock() + 2 * _CHECKS_S[1]
+
+    def clear(self, agent_id: str) -> None:
+        """A schedule continues."""
+        self._found.pop(agent_id, None)
+
+    def conditions(self) -> list[Condition]:
+        """For the node's heartbeats."""
+        return [each for each, until_s in list(self._found.values()) if suspended_clock() < until_s]
+
+
 class ScheduleAgent(HostedAgent):
     """Each step makes one change of its `SchedulePlan`, or waits."""
 
     kind = SCHEDULE_KIND
+    blocked: ClassVar[BlockedSchedules]
 
     def step(self, agent: Session) -> Wait | None:
         """Raises no terminal error of its own, for which a node would pause it for good."""
@@ -76,13 +102,19 @@ class ScheduleAgent(HostedAgent):
         if due_s > now_s:
             return _wait_until(due_s)
         before = "" if plan.last_s is None or plan.overlap == "allow" else run_id(name, plan.last_s)
-        if not (before and _is_unfinished(lifecycle_of(self.hw).recovery.look(before))):
+        run = lifecycle_of(self.hw).recovery.look(before) if before else None
+        if run is None or not _is_unfinished(run):
+            self.blocked.clear(agent.agent_id)
             _store(agent, **plan.passing(due_s), last_s=due_s, is_starting=True)
         elif plan.overlap == "skip":
             log.info("run %s is skipped: %s has not finished", run_id(name, due_s), before)
             _store(agent, **plan.passing(due_s))
         else:
             late_s = now_s - plan.times.next_after(plan.rewound_s or plan.after_s)
+            # A schedule that catches up is late too, but its runs are young.
+            age_s = now_s - runtime_of(run.agent.document).get(STARTED_AT, 0) // 1000
+            if min(late_s, age_s) >= self.hw.config.max_queue_stall.total_seconds():
+                self.blocked.report(agent.agent_id, before)
             return _wait_until(now_s + min(max(late_s // 10, _CHECKS_S[0]), _CHECKS_S[1]))
         return None
 
@@ -115,6 +147,12 @@ def _wait_until(at_s: int) -> Wait:
     return Wait(CHANGES, until=datetime.fromtimestamp(at_s, UTC))
 
 
-def built_in_kinds(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
+def built_in_kinds(
+    kinds: Mapping[str, AgentKind], reports: BlockedSchedules | None = None
+) -> dict[str, AgentKind]:
     """What a node runs beside ``kinds``. A drill's nodes, which it breaks, run nothing else."""
-    return {} if SHADOW_KIND in kinds else {SCHEDULE_KIND: kind_of(ScheduleAgent)}
+
+    class OwnSchedule(ScheduleAgent):
+        kind, blocked = SCHEDULE_KIND, reports or BlockedSchedules()
+
+    return {} if SHADOW_KIND in kinds else {SCHEDULE_KIND: kind_of(OwnSchedule)}

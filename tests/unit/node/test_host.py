@@ -94,6 +94,7 @@ def client() -> FakeClient:
 @pytest.fixture
 def host(client: FakeClient) -> Iterator[AgentHost]:
     outbox: Any = SimpleNamespace(
+        flush=lambda: True,
         route=lambda *_: None, agent_restarted=lambda *_: None, agent_paused=lambda *_: None,
         effects_unknown=lambda *_: None, ending=lambda *_: lambda: None,
         step_failed=lambda *_: None,

@@ -10,7 +10,7 @@ from headwater.clock import wall_ms
 from headwater.fleet.alerts import RULES, current_alerts, firing
 from headwater.fleet.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import AgentMode, AgentReport, KindReport, NodeMode, Route, RouteStatus
-from headwater.log.causes import NEWER_STATE, QUEUED
+from headwater.log.causes import DEFERRED, NEWER_STATE, NO_THREAD, QUEUED
 from headwater.log.rules import AWAITED, Situation
 from tests.unit.strategies.test_alerting import Watched
 
@@ -131,11 +131,20 @@ def test_an_agent_that_its_node_lacks_is_reported(fleet, node_id):
     assert fleet.written[0].message.endswith("no node has taken over from the last one: lost")
 
 
-def test_a_wait_for_a_permit_is_reported_until_it_ends(fleet):
-    node = fleet.node(report("a", state=AgentMode.WAITING, cause=QUEUED))
-    assert fleet.after(STALL_S + 15) == ["QueueStalled OPEN"]
+@pytest.mark.parametrize(
+    ("fields", "alert"),
+    [
+        ({"state": AgentMode.WAITING, "cause": QUEUED}, "QueueStalled"),
+        ({"state": AgentMode.BACKING_OFF, "cause": DEFERRED, "last_error": "429"}, "QueueStalled"),
+        ({"cause": NO_THREAD}, "NodesFull"),
+    ],
+)
+def test_a_wait_on_a_node_is_reported_until_it_ends(fleet, fields, alert):
+    node = fleet.node(report("a", **fields))
+    assert fleet.after(STALL_S) == []
+    assert fleet.after(15) == [f"{alert} OPEN"]
     node.take(replace(node.beat, agents=[report("a")]), fleet.now_s)
-    assert fleet.after(15) == ["QueueStalled RESOLVED"]
+    assert fleet.after(15) == [f"{alert} RESOLVED"]
 
 
 def test_agents_that_need_not_run_or_have_an_owner_are_not_overdue(fleet):
