@@ -41,7 +41,7 @@ class IndexedAgent:
 
     @property
     def rows(self) -> set[bytes]:
-        """Those that it should have, except for the ones about checkpoints."""
+        """Its expected rows, except for the ones about checkpoints."""
         return rows_of(self.key, AgentFacts(self.head.exists, self.head.owned), self.life)
 
 

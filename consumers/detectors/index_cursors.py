@@ -31,7 +31,7 @@ _ATTEMPTS = 3
 class SweepPosition(msgspec.Struct, frozen=True, kw_only=True):
     """A sweep has yet to read from ``offset`` to ``end``, and then from the partition's start to
     ``rest``. ``covered_at`` is when the last complete one began, or else the first; in ms since
-    1970. It ``has_gaps`` if a round was given up. Unless it ``is_full``, it only checks states.
+    1970. It ``has_gaps`` if a round was left out. Unless it ``is_full``, it only checks states.
     """
 
     offset: int = 0

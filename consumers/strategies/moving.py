@@ -445,7 +445,7 @@ def move_away(
     context: RecoveryContext, name: str, node_id: str, agents: Sequence[str]
 ) -> list[RecoveryItem]:
     """Steps: move agents from a live node to others. Agents without a new node stay. Returns the
-    result for each, except for those that have left the node by themselves.
+    result for each, except for agents that have left the node by themselves.
     """
     items: list[RecoveryItem] = []
     for number, some in enumerate(pieces(agents) if agents else [[]]):

@@ -82,7 +82,7 @@ class PartitionCopy:
             self._begin_again()
 
     def agents(self, keys: Collection[bytes]) -> list[HeadAndLife]:
-        """Those that exist, as of the last update. Raises :class:`PagesOutdated`."""
+        """The existing agents, as of the last update. Raises :class:`PagesOutdated`."""
         found = {key: each for key in keys if (each := self._recent.get(key) or self._held(key))}
         if missing := [key for key in keys if key not in found]:
             with self._lock:

@@ -78,7 +78,7 @@ def hold_on_shadows(
             report, problems = _measure(sandbox, fault, report)
         finally:
             fault.end(sandbox)
-        # Without a compactor no agent falls asleep, so only those that sleep already need one.
+        # Without a compactor no agent falls asleep, so only agents that sleep already need one.
         uses_sleep = report.sleeping or sandbox.observer.serves(ProcessRole.COMPACTOR)
         if uses_sleep and report.recovered_ms is not None:
             advance("letting them sleep, and waking them")

@@ -38,7 +38,7 @@ def _opened(value: Any) -> Any:
 
 @lru_cache(4096)
 def _written_fields(cls: Any) -> tuple[str, ...]:
-    """Without those that the class hides or converts, or that warn when they are read."""
+    """Without the fields that the class hides or converts, or that warn when they are read."""
     if dataclasses.is_dataclass(cls):
         return tuple(each.name for each in dataclasses.fields(cls) if each.repr)
     if (own := getattr(cls, "__pydantic_decorators__", None)) and not own.model_serializers:

@@ -76,8 +76,8 @@ _Group = tuple[str, Obstacle]
 def due_agents(
     routes: RouteTable, live: Collection[NodeProcess], unwoken: Iterable[DueAgent] = ()
 ) -> list[DueAgent]:
-    """The agents that wait for a node, a place, a permit, a thread or a provider. Of the ``unwoken``
-    ones, which the log has shown, it leaves out the agents with a route or a live owner.
+    """The agents that wait for a node, a place, a permit, a thread or a provider. Of the
+    ``unwoken`` ones, which the log has shown, it leaves out any with a route or a live owner.
     """
     found: dict[str, tuple[DueAgent, float]] = {
         each[0].agent_id: each for each in _without_node(routes, live)

@@ -180,7 +180,7 @@ def _traceback(error: BaseException, seen: set[int]) -> Iterator[str]:
             yield from _traceback(each, seen)
             yield "\nThis exception led to the following one:\n\n"
     yield "Traceback (most recent call last):\n"
-    # Formatters take this text as it is. It has no source lines: a model may have written the code.
+    # Formatters do not change this text. It has no source lines: a model may have written the code.
     frames = [
         (printable(frame.f_code.co_filename), number, printable(frame.f_code.co_name), "")
         for frame, number in traceback.walk_tb(error.__traceback__)
