@@ -61,6 +61,18 @@ def starts(*nodes: ScriptedNode) -> Counter[str]:
     )
 
 
+def await_read(service, node):
+    """A detector reports a death a lease after the node's last records. Tests do it at once."""
+
+    def is_read():
+        fleet, agents = service._fleet, dict(node.agents)
+        process = fleet.process(node.node_id)
+        routed = {route.agent_id for route in fleet.routes(node.node_id)}
+        return process is not None and process.agents == agents and routed >= agents.keys()
+
+    eventually(is_read, 60, f"the strategies know the agents of {node.node_id}")
+
+
 def landing(nodes: list[ScriptedNode], agent: str, routes: Routes) -> ScriptedNode | None:
     """The node on which a recovery has started an agent; None once the agent is quarantined."""
     found: list[ScriptedNode] = []
@@ -293,7 +305,7 @@ def test_an_agent_that_crashes_its_nodes_is_quarantined(config, detector, monkey
     names = ["q-a", "q-b", "q-c", "q-d", "q-e"]
     with (
         scripted(config, *names, kinds=("Wild",)) as nodes,
-        healing(config, NodeFailureStrategy()),
+        healing(config, NodeFailureStrategy()) as service,
         contextlib.closing(Routes(config)) as routes,
         connect(config) as hw,
     ):
@@ -305,6 +317,7 @@ def test_an_agent_that_crashes_its_nodes_is_quarantined(config, detector, monkey
         died = 0
         at: ScriptedNode | None = nodes[0]
         while at is not None:
+            await_read(service, at)
             at.die()
             died += 1
             dead = death(at)
