@@ -34,7 +34,8 @@ calls that need `await` or `async for` there."""
 SECTIONS = {
     "Connections": "connect Connection Client Config Level ReadOptions checkpoint_on_signals",
     "Agents": "Session Change StateView AgentState StoredObject plain Migrations HostedAgent",
-    "Waits and messages": "Wait Done Failed Inbox Message Update Schedule Source SourceRecord",
+    "Waits and messages": "Wait Done Failed Inbox Message Schedule Source SourceRecord",
+    "Watches": "WatchedState Update WatchOutcome",
     "Effects": "EffectLedger Effect RecordedEffect current_agent",
     "Transactions and shared states": "Transaction SharedState Resolution",
     "Results": "ReadResult Recovered Opened Settled Checkpoint Emergency Restored "

@@ -73,10 +73,11 @@ if TYPE_CHECKING:
     from headwater.client.connection import connect
     from headwater.client.migrations import Migrations
     from headwater.client.signals import checkpoint_on_signals
-    from headwater.client.watching import Update
+    from headwater.client.watching import Update, WatchedState
     from headwater.config import Config
     from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
     from headwater.fleet.status import LifeStatus
+    from headwater.life.outcomes import WatchOutcome
     from headwater.life.schedules import Schedule
     from headwater.node.hosted import DONE, HostedAgent
     from headwater.node.sources import Source, SourceRecord
@@ -163,6 +164,8 @@ __all__ = [
     "Update",
     "UpgradeFailed",
     "Wait",
+    "WatchOutcome",
+    "WatchedState",
     "checkpoint_on_signals",
     "connect",
     "current_agent",
@@ -200,6 +203,8 @@ _HOMES = {
     "Recovered": "headwater.recovery",
     "checkpoint_on_signals": "headwater.client.signals",
     "Update": "headwater.client.watching",
+    "WatchOutcome": "headwater.life.outcomes",
+    "WatchedState": "headwater.client.watching",
     "plain": "headwater.state.draft",
     "AgentState": "headwater.state.model",
     "StoredObject": "headwater.state.objects",

@@ -22,7 +22,7 @@ from headwater.agent.receiving import on_node_loop
 from headwater.agent.session import Restored
 from headwater.client import Client
 from headwater.client.reads import ReadOptions, ReadResult
-from headwater.client.watching import Update
+from headwater.client.watching import Update, WatchedState
 from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
 from headwater.config.convert import DurationLike
 from headwater.errors import HeadwaterError
@@ -358,12 +358,22 @@ class AsyncClient:
 
     @overload
     def watch(
-        self, agent_id: IdLike, *, after: None = None, timeout: DurationLike | None = None
-    ) -> AsyncIterator[Recovered]: ...
+        self,
+        agent_id: IdLike,
+        *,
+        after: None = None,
+        timeout: DurationLike | None = None,
+        until_finished: bool = False,
+    ) -> AsyncIterator[WatchedState]: ...
 
     @overload
     def watch(
-        self, agent_id: IdLike, *, after: int | str, timeout: DurationLike | None = None
+        self,
+        agent_id: IdLike,
+        *,
+        after: int | str,
+        timeout: DurationLike | None = None,
+        until_finished: bool = False,
     ) -> AsyncIterator[Update]: ...
 
     def watch(
@@ -372,11 +382,12 @@ class AsyncClient:
         *,
         after: int | str | None = None,
         timeout: DurationLike | None = None,
-    ) -> AsyncIterator[Recovered] | AsyncIterator[Update]:
+        until_finished: bool = False,
+    ) -> AsyncIterator[WatchedState] | AsyncIterator[Update]:
         """The agent's states or, with ``after``, its changes; see :meth:`Client.watch`. Waiting
         takes no thread.
         """
-        return aiter(self._client._watch(agent_id, after, timeout))
+        return aiter(self._client._watch(agent_id, after, timeout, until_finished))
 
     async def at(self, agent_id: IdLike, moment: Moment) -> Recovered:
         """The agent's state at a moment; see :meth:`Client.at`."""

@@ -34,7 +34,7 @@ from headwater.client.history import AgentHistories
 from headwater.client.lifetime import WeakRegistry, follow_process, never_free
 from headwater.client.migrations import Migrations, upgrade_session
 from headwater.client.reads import ReadOptions, ReadResult, Reads
-from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch
+from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch, WatchedState
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicy, PolicySettings
 from headwater.config.convert import (
@@ -702,12 +702,22 @@ class Client:
 
     @overload
     def watch(
-        self, agent_id: IdLike, *, after: None = None, timeout: DurationLike | None = None
-    ) -> Iterator[Recovered]: ...
+        self,
+        agent_id: IdLike,
+        *,
+        after: None = None,
+        timeout: DurationLike | None = None,
+        until_finished: bool = False,
+    ) -> Iterator[WatchedState]: ...
 
     @overload
     def watch(
-        self, agent_id: IdLike, *, after: int | str, timeout: DurationLike | None = None
+        self,
+        agent_id: IdLike,
+        *,
+        after: int | str,
+        timeout: DurationLike | None = None,
+        until_finished: bool = False,
     ) -> Iterator[Update]: ...
 
     def watch(
@@ -716,23 +726,30 @@ class Client:
         *,
         after: int | str | None = None,
         timeout: DurationLike | None = None,
-    ) -> Iterator[Recovered] | Iterator[Update]:
+        until_finished: bool = False,
+    ) -> Iterator[WatchedState] | Iterator[Update]:
         """The agent now, and again after each change, until it is deleted; without claiming it.
 
         With ``after``, a version, it yields an :class:`Update` for each later version instead, so a
         reader can resume where it was. With ``timeout`` it ends once nothing has changed for so
         long. Raises :class:`AgentNotFound`, and :class:`SessionClosed` once the connection is.
+
+        With ``until_finished`` it ends when :meth:`result` would, and its last item has a
+        :class:`WatchOutcome` as its ``outcome``.
         """
-        return iter(self._watch(agent_id, after, timeout))
+        return iter(self._watch(agent_id, after, timeout, until_finished))
 
     def _watch(
-        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None
+        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None, ends: bool
     ) -> Watch[Any]:
         self._check()
         what = self._context, check_agent_id(agent_id), optional_timeout(timeout)
-        if after is None:
-            return StateWatch(*what, self._upgraded)
-        return UpdateWatch(*what, after)
+        if type(ends) is not bool:
+            raise ConfigError(f"until_finished must be True or False, not {describe(ends)}")
+        watch = StateWatch(*what, self._upgraded) if after is None else UpdateWatch(*what, after)
+        if ends:
+            watch.end_with_agent(self._life)
+        return watch
 
     def at(self, agent_id: IdLike, moment: Moment) -> Recovered:
         """The agent's state at ``moment``: a version (0 is before any change), an aware time,

@@ -26,6 +26,8 @@ from headwater.errors import (
     UndecodableRecord,
     Unprovable,
 )
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.outcomes import DELETED, WatchOutcome, outcome_at
 from headwater.log.fold import RESETTING, VERSIONED, Admission, Agent, fold
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered
@@ -33,12 +35,13 @@ from headwater.recovery.followed import FollowedAgent
 from headwater.recovery.past import Missing
 from headwater.recovery.travel import past_of
 from headwater.state.json_patch import json_patch, replacing
+from headwater.state.life import outcome_of
 from headwater.state.patch import decode_patch
 from headwater.threads import check_cancelled, in_watch_thread, waker
 
 log = logging.getLogger("headwater.client")
 
-T = TypeVar("T")
+T = TypeVar("T", "WatchedState", "Update")
 
 _AGAIN_S = 0.25
 # A watch that resumes from further back begins with the whole state instead.
@@ -48,13 +51,20 @@ _MISSED_RECORDS = 200_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class WatchedState(Recovered):
+    """One version of a watched agent. With ``until_finished``, the last one has the ``outcome``."""
+
+    outcome: WatchOutcome | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Update:
     """What one version of an agent changed.
 
     ``patch`` is a JSON Patch with one more operation: ``text`` appends to a string. With ``reset``
     it replaces the whole state, and versions before it may have been left out. ``restarted`` marks
     the first change after a claim: the former owner may have left a step unfinished. ``deleted``
-    marks the last update.
+    marks the last update. With ``until_finished``, the last one has the ``outcome``.
     """
 
     agent_id: str
@@ -63,10 +73,13 @@ class Update:
     reset: bool = False
     restarted: bool = False
     deleted: bool = False
+    outcome: WatchOutcome | None = None
 
     def to_json(self) -> str:
         """All fields as one line of JSON, as for the data of a server-sent event."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
+        if outcome := values.pop("outcome"):
+            values["outcome"] = json.loads(outcome.to_json())
         return json.dumps(values, separators=(",", ":"))
 
 
@@ -82,7 +95,12 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         self._deadline_s = inf
         self._found: Recovered | None = None
         self._ready: deque[T] = deque()
-        self._ended = False
+        self._ended = self._may_have_finished = False
+        self._lifecycle: Lifecycle | None = None
+
+    def end_with_agent(self, lifecycle: Lifecycle) -> None:
+        """Have the watch end when a wait for the agent's result would."""
+        self._lifecycle = lifecycle
 
     def __iter__(self) -> Iterator[T]:
         arrived = threading.Event()
@@ -134,14 +152,35 @@ class Watch(FollowedAgent, ABC, Generic[T]):
             log.info("agent %s is not watched for now: %s", self._agent_id, error)
             return False
 
+    def read_arrived(self, *, block: bool = False) -> bool:
+        """Also gives the last item its outcome."""
+        is_read = super().read_arrived(block=block)
+        if self._lifecycle is None or not self._may_have_finished:
+            return is_read
+        if not block:
+            return False
+        outcome: WatchOutcome | None = DELETED
+        if not self._ended:
+            outcome = outcome_at(self._lifecycle, self.agent, self.next_offset)
+        if outcome is not None:
+            last = self._ready.pop() if self._ready else self._unchanged()
+            self._ready.append(replace(last, outcome=outcome))
+        self._ended, self._may_have_finished = outcome is not None, False
+        return is_read
+
     def _wants_more(self) -> bool:
         return not (self._ready or self._ended)
+
+    def _note(self, change: StateChange, admission: Admission) -> None:
+        # A pause or a quarantine is a note, which may also precede the agent's last change.
+        self._may_have_finished |= change.kind in ("BARRIER", "RELEASE", "DELETE")
 
     def _take(self, change: StateChange, offset: int) -> None:
         assert self._found is not None
         self._fold(self._found, change, offset)
         if change.kind in VERSIONED:
             self._ended = self.head.deleted
+            self._may_have_finished |= bool(self._lifecycle and outcome_of(self.agent.document))
             self._deadline_s = time.monotonic() + self._timeout_s
 
     def recover(self, until: int | None = None) -> None:
@@ -149,6 +188,7 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         self.close()
         self._recovery.follower.check()
         before, found = self._found, self._replica.newest(self._agent_id)
+        self._may_have_finished = True
         if not found.head.exists:
             if before is None:
                 why = "was deleted" if found.head.deleted else "is not in the log"
@@ -174,6 +214,10 @@ class Watch(FollowedAgent, ABC, Generic[T]):
     def _vanished(self, version: int) -> None:
         """The agent was deleted, and that record is not kept any more."""
 
+    @abstractmethod
+    def _unchanged(self) -> T:
+        """An item that repeats the last version, for an outcome that came without a change."""
+
 
 def _wake_once(
     wake: Callable[[asyncio.Event], None], event: asyncio.Event, armed: list[None]
@@ -184,7 +228,7 @@ def _wake_once(
         wake(event)
 
 
-class StateWatch(Watch[Recovered]):
+class StateWatch(Watch[WatchedState]):
     """The agent now, and at each later version."""
 
     def __init__(
@@ -210,7 +254,12 @@ class StateWatch(Watch[Recovered]):
 
     def _add(self, found: Recovered, next_offset: int) -> None:
         still = replace(found, agent=found.agent.share(), next_offset=next_offset)
-        self._ready.append(self._upgraded(still))
+        still = self._upgraded(still)
+        self._last = WatchedState(**{e.name: getattr(still, e.name) for e in fields(Recovered)})
+        self._ready.append(self._last)
+
+    def _unchanged(self) -> WatchedState:
+        return self._last
 
 
 class UpdateWatch(Watch[Update]):
@@ -267,6 +316,9 @@ class UpdateWatch(Watch[Update]):
 
     def _vanished(self, version: int) -> None:
         self._ready.append(Update(agent_id=self._agent_id, version=version, patch=[], deleted=True))
+
+    def _unchanged(self) -> Update:
+        return Update(agent_id=self._agent_id, version=self.head.version, patch=[])
 
     def _update(self, before: Agent, agent: Agent, change: StateChange) -> Update | None:
         """The update for a record that was just folded. ``before`` has the same document."""

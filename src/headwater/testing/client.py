@@ -138,9 +138,11 @@ class MemoryClient(Client):
         return _SteppedResult(self._fleet, super()._result(agent_id, timeout))
 
     def _watch(
-        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None
+        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None, ends: bool
     ) -> Any:
-        return _SteppedWatch(self._fleet, super()._watch(agent_id, after, timeout), self._check)
+        return _SteppedWatch(
+            self._fleet, super()._watch(agent_id, after, timeout, ends), self._check
+        )
 
     def close(self) -> None:
         """Refuse further calls."""
