@@ -90,6 +90,15 @@ class CursorEntry(NamedTuple):
     aside: about(list[int], "The ids of the messages that are set aside.")
 
 
+class ReplyEntry(NamedTuple):
+    """An agent's reply to a message."""
+
+    value: about(bytes, "A value in MessagePack. In a refusal, it is the reason.")
+    is_refusal: bool
+    at: Time
+    position_bytes: about(int, "The size of all earlier replies, with the removed ones.")
+
+
 class GraphWork(TypedDict):
     """In a LangGraph thread: the last work that a hosted graph began on it."""
 
@@ -125,6 +134,10 @@ class RuntimeEntries(TypedDict, total=False):
     blocks: about(int, "How many steps in a row have blocked a node's event loop.")
     reopened: about(int, "The id of the last message or redelivery that removed the outcome.")
     cleans: about(bool, "Its kind has `on_cancel`.")
+    replies: about(dict[str, ReplyEntry], "By the id of a message with a key, oldest first.")
+    brief_replies: about(dict[str, ReplyEntry], "The same for calls without a key.")
+    deferred: about(dict[str, bool], "Ids of messages that are answered later. True: with a key.")
+    forgotten: about(dict[str, int], "For both entries of replies, the highest removed id.")
     restored_run: about(tuple[str, int], "Run id and step to which a hosted graph was restored.")
     graph_life: about(str, "A random id that distinguishes the lives of a hosted graph.")
     graph_work: GraphWork

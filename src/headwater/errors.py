@@ -23,6 +23,8 @@
     │   ├── AgentExists             an agent with the new agent's id exists already
     │   ├── AgentFailed             an agent ended without a result
     │   │   └── AgentCancelled          because it was cancelled
+    │   ├── CallFailed              an agent refused a call, or will not reply to it
+    │   ├── ReplyExpired            a call's message was taken, and its reply is no longer kept
     │   ├── Unprovable              nothing in the log proves a state of this agent
     │   ├── UndecodableRecord       bytes that no known schema can read
     │   ├── UnsupportedFormat       data in a format that this release cannot read
@@ -41,7 +43,7 @@
         ├── OutdatedService         a running service cannot read the format that a value needs
         ├── AgentOwned              another process owns the agent
         ├── InboxFull               an agent has too many unread messages
-        ├── ResultTimeout           an agent has not finished yet (also a TimeoutError)
+        ├── ResultTimeout           an agent has not finished or replied yet (also a TimeoutError)
         ├── InDoubt                 an earlier change is undecided until the log has been read
         ├── ChangesDropped          changes that were sent, but are not in the log
         └── Unavailable             the brokers did not answer in time
@@ -218,6 +220,19 @@ class AgentCancelled(AgentFailed):
         self.args = (f"agent {agent_id!r} was cancelled" + (f": {reason}" if reason else ""),)
 
 
+class CallFailed(TerminalError):
+    """An agent has refused a call, or will not reply to it, for ``reason``."""
+
+    def __init__(self, agent_id: str, reason: str) -> None:
+        super().__init__(f"the call to agent {agent_id!r} failed: {reason}")
+        self.agent_id = agent_id
+        self.reason = reason
+
+
+class ReplyExpired(TerminalError):
+    """The agent has taken the message with this key, and no longer keeps its reply."""
+
+
 class Unprovable(TerminalError):
     """Nothing in the log proves a state of this agent; ``tried`` lists what was refused and why."""
 
@@ -322,7 +337,7 @@ class InboxFull(RetryableError):
 
 
 class ResultTimeout(RetryableError, TimeoutError):
-    """An agent has not finished in the time that the caller waited. It continues."""
+    """An agent has not finished, or replied, in the time that the caller waited. It continues."""
 
 
 class InDoubt(RetryableError):

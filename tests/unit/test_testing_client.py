@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from headwater import AsyncClient, Client, Done, HostedAgent, Wait
-from headwater.errors import AgentFailed, AgentOwned, ConfigError, ResultTimeout
+from headwater.errors import AgentFailed, AgentOwned, CallFailed, ConfigError, ResultTimeout
 from headwater.testing import Harness, crash_at_every_point, fleet
 
 
@@ -68,6 +68,9 @@ def test_each_call_is_served_or_says_that_it_is_not(harness, name, is_async):
 
     if name in REFUSED:
         with pytest.raises(ConfigError, match=rf"a Harness lacks {name}\(\)"):
+            asyncio.run(call())
+    elif name == "call":
+        with pytest.raises(CallFailed, match="has finished"):
             asyncio.run(call())
     else:
         assert getattr(asyncio.run(call()), "error", None) is None

@@ -40,6 +40,7 @@ from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
 from headwater.state.ids import check_id_of_record
 from headwater.state.inbox import StoredMessage, WakeRequest
+from headwater.state.replies import ReplyTerms
 from headwater.state.types import Types
 from headwater.tracing import current_traceparent
 from headwater.waves import Staged, alone
@@ -57,12 +58,18 @@ def new_message(
     types: Types, payload: Any, topic: str, key: object, sender: object, now_ms: int
 ) -> StoredMessage:
     """A message without an id. Raises :class:`ConfigError` and :class:`UnsupportedValue`."""
-    name = None if key is None else _as_name(str(key) if type(key) is int else key, "key")
-    if name == "":
-        raise ConfigError("key is empty; pass None for a message without one")
+    name = message_key(key)
     _, packed = types.store(payload, ("payload",))
     topic, sender = _as_name(topic, "topic"), _as_name(sender, "sender")
     return StoredMessage(0, topic, packed, name, sender, now_ms, trace=current_traceparent())
+
+
+def message_key(key: object) -> str | None:
+    """A message's key as text. Raises :class:`ConfigError`."""
+    name = None if key is None else _as_name(str(key) if type(key) is int else key, "key")
+    if name == "":
+        raise ConfigError("key is empty; pass None for a message without one")
+    return name
 
 
 def message_types(config: Config, types: Types, agent_id: str) -> Types:
@@ -151,6 +158,11 @@ class Inboxes:
     def barriers(self) -> Barriers:
         """Shared by all inboxes."""
         return Barriers(self.context)
+
+    def reply_terms(self) -> ReplyTerms:
+        """See :class:`InboxStore`."""
+        config = self.context.config
+        return ReplyTerms(self.context.now_ms(), config.max_message_bytes, config.max_state_bytes)
 
     def open(self, agent_id: str, offset: int, notify: Notify) -> FollowedInbox:
         """See :class:`InboxStore`."""

@@ -16,6 +16,7 @@ from headwater.errors import HeadwaterError
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxLimits, InboxReceipt, Letter
 from headwater.state.inbox import StoredMessage, WakeRequest
+from headwater.state.replies import ReplyTerms
 from headwater.threads import in_session_thread, waker
 from headwater.waves import Staged
 
@@ -61,6 +62,9 @@ class InboxFeed(Protocol):
 
 class InboxStore(Protocol):
     """The inboxes of all agents."""
+
+    def reply_terms(self) -> ReplyTerms:
+        """The time and the limits for a reply that is made now."""
 
     def open(self, agent_id: str, offset: int, notify: Notify) -> InboxFeed:
         """Follow an inbox, with at least the records below ``offset``. Does no I/O."""
@@ -128,7 +132,8 @@ class SessionInbox:
     """The source of ``state.inbox``. It follows the inbox from its first use on."""
 
     __slots__ = (
-        "_feed", "_listeners", "_lock", "_offset", "_open", "is_expected", "is_void", "max_attempts"
+        "_feed", "_listeners", "_lock", "_offset", "_open", "_store", "is_expected", "is_void",
+        "max_attempts",
     )  # fmt: skip
 
     def __init__(self, store: InboxStore, agent_id: str, offset: int, max_attempts: int) -> None:
@@ -137,6 +142,7 @@ class SessionInbox:
         """Whether the next change probably takes messages, which are not loaded yet."""
         self.is_void = False
         """Whether the agent is deleted: what its inbox still has is not for a successor."""
+        self._store = store
         self._open, self._offset = partial(store.open, agent_id), offset
         self._feed: InboxFeed | None = None
         self._listeners: dict[object, Notify] = {}
@@ -160,6 +166,10 @@ class SessionInbox:
         """See :meth:`InboxFeed.messages`."""
         self.is_expected = False
         return () if self.is_void else self.feed.messages()
+
+    def reply_terms(self) -> ReplyTerms:
+        """See :meth:`InboxStore.reply_terms`."""
+        return self._store.reply_terms()
 
     def begin_at(self, offset: int, *, is_void: bool) -> None:
         """The id may have another life now: show no inbox from before ``offset``."""

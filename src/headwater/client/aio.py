@@ -340,6 +340,20 @@ class AsyncClient:
         send = partial(self._client.send, start=start, task=task, labels=labels)
         return await in_thread(send, agent_id, payload, **options)
 
+    async def call(
+        self,
+        agent_id: IdLike,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: IdLike | int | None = None,
+        timeout: DurationLike | None = None,
+    ) -> Any:
+        """Send a message, and return the agent's reply; see :meth:`Client.call`. Waiting takes no
+        thread. A cancellation does not withdraw the message.
+        """
+        return await self._client._call(agent_id, payload, topic, key, timeout).wait_async()
+
     async def inbox(self, agent_id: IdLike) -> list[Message]:
         """The agent's unread messages, oldest first, with those that are set aside."""
         return await in_thread(self._client.inbox, agent_id)

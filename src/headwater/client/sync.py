@@ -71,6 +71,7 @@ from headwater.life.arguments import (
     optional_timeout,
     wake_ids,
 )
+from headwater.life.calling import AgentCall, AgentCalls
 from headwater.life.cancelling import Cancellation
 from headwater.life.delivering import FirstStart, first_start
 from headwater.life.lifecycle import Lifecycle
@@ -159,6 +160,7 @@ class Client:
         config, migrations = self.config, self._migrations
         self._life = Lifecycle(lambda: self._context, statuses)
         self._schedules = Schedules(self._life, self._check)
+        self._calls = AgentCalls(self._life, self._check)
         self._context: Context = Context(
             config=config,
             recovery=self._recovery,
@@ -390,6 +392,31 @@ class Client:
         if first is not None:
             return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
         return (yield from self._inboxes.sending(agent_id, payload, **options))
+
+    def call(
+        self,
+        agent_id: IdLike,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: IdLike | int | None = None,
+        timeout: DurationLike | None = None,
+    ) -> Any:
+        """Send a message, and return what the agent passes to ``state.inbox.reply``. For 24 hours,
+        a repeated ``key`` sends nothing and gets the first call's reply, in any process.
+
+        Raises :class:`CallFailed` if the agent refuses the call, or takes the message or finishes
+        without a reply; :class:`AgentFailed` as :meth:`result` does; :class:`AgentNotFound`;
+        :class:`ReplyExpired`; and the errors of :meth:`send`. After ``timeout`` it raises
+        :class:`ResultTimeout`, and the agent may still take the message.
+        """
+        return self._call(agent_id, payload, topic, key, timeout).wait()
+
+    def _call(
+        self, agent_id: IdLike, payload: Any, topic: str, key: object, timeout: DurationLike | None
+    ) -> AgentCall:
+        agent_id = check_not_own(agent_id)
+        return AgentCall(self._calls, agent_id, payload, topic, key, optional_timeout(timeout))
 
     def inbox(self, agent_id: IdLike) -> list[Message]:
         """The agent's unread messages, oldest first, with those that are set aside. Takes none.
@@ -1075,6 +1102,7 @@ class Client:
         with ExitStack() as rest:  # done even if a signal ends one of these waits
             rest.callback(flush_log)
             rest.callback(self._context.waves.retire)
+            rest.callback(self._calls.threads.retire)
             for part in (self._recovery, self._reads, self._directory, self._writers):
                 rest.callback(part.close)
             rest.callback(self._inboxes.close)

@@ -12,12 +12,29 @@ from datetime import UTC, datetime
 from itertools import islice, takewhile
 from typing import Any, NamedTuple, Protocol
 
-from headwater.errors import ChangeRejected, ConfigError, describe
+from headwater.errors import ChangeRejected, ConfigError, TooLarge, describe
 from headwater.state.model import Document
+from headwater.state.replies import (
+    CALLER,
+    RefusedReply,
+    ReplyTerms,
+    StoredReply,
+    defer_reply,
+    reply_to,
+    store_reply,
+)
 from headwater.state.reports import note_reports
-from headwater.state.runtime import NEXT, RUNTIME, RuntimeDraft, runtime_of, set_runtime
+from headwater.state.runtime import (
+    DEFERRED,
+    NEXT,
+    RUNTIME,
+    RuntimeDraft,
+    reinstate_runtime,
+    runtime_of,
+    set_runtime,
+)
 from headwater.state.types import Types
-from headwater.state.values import unpack
+from headwater.state.values import pack, unpack
 
 CURSOR = "inbox"
 
@@ -140,6 +157,9 @@ class MessageSource(Protocol):
     def messages(self) -> Sequence[StoredMessage]:
         """All that the inbox holds, oldest first. Some may have been taken."""
 
+    def reply_terms(self) -> ReplyTerms:
+        """The time and the limits for a reply that is made now."""
+
 
 class InboxDraft(RuntimeDraft, Protocol):
     """What this module needs of a `Recorder`."""
@@ -197,6 +217,66 @@ class Inbox:
         stored, cursor = self._source.messages(), self._cursor()
         found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
         return [cursor.load(each, self._draft.types) for each in found]
+
+    def reply(self, message: Message | int, value: Any = None) -> None:
+        """Answer a message that this change has taken, or an earlier one has deferred. ``hw.call``
+        returns ``value`` if and only if the change counts. ``Failed(reason)`` makes it raise.
+
+        Stores nothing for a message that was sent by ``send`` without a key, or for an id that is
+        no longer deferred. Raises `TooLarge` for a value above ``max_message_bytes``.
+        """
+        message_id, has_key = self._awaiting(message)
+        if has_key is None:
+            return
+        terms, is_refusal = self._source.reply_terms(), isinstance(value, RefusedReply)
+        if is_refusal:
+            packed = pack(value._entry()["error"])
+        else:
+            _, packed = self._draft.types.limited(terms.max_bytes, "a reply").store(
+                value, ("reply",)
+            )
+            if len(packed) > terms.max_bytes:
+                raise TooLarge("a reply", len(packed), terms.max_bytes)
+        reply = StoredReply(packed, is_refusal, terms.now_ms)
+        store_reply(self._draft, message_id, reply, terms.max_state_bytes, has_key=has_key)
+
+    def defer(self, message: Message) -> int:
+        """Let the caller of a message that this change has taken wait for a later change. Returns
+        the message's id: keep it in the state, and pass it to :meth:`reply`.
+        """
+        message_id, has_key = self._awaiting(message)
+        if has_key is not None:
+            defer_reply(self._draft, message_id, has_key=has_key)
+        return message_id
+
+    def _awaiting(self, message: object) -> tuple[int, bool | None]:
+        """A message's id, and whether it has a key; None if no call can get its reply."""
+        draft = self._draft
+        if draft.refusal is not None:
+            raise ChangeRejected(draft.refusal)
+        message_id = message.id if isinstance(message, Message) else message
+        if type(message_id) is not int:
+            raise ConfigError(f"expected a message or its id, not {describe(message)}")
+        reinstate_runtime(draft)
+        runtime, is_taken = runtime_of(draft.document), message_id in (draft.taken or ())
+        if (has_key := runtime.get(DEFERRED, {}).get(str(message_id))) is not None:
+            return message_id, has_key
+        if isinstance(message, Message):
+            is_taken |= message.set_aside and not self._cursor().is_unread(message_id)
+        elif is_taken:
+            message = next((m for m in self._source.messages() if m.id == message_id), None)
+        if not isinstance(message, Message | StoredMessage):  # as after a restore or a fork
+            return message_id, None
+        if message.key is None and message.sender != CALLER:
+            return message_id, None
+        if reply_to(runtime, message_id):
+            raise ChangeRejected(f"message {message_id} has a reply already")
+        if not is_taken:
+            raise ChangeRejected(
+                f"this change has not taken message {message_id}; reply in the change that takes "
+                "it, or call state.inbox.defer() there"
+            )
+        return message_id, message.key is not None
 
     def __len__(self) -> int:
         stored = self._source.messages()

@@ -37,6 +37,7 @@ from headwater.state.ids import IdLike, as_id, check_not_own
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
+from headwater.state.replies import RefusedReply
 from headwater.state.reports import (
     AWAITED,
     FORMER,
@@ -98,7 +99,7 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True, init=False)
-class Failed:
+class Failed(RefusedReply):
     """A step returns ``Failed(reason)`` when the agent's work has failed for good.
 
     Calls about many agents also yield it, with ``agent_id`` and ``error``, for an agent that could

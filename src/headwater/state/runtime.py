@@ -20,6 +20,8 @@ NEXT = "next"
 """The one entry that a restore takes from the past: what the agent does after its step."""
 CANCELLED = "cancelled"
 """With this entry, a restore keeps `NEXT`, too."""
+DEFERRED = "deferred"
+"""The messages that are answered later. A restore drops the ones that its state does not know."""
 
 _FIELD = "tool_contexts"
 
@@ -74,10 +76,12 @@ def keep_runtime(document: Document, current: Document) -> None:
 
 def restore_runtime(document: Document, current: Document) -> None:
     """`keep_runtime` for a state of the agent's past."""
-    past = runtime_of(document).get(NEXT)
+    past, deferred = runtime_of(document).get(NEXT), runtime_of(document).get(DEFERRED, ())
     keep_runtime(document, current)
     if (entries := document[_FIELD].get(RUNTIME)) is None or CANCELLED in entries:
         return
+    if DEFERRED in entries:
+        entries[DEFERRED] = {k: v for k, v in entries[DEFERRED].items() if k in deferred}
     if past is None:
         entries.pop(NEXT, None)
     else:

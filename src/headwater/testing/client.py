@@ -19,6 +19,7 @@ from headwater.config.convert import DurationLike
 from headwater.errors import ConfigError, SessionClosed
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, ProcessRole, Route
+from headwater.life.calling import AgentCall
 from headwater.life.results import ResultWatch
 from headwater.life.status import StatusReader
 from headwater.log.fold import Head
@@ -38,7 +39,7 @@ from headwater.testing.memory import (
 )
 from headwater.testing.transactions import MemoryTransaction
 from headwater.threads import stepped
-from headwater.waves import Waves
+from headwater.waves import Waves, alone
 
 
 def _taking_steps(call: Callable[..., Any]) -> Any:
@@ -134,6 +135,9 @@ class MemoryClient(Client):
         self._check()
         return UnclaimedSession(self._unclaimed, who, self._recovery.look(who.agent_id))
 
+    def _call(self, *args: Any, **options: Any) -> Any:
+        return _SteppedCall(self._fleet, super()._call(*args, **options))
+
     def _result(self, agent_id: IdLike, timeout: DurationLike | None) -> Any:
         return _SteppedResult(self._fleet, super()._result(agent_id, timeout))
 
@@ -192,9 +196,35 @@ class _SteppedResult:
             return done.value
 
     async def wait_async(self) -> Any:
-        """On a thread of its own: in a pool, waits could keep one another from ending."""
-        (value,) = [each async for each in stepped(lambda: iter([self.wait()]))]
-        return value
+        return await _on_own_thread(self.wait)
+
+
+@dataclass(slots=True)
+class _SteppedCall:
+    fleet: Surroundings
+    call: AgentCall
+
+    def wait(self) -> Any:
+        def has_ended() -> bool:
+            reader.read_soon()
+            return call.outcome is not None
+
+        with (call := self.call).served() as reader:
+            if call.may_send():
+                call.is_slow = True
+                alone(call.sending(reader))
+                self.fleet.wait(has_ended, call.timeout_s, call.unanswered)
+                self.fleet.advance(0)
+            return call.value()
+
+    async def wait_async(self) -> Any:
+        return await _on_own_thread(self.wait)
+
+
+async def _on_own_thread(wait: Callable[[], Any]) -> Any:
+    """In a pool, waits could keep one another from ending."""
+    (value,) = [each async for each in stepped(lambda: iter([wait()]))]
+    return value
 
 
 @dataclass(slots=True)

@@ -29,7 +29,9 @@ from headwater import (
     Done,
     Failed,
     HostedAgent,
+    Message,
     TerminalError,
+    TooLarge,
     Wait,
     current_agent,
     plain,
@@ -55,16 +57,20 @@ from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
+from headwater.state.replies import CALLER
 from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.langgraph")
 
 _INPUT = "input"
+_CALL = "pending_call"
+"""In ``data``: the id of the message that the run answers, and the id of the run."""
 _REMEMBERED = 20
 """Closed questions, and unused answers."""
 _TERMINAL_ATTEMPTS = 3
 _BEFORE_DEADLINE_S = 5.0
 _LONGEST_ERROR = 2000
+_UNANSWERED = Failed("a node of an older release has ended the run, and stored no reply")
 _default_saver = HeadwaterSaver()
 
 
@@ -84,6 +90,9 @@ class HostedGraph(HostedAgent):
     without a topic answers the first. With ``follow_up``, the agent does not finish: it puts each
     result into ``data["output"]``, and runs the graph on each message of the topic ``input``.
     A turn that raises ``turn_attempts`` times is given up, and ``data["failed"]`` says why.
+
+    ``hw.call`` with an input or an answer returns the run's result, or its open questions as
+    ``{"__interrupt__": [...]}``.
 
     With ``stream_tokens``, ``data["stream"]`` has what its models have said so far in a run.
 
@@ -186,8 +195,10 @@ class HostedGraph(HostedAgent):
         if state.status == "interrupted":
             self._take_answer(state)
             return state.status == "running" or not is_late
+        messages = []
         if self.follow_up and (state.status == "idle" or state.task is None):
-            inputs = [message.payload for message in state.inbox.take(_INPUT, limit=1)]
+            messages = state.inbox.take(_INPUT, limit=1)
+            inputs = [message.payload for message in messages]
         else:
             inputs = [state.task]
         state.status = "running" if inputs else "idle"
@@ -195,6 +206,8 @@ class HostedGraph(HostedAgent):
             state.data.update(input=given, run_id=str(uuid.uuid4()))
             state.data.pop("refused", None)
             state.data.pop("failed", None)
+        for message in messages:
+            _begin_call(state, message)
         return bool(inputs)
 
     def _take_answer(self, state: Any) -> None:
@@ -208,6 +221,7 @@ class HostedGraph(HostedAgent):
             state.data.update(answer=[id_, message.payload], interrupts=[])
             state.data.pop("refused", None)
             state.status = "running"
+            _begin_call(state, message)
 
     async def _run(
         self, agent: AsyncSession, questions: Questionnaire, is_repeated: bool, ends_s: float
@@ -284,7 +298,7 @@ class HostedGraph(HostedAgent):
         state.data.pop("input", None)
         state.data.pop("answer", None)
         if isinstance(error, _InputRefused):
-            state.data["refused"] = str(error)
+            state.data["refused"] = reason = str(error)
         else:
             reason = error_text(error, _LONGEST_ERROR)
             state.data.update(failed=reason, failed_run=state.data["run_id"])
@@ -292,6 +306,7 @@ class HostedGraph(HostedAgent):
             log.error(
                 "agent %s: its turn has failed: %s", _agent_id(), Content(reason), exc_info=error
             )
+        _reply(state, Failed(reason))
         state.status = "idle"
         state.then(_wait(state))
 
@@ -305,7 +320,31 @@ class HostedGraph(HostedAgent):
             state.status, state.data["output"] = "idle", result
         else:
             state.status = "done"
+        questions = plain(state.data["interrupts"])
+        _reply(state, {"__interrupt__": questions} if questions else result)
         state.then(Done(result) if state.status == "done" else _wait(state))
+
+
+def _begin_call(state: Any, message: Message) -> None:
+    """Only a call gets a reply, so that a chat which is sent its inputs stores no more."""
+    _reply(state, _UNANSWERED)
+    if message.sender == CALLER:
+        state.data[_CALL] = [state.inbox.defer(message), state.data.get("run_id")]
+
+
+def _reply(state: Any, value: Any) -> None:
+    """Answer the run's call, if it has one. A reply that is too large does not fail the run."""
+    if _CALL not in state.data:
+        return
+    message_id, run_id = state.data.pop(_CALL)
+    try:
+        state.inbox.reply(message_id, value if run_id == state.data.get("run_id") else _UNANSWERED)
+    except TooLarge as error:
+        reason = (
+            f"the run has ended, but its reply is over max_message_bytes={error.limit_bytes}; "
+            "return less from result()"
+        )
+        state.inbox.reply(message_id, Failed(reason))
 
 
 @lru_cache(maxsize=10_000)
@@ -363,6 +402,8 @@ def _store_questions(state: Any, questions: Questionnaire) -> None:
         question, answer, reason = questions.unused.pop(0)
         _report_unused(state, question.id, answer, reason)
         state.data["refused"] = f"the answer to {question.id} was not used: {reason}"
+        if question.id == state.data.get("answer", [None])[0]:
+            _reply(state, Failed(state.data["refused"]))
 
 
 def _show_questions(state: Any, questions: Questionnaire) -> None:
@@ -377,6 +418,7 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
     _store_questions(state, questions)
     if questions.refusal:
         state.data["refused"] = questions.refusal
+        _reply(state, Failed(questions.refusal))
     elif answered and answered.has_unused_answer and answered in questions.questions:
         state.data["refused"] = (
             f"the graph has not asked {answered.id} again, so its answer is kept until it does; if "
@@ -391,6 +433,8 @@ def _take_late_answers(state: Any) -> bool:
     for message in late:
         reason = "the question was answered before, or is no longer asked"
         _report_unused(state, message.topic, message.payload, reason)
+        if message.sender == CALLER:
+            state.inbox.reply(message, Failed(reason))
     return bool(late)
 
 

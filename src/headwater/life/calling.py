@@ -1,0 +1,410 @@
+"""Calls: sends a message, and reads the agent's reply from its log."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from headwater.agent.current import current_agent
+from headwater.agent.inboxes import message_key
+from headwater.agent.receiving import on_node_loop
+from headwater.agent.staging import asking_end
+from headwater.errors import (
+    AgentFailed,
+    AgentNotFound,
+    CallFailed,
+    ConfigError,
+    ReplyExpired,
+    ResultTimeout,
+    Unavailable,
+)
+from headwater.fleet.records import RouteStatus
+from headwater.life.lifecycle import Lifecycle
+from headwater.life.results import ResultWatch, describe_wait
+from headwater.life.selecting import glanced_life, route_of_life
+from headwater.log.fold import Admission, fold
+from headwater.log.records import StateChange
+from headwater.recovery.bulk import noted_agent
+from headwater.recovery.followed import FollowedAgent
+from headwater.recovery.inboxes import unread_messages
+from headwater.state.inbox import InboxCursor
+from headwater.state.life import outcome_of, start_of, wait_of
+from headwater.state.patch import decode_patch
+from headwater.state.replies import (
+    CALLER,
+    REPLIES,
+    RETENTION,
+    StoredReply,
+    may_be_forgotten,
+    replies_in,
+    reply_to,
+)
+from headwater.state.runtime import DEFERRED, runtime_of
+from headwater.state.values import unpack
+from headwater.threads import ElasticThreads, check_cancelled, waker
+from headwater.waves import Staged, alone
+
+_THREADS = 16
+_CHECK_S = 1.0
+"""So often a caller checks its connection, and has a failed read repeated. Needs no request."""
+
+
+class AgentCalls:
+    """The calls of one connection. All calls to an agent share one reader, which takes a thread
+    only while it has work. ``check`` raises once the connection is closed. Thread-safe.
+    """
+
+    def __init__(self, life: Lifecycle, check: Callable[[], None]) -> None:
+        self.life, self.check = life, check
+        self.threads = ElasticThreads(_THREADS, "headwater-replies")
+        self.lock = threading.RLock()
+        self.readers: dict[str, ReplyReader] = {}
+
+    @contextmanager
+    def serving(self, call: AgentCall) -> Iterator[ReplyReader]:
+        """Have the agent's reader work for a call within the block."""
+        reader = None
+        try:
+            with self.lock:
+                reader = self.readers.get(call.agent_id) or ReplyReader(self, call.agent_id)
+                self.readers[call.agent_id], reader.calls[call] = reader, None
+            reader.read_soon()
+            yield reader
+        finally:
+            if reader is not None:
+                reader.calls.pop(call, None)
+                if not reader.calls:
+                    reader.read_soon()  # which closes it
+
+
+class AgentCall:
+    """One call. Its reader finds the agent's ``life``, the caller sends the message to that life,
+    and the reader then sets ``outcome``.
+    """
+
+    def __init__(
+        self,
+        calls: AgentCalls,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: object,
+        timeout: timedelta | None,
+    ) -> None:
+        calls.check()
+        self._calls, self._context = calls, calls.life.context
+        self.agent_id, self.key = agent_id, message_key(key)
+        self._payload, self._topic = payload, topic
+        self.is_own = (own := current_agent()) is not None and own.agent_id == agent_id
+        self.timeout_s = math.inf if timeout is None else timeout.total_seconds()
+        self._began_s = time.monotonic()
+        self._deadline_s = self._began_s + self.timeout_s
+        self.notify: Callable[[], object] = bool
+        self.end: int | None = None
+        """The end of the agent's partition after the call began."""
+        self.life: int | None = None
+        self.message_id = 0
+        self.seen: dict[int, StoredReply] = {}
+        """The replies that arrived before the message's id was known."""
+        self.attempts = 0
+        """Of its message, when that was last found to be redelivered."""
+        self.is_slow = False
+        self.delay = ""
+        """Why there is no reply yet; empty until the reader has looked for it."""
+        self.outcome: StoredReply | Exception | None = None
+
+    def wait(self) -> Any:
+        """See ``Client.call``."""
+        if on_node_loop.get() and asyncio._get_running_loop() is not None:
+            raise ConfigError(
+                "call() would block the event loop of this node's agents; in an async step, use "
+                "`await headwater.AsyncClient(self.hw).call(...)`"
+            )
+        wake = threading.Event()
+        self.notify = wake.set
+        with self.served() as reader:
+            while self.outcome is None:
+                if self.may_send():
+                    alone(self.sending(reader))
+                elif not wake.wait(self._pause_s()):
+                    self._check(reader)
+                wake.clear()
+                check_cancelled()
+            return self.value()
+
+    async def wait_async(self) -> Any:
+        """:meth:`wait`, which holds no thread. Concurrent calls share their requests."""
+        wake, waves = asyncio.Event(), self._context.waves
+        self.notify = partial(waker().wake, wake)
+        asking = asking_end(self._context.recovery, self.agent_id)
+        self.end = await waves.of_reads.join(asking, "call")
+        with self.served() as reader:
+            while self.outcome is None:
+                if self.may_send():
+                    await waves.join(self.sending(reader), "send")
+                    continue
+                pause_s = self._pause_s()
+                try:
+                    async with asyncio.timeout(pause_s):
+                        await wake.wait()
+                except TimeoutError:
+                    self._check(reader)
+                wake.clear()
+            return self.value()
+
+    def served(self) -> AbstractContextManager[ReplyReader]:
+        """See :meth:`AgentCalls.serving`."""
+        return self._calls.serving(self)
+
+    def may_send(self) -> bool:
+        """Whether :meth:`sending` is the next step."""
+        return self.life is not None and not self.message_id
+
+    def sending(self, reader: ReplyReader) -> Staged[None]:
+        """Store the message, or learn the id of the one with its key."""
+        self.message_id = yield from self._context.inboxes.sending(
+            self.agent_id, self._payload, topic=self._topic, key=self.key, sender=CALLER,
+            life=self.life,
+        )  # fmt: skip
+        reader.read_soon()
+
+    def _pause_s(self) -> float:
+        """A call does not time out before its message is stored, and its reply was looked for."""
+        left_s = self._deadline_s - time.monotonic() if self.delay else math.inf
+        return min(max(0.0, left_s), _CHECK_S)
+
+    def _check(self, reader: ReplyReader) -> None:
+        self._calls.check()
+        if not self.message_id:
+            patience_s = max(self.timeout_s, self._context.config.read_timeout.total_seconds())
+            if time.monotonic() >= self._began_s + patience_s:
+                raise Unavailable(f"agent {self.agent_id!r} was not read in time; nothing was sent")
+        elif time.monotonic() >= self._deadline_s:
+            self.finish(self.timed_out())
+        elif reader.has_failed or not self.is_slow:
+            self.is_slow = True
+            reader.read_soon()
+
+    def finish(self, outcome: StoredReply | Exception) -> None:
+        """End the wait."""
+        if self.outcome is None:
+            self.outcome = outcome
+            self.notify()
+
+    def unanswered(self, when: str = "") -> str:
+        """Says why there is no reply yet."""
+        delay = self.delay or "its log was not read in time"
+        return f"agent {self.agent_id!r} has not replied{when}: {delay}"
+
+    def timed_out(self) -> ResultTimeout:
+        """The error at the end of the timeout."""
+        advice = (
+            "call again with the same key" if self.key else "only a call with a key can be repeated"
+        )
+        unanswered = self.unanswered(f" in {self.timeout_s:g} s")
+        return ResultTimeout(f"{unanswered}. The message is not withdrawn; {advice}")
+
+    def value(self) -> Any:
+        """Return the reply, or raise."""
+        outcome = self.outcome or self.timed_out()
+        if isinstance(outcome, Exception):
+            raise outcome
+        value = self._context.recovery.types.load(unpack(outcome.value))
+        if outcome.is_refusal:
+            raise CallFailed(self.agent_id, value)
+        return value
+
+
+class ReplyReader(FollowedAgent):
+    """Follows one agent while it has ``calls``, and decides their outcomes."""
+
+    def __init__(self, owner: AgentCalls, agent_id: str) -> None:
+        self._owner, self._context = owner, owner.life.context
+        self._has_threads = self._context.waves.has_threads
+        notify = self.read_soon if self._has_threads else None
+        super().__init__(owner.life.recovery, agent_id, notify)
+        self.calls: dict[AgentCall, None] = {}
+        self.has_failed = self._is_due = self._is_reading = False
+        self._deleted_version = 0
+        self._knows_status = False
+
+    def read_soon(self) -> None:
+        """Have the log read, on one thread at a time. In memory, the caller reads it now."""
+        with self._owner.lock:
+            self._is_due = True
+            if not self._has_threads:
+                self._run()
+            elif not self._is_reading:
+                self._owner.threads.submit(self._run)
+                self._is_reading = True
+
+    def _run(self) -> None:
+        with self._owner.lock:
+            self._is_due = False
+            if (is_unused := not self.calls) and self._owner.readers.get(self._agent_id) is self:
+                del self._owner.readers[self._agent_id]
+        if is_unused:
+            self.close()
+            return
+        calls = self._waiting()
+        try:
+            self._read(calls)
+            self.has_failed = False
+        except Exception as error:  # noqa: BLE001 - raised in the callers
+            self.has_failed = True
+            for call in calls:
+                if isinstance(error, Unavailable) and call.life is not None:
+                    call.delay = f"its log cannot be read: {error}"
+                else:
+                    call.finish(error)
+        with self._owner.lock:
+            self._is_reading = False
+            if self._is_due:  # behind other agents' readers, however busy this agent is
+                self.read_soon()
+
+    def _waiting(self) -> list[AgentCall]:
+        return [each for each in list(self.calls) if each.outcome is None]
+
+    def _read(self, calls: list[AgentCall]) -> None:
+        self._owner.check()
+        new, sent = [c for c in calls if c.life is None], [c for c in calls if c.message_id]
+        if any(each.end is None for each in new):
+            self.read_through(self._recovery.events_end(self.partition) - 1)
+        elif new:
+            self.read_through(max(each.end or 0 for each in new) - 1)
+        self.read_arrived(block=True)
+        self._give_replies(sent)
+        sent = [each for each in sent if each.outcome is None]
+        ending = self._ending(is_slow=any(each.is_slow for each in sent)) if sent or new else None
+        if ending is not None:
+            self._give_replies(sent)  # it has read further
+        for call in new:
+            self._admit(call, ending)
+        cursor = InboxCursor.of(runtime_of(self.agent.document))
+        for call in sent:
+            if (error := self._failure(call, cursor, ending)) is not None:
+                call.finish(error)
+
+    def _give_replies(self, calls: list[AgentCall]) -> None:
+        self._context.causality.recovered(self.partition, self.next_offset)
+        runtime = runtime_of(self.agent.document)
+        for call in calls:
+            if reply := call.seen.get(call.message_id) or reply_to(runtime, call.message_id):
+                call.finish(reply)
+            call.seen.clear()
+
+    def _admit(self, call: AgentCall, ending: Exception | None) -> None:
+        """Let a call send its message, unless no reply can come."""
+        if not self.head.exists:
+            call.finish(AgentNotFound(f"agent {self._agent_id!r} does not exist, or was deleted"))
+        elif call.is_own and start_of(self.agent.document):
+            call.finish(ConfigError(f"agent {self._agent_id!r} would wait for itself; use send()"))
+        elif ending and not (call.key and self._context.inboxes.has_key(self._agent_id, call.key)):
+            call.finish(ending)
+        else:
+            call.life = self.head.version
+            call.notify()
+
+    def _failure(
+        self, call: AgentCall, cursor: InboxCursor, ending: Exception | None
+    ) -> Exception | None:
+        """Why a call that has no reply will get none."""
+        agent_id, message_id = self._agent_id, call.message_id
+        runtime, is_unread = runtime_of(self.agent.document), cursor.is_unread(message_id)
+        is_open = is_unread or str(message_id) in runtime.get(DEFERRED, ())
+        if (call.life or 0) < self._deleted_version:
+            return AgentNotFound(f"agent {agent_id!r} was deleted before it replied")
+        if not is_open and may_be_forgotten(runtime, message_id, has_key=bool(call.key)):
+            return ReplyExpired(
+                f"agent {agent_id!r} has taken the message, and no longer keeps its reply"
+            )
+        if ending is not None:
+            return ending
+        if not is_open:
+            return CallFailed(
+                agent_id, "it took the message without state.inbox.reply() or defer()"
+            )
+        if message_id in cursor.aside and call.attempts != cursor.attempts[message_id]:
+            unread = unread_messages(self._recovery, agent_id)  # they know of a redelivery
+            if any(each.id == message_id and each.set_aside for each in unread):
+                return CallFailed(
+                    agent_id, "the message is set aside, since its changes kept failing"
+                )
+            call.attempts = cursor.attempts[message_id]
+        is_first, call.delay = not call.delay, self._delay(is_unread=is_unread)
+        if is_first:
+            call.notify()  # its timeout counts now
+        return None
+
+    def _delay(self, *, is_unread: bool) -> str:
+        parts = ["the message is unread" if is_unread else "it has deferred the reply"]
+        if wait := wait_of(self.agent.document):
+            parts.append(describe_wait(wait))
+        return ", and ".join(parts + ["no process runs it now"] * (not self.head.owned))
+
+    def _ending(self, *, is_slow: bool) -> Exception | None:
+        """The error for calls without a reply, if a wait for the agent's result would end now. A
+        quarantine is not in the state, so the status is read after each note, for slow calls.
+        """
+        recovery, agent_id = self._recovery, self._agent_id
+        if not outcome_of(self.agent.document):
+            if self._knows_status or not is_slow:
+                return None
+            life = glanced_life(recovery, agent_id, self.next_offset)
+            route = route_of_life(*(life or noted_agent(recovery, agent_id)))
+            if route is None or not (route.given_up or route.status is RouteStatus.DONE):
+                self._knows_status = True
+                return None
+        ending: Exception = CallFailed(agent_id, "it has finished without a reply")
+        with closing(ResultWatch(self._owner.life, self._owner.check, agent_id, None)) as watch:
+            try:
+                if watch.poll() is None:
+                    return None
+            except (AgentFailed, AgentNotFound) as error:
+                ending = error
+        self.read_through(recovery.events_end(self.partition) - 1)  # all that the watch has seen
+        return ending
+
+    def recover(self, until: int | None = None) -> None:
+        """An agent with replies stays in the replica, so later calls do not load them again."""
+        recovery, replica, agent_id = self._recovery, self._context.replica, self._agent_id
+        self.close()
+        deadline_s = time.monotonic() + recovery.config.read_timeout.total_seconds()
+        if until is not None and (state := replica.read(agent_id, until, deadline_s)):
+            found = replace(state.recovered, agent=state.agent.share())
+        else:
+            found = recovery.glance(agent_id, until) or recovery.look(agent_id)
+            if RETENTION.keys() & runtime_of(found.agent.document):
+                replica.follow([replace(found, agent=found.agent.share())])
+        if self.next_offset and (
+            last := recovery.deletions.last(agent_id)
+        ):  # among skipped records
+            self._deleted_version = last.version
+        self._knows_status = False
+        self.adopt(found)
+
+    def _note(self, change: StateChange, admission: Admission) -> None:
+        self._knows_status &= change.kind not in ("BARRIER", "RESTORE", "RELEASE")
+
+    def _take(self, change: StateChange, offset: int) -> None:
+        """Replies are taken from the change, since a later one may remove them or the agent."""
+        change, before = self._recovery.joined(self.head, change, offset), self.agent.inapplicable
+        fold(self.agent, change)
+        if change.kind == "DELETE":
+            self._deleted_version = self.head.version
+        is_applied = change.kind == "CHANGE" and self.agent.inapplicable == before
+        if is_applied and REPLIES.encode() in change.patch:
+            replies = replies_in(decode_patch(change.patch))
+            for call in self._waiting():
+                if not call.message_id:
+                    call.seen |= replies
+                elif call.message_id in replies:
+                    call.seen[call.message_id] = replies[call.message_id]
