@@ -44,7 +44,10 @@ _LONGEST_DRAIN_S, _DRAIN_POLL_S = 5.0, 0.01
 _USUAL_RESULT_BYTES = 64 << 10
 _ENTRY_BYTES = 256
 """What an entry and its note take, besides key, name and result."""
-_MAKE_ROOM = "shorten effects_keep, raise max_state_bytes, or return references to large results"
+_MAKE_ROOM = (
+    "shorten effects_keep, raise max_state_bytes (80 MiB at most), or return references to large "
+    "results"
+)
 
 OutcomeId = tuple[str, str, Token]
 LedgerEdit = Callable[[LedgerEntries, StateView], None]

@@ -5,15 +5,19 @@ No threads and no timers: the caller schedules, and the session's clock tells th
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from numbers import Real
 from typing import Any, Final
 
 from headwater.agent.context import Context
 from headwater.agent.session import Session
 from headwater.agent.writing import WritingSession
+from headwater.clock import back_off
 from headwater.config.convert import DurationLike, as_duration
 from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
@@ -45,6 +49,8 @@ from headwater.state.model import Document
 from headwater.state.runtime import NEXT, runtime_of, set_runtime
 from headwater.threads import in_thread
 
+log = logging.getLogger("headwater.node")
+
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST = timedelta(days=365_000)
@@ -54,6 +60,7 @@ _WRONG_CLOCK_MS = 300_000
 """A schedule computes its wait again if that was stored so far in the future."""
 _TIMESTAMP_S = 1e9
 """A number from this on, 31 years, was meant as a time since 1970."""
+_FREE_EMPTY_STEPS, _FIRST_SLOWDOWN_S, _LONGEST_SLOWDOWN_S = 4, 0.1, 30.0
 
 
 class DeletedBySession(SessionClosed):
@@ -85,7 +92,8 @@ class Wait:
     or for a duration. The wait is in the log, so it outlasts the node.
 
     ``Wait()`` waits for any message. With ``until`` alone, no message ends the wait;
-    ``topics="*"`` means any. A time without a zone is local.
+    ``topics="*"`` means any. A time without a zone is local. A time in the past, or a negative
+    duration, ends the wait at once.
     """
 
     topics: tuple[str, ...] | None
@@ -108,7 +116,7 @@ class Wait:
                 "pass a datetime, such as agent.now() + timedelta(hours=1)"
             )
         if not (until is None or isinstance(until, datetime)):
-            until = as_duration(until, "until")
+            until = _time_left(until)
         object.__setattr__(self, "topics", None if "*" in names else tuple(sorted(names)))
         object.__setattr__(self, "until", until)
 
@@ -119,6 +127,15 @@ class Wait:
         elif until is not None:
             entry["after_ms"] = _ceil_ms(until)
         return entry
+
+
+def _time_left(until: object) -> timedelta:
+    if isinstance(until, Real) and until < 0:
+        return timedelta(0)
+    if isinstance(until, str) and until.lstrip().startswith("-"):
+        with suppress(ConfigError):
+            return -as_duration(until.lstrip()[1:], "until")
+    return as_duration(until, "until")
 
 
 def _ceil_ms(duration: timedelta) -> int:
@@ -135,8 +152,8 @@ class StepCycle:
     """
 
     __slots__ = (
-        "_called", "_cleans_up", "_failure", "_idle", "_pause", "_session", "_upgrade", "_wait",
-        "_woken_by",
+        "_called", "_cleans_up", "_empty_steps", "_failure", "_idle", "_pause", "_seen", "_session",
+        "_upgrade", "_version", "_wait", "_woken_by",
     )  # fmt: skip
 
     def __init__(
@@ -154,6 +171,9 @@ class StepCycle:
         self._pause = timedelta(seconds=pause_s)
         self._failure = failure
         self._called = False
+        self._version = self._empty_steps = 0
+        """Steps in a row that returned None and recorded nothing, of a kind without a pause."""
+        self._seen: object = None
         self._woken_by: object = None
         self._wait = None if failure else wait_of(session._document)
         self._idle = not self._has_duties()
@@ -230,11 +250,30 @@ class StepCycle:
         if self._called:
             wake = WakeRequest() if self._wait is None else session._wake_request()
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
-            self._woken_by = self._unread()
+            self._woken_by, self._version = self._unread(), session.version
+            self._seen = self._messages() if self._empty_steps else None
             session._ended_wait = runtime_of(session._document).get(NEXT)
             # Last: after a stall or a release in doubt, the agent may be cancelled by now.
             session._check_blocked()
         return self._called
+
+    def slow_down(self) -> float:
+        """After a step: the seconds to add before the next, if the agent seems to spin."""
+        if (excess := self._empty_steps - _FREE_EMPTY_STEPS) == 1:
+            log.warning(
+                "agent %s is slowed down: %d steps in a row returned None and recorded nothing. "
+                "Is a `return` missing before Done() or Wait()? To poll, set `pause` in its class",
+                self._session.agent_id, self._empty_steps,
+            )  # fmt: skip
+        return back_off(excess, _FIRST_SLOWDOWN_S, _LONGEST_SLOWDOWN_S) if excess > 0 else 0.0
+
+    def ends_slowdown(self) -> bool:
+        """Whether a slowed agent that polls its inbox has a new message. No I/O."""
+        return self._empty_steps > _FREE_EMPTY_STEPS and self._messages() != self._seen
+
+    def _messages(self) -> object:
+        inbox = self._session._inbox
+        return inbox.is_used and [each.id for each in inbox.feed.arrived() or ()]
 
     def may_step(self) -> bool:
         """Whether the agent has neither finished nor used up its attempts."""
@@ -286,6 +325,8 @@ class StepCycle:
             return None, no_pause  # if it is reopened
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
+        is_empty = result is None and not self._pause and self._session.version == self._version
+        self._empty_steps = self._empty_steps + 1 if is_empty else 0
         if result is None:
             if wait_of(document) is not None and not self._has_ended_wait():
                 return None, no_pause  # by state.then()

@@ -370,6 +370,14 @@ def _check_timing(timing: Profile) -> None:
         raise ConfigError(
             f"lease must be at most {LONGEST_LEASE.total_seconds():g} s, not {lease_s:g} s"
         )
+    if timing.heartbeat > (longest := LONGEST_LEASE / HEARTBEATS_IN_LEASE):
+        raise ConfigError(
+            f"heartbeat must be at most {longest.total_seconds():g} s, not {heartbeat_s:g} s"
+        )
+    if timing.lease < (shortest := HEARTBEATS_IN_LEASE * SHORTEST_HEARTBEAT):
+        raise ConfigError(
+            f"lease must be at least {shortest.total_seconds():g} s, not {lease_s:g} s"
+        )
     if timing.lease < HEARTBEATS_IN_LEASE * timing.heartbeat:
         raise ConfigError(
             f"lease ({lease_s:g} s) must be at least {HEARTBEATS_IN_LEASE} times heartbeat "

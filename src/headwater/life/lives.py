@@ -6,6 +6,7 @@ a route without a node, which nodes pick up, are derived from that.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -54,7 +55,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
 from headwater.state.draft import StateView
-from headwater.state.ids import check_first_start
+from headwater.state.ids import check_first_start, is_built_in
 from headwater.state.inbox import has_set_aside
 from headwater.state.life import (
     FRESH,
@@ -73,9 +74,12 @@ from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import Spawn
 from headwater.state.types import Stored
+from headwater.state.values import same
 from headwater.threads import check_cancelled
 from headwater.tracing import current_traceparent
 from headwater.waves import Staged, alone, apart, shared
+
+log = logging.getLogger("headwater.client")
 
 _ASK_AGAIN_S = 2.0
 _WAKES_AT_ONCE = 16
@@ -139,6 +143,8 @@ class AgentLives:
             raise AgentExists(f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}")
         if send is not None:
             yield from send(document, is_new)
+        elif not (created or task is None or parent_version or is_built_in(start.kind)):
+            self._warn_of_other_task(agent_id, task, document)
         if outcome_of(document) is not None:
             return False
         may_resume = start.parent is None and send is None
@@ -147,6 +153,16 @@ class AgentLives:
         elif may_resume and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
+
+    def _warn_of_other_task(self, agent_id: str, task: Any, document: Document) -> None:
+        with suppress(Exception):  # a task that cannot be stored is another one
+            if same(self._context().recovery.types.store(task)[0], document["task"]):
+                return
+        log.warning(
+            "agent %s exists with another task, which it keeps; for the new task, use a new id or "
+            "delete this agent first",
+            agent_id,
+        )
 
     def _route(self, agent_id: str) -> Route | None:
         context = self._context()

@@ -375,6 +375,8 @@ class AgentSlot:
                 self._leave_place()
                 return wait_s if wait_s == NEVER else min(wait_s, _LONGEST_TIMER_S)
             now_s = self._clock()
+            if run.cycle.ends_slowdown():
+                self.next_step_s = min(self.next_step_s, now_s)
             if (wait_s := self._due_s() - now_s) > 0:
                 return min(wait_s, _LONGEST_TIMER_S)
             if not self.lease_holds():  # after a suspension, the watchdog may not have run yet

@@ -19,6 +19,7 @@ from headwater.agent.hosting import SessionControl
 from headwater.agent.lease import Lease, Term
 from headwater.agent.session import Session
 from headwater.clock import wall_ms
+from headwater.config.settings import LONGEST_LEASE
 from headwater.encryption import Keyring, keyring_of
 from headwater.encryption.exports import encrypt_export
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
@@ -159,9 +160,10 @@ class LeaseGuard:
             return ""
         cause = (
             f"no thread ran for {stall_s:.1f} s: a step held the GIL in native code, or the "
-            f"process was suspended. Run such code in a subprocess, or raise `lease` "
-            f"(HEADWATER_LEASE) from {lease_s:g} s to {math.ceil(2 * stall_s)} s"
+            "process was suspended. Run such code in a subprocess"
         )
+        if (needed_s := math.ceil(2 * stall_s)) <= LONGEST_LEASE.total_seconds():
+            cause += f", or raise `lease` (HEADWATER_LEASE) from {lease_s:g} s to {needed_s} s"
         for slot in stepping:
             slot.last_error, slot.error_cause = cause, ERROR
         names = ", ".join(repr(slot.agent_id) for slot in stepping[:5])

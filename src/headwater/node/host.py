@@ -568,7 +568,7 @@ class AgentHost:
         if problem is not None:
             self._step_failed(slot, run, problem)
             return False
-        pause_s = None if result is DONE else max(0.0, result.total_seconds())
+        pause_s = None if result is DONE else max(self._slow_down(run), result.total_seconds())
         took_s = slot.end_step(run, pause_s)
         if took_s is None:
             return False
@@ -584,6 +584,9 @@ class AgentHost:
             self._release_soon(slot, RouteStatus.DONE)
             return False
         return True
+
+    def _slow_down(self, run: AgentRun) -> float:
+        return run.cycle.slow_down()
 
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
         fault = failures.raised(problem, deferral_s(problem, self.now_ms(), slot.deferred_steps))

@@ -77,6 +77,11 @@ class MemoryNode(AgentHost):
         idle = SimpleNamespace(forget=lambda *_: None, cancel=lambda *_: None)
         return idle, idle
 
+    def _slow_down(self, run: AgentRun) -> float:
+        """Only logs, so that an agent that spins fails the test at ``max_steps``."""
+        super()._slow_down(run)
+        return 0.0
+
     def _now_s(self) -> float:
         return (self._cluster.now_ms - self._started_ms) / 1000 + self._rounded_s
 

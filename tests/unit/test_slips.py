@@ -1,0 +1,87 @@
+"""Everyday mistakes that are reported, or do no harm."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from headwater import Config, ConfigError, Done, HostedAgent, Wait
+from headwater.testing import Harness
+
+
+@dataclass
+class Order:
+    items: set
+
+
+class Job(HostedAgent):
+    types = (Order,)
+
+    def step(self, agent):
+        return Done()
+
+
+@pytest.mark.parametrize(
+    "until", [-0.5, -3, 0, -1e30, "-0.5s", timedelta(seconds=-1), datetime(2001, 1, 1, tzinfo=UTC)]
+)
+def test_an_overdue_wait_ends_at_once(until):
+    results = iter([Wait("approval", until=until), Done()])
+
+    class Late(HostedAgent):
+        def step(self, agent):
+            return next(results)
+
+    harness = Harness(Late)
+    harness.start("late", kind=Late)
+    assert harness.hw.status("late") == "done"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}, False),
+        (Order({1, 2}), Order({2, 1}), False),
+        ("secret", None, False),
+        ("secret", "other secret", True),
+        (None, Order({1}), True),
+        ("secret", object(), True),
+    ],
+)
+def test_a_start_with_another_task_warns(first, second, warns, caplog):
+    hw = Harness(Job).hw
+    assert hw.start("job", kind=Job, task=first)
+    assert not hw.start("job", kind=Job, task=second)
+    assert ("agent job exists with another task" in caplog.text) is warns
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("way", ["nothing", "change", "effect", "timedelta", "pause"])
+def test_only_steps_without_a_record_a_result_or_a_pause_count_as_empty(way, caplog):
+    calls = []
+
+    class Looping(HostedAgent):
+        pause = "1ms" if way == "pause" else 0
+
+        def step(self, agent):
+            calls.append(1)
+            if way == "change" and len(calls) % 4 == 0:
+                with agent.change() as state:
+                    state.step += 1
+            if way == "effect":
+                with agent.effect("mail", key=str(len(calls))) as effect:
+                    effect.run(int)
+            return Done() if len(calls) == 20 else timedelta(0) if way == "timedelta" else None
+
+    hw = Harness(Looping).hw
+    hw.start("loop", kind=Looping)
+    hw.result("loop")
+    assert caplog.text.count("agent loop is slowed down") == (way == "nothing")
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [({"heartbeat": "1d"}, "heartbeat must be at most"), ({"lease": "1ms"}, "lease must be at le")],
+)
+def test_an_impossible_timing_is_not_answered_with_another(settings, advice):
+    with pytest.raises(ConfigError, match=advice):
+        Config(bootstrap_servers="localhost:1", **settings)
