@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from headwater.fleet.status import LifeStatus
     from headwater.life.outcomes import WatchOutcome
     from headwater.life.schedules import Schedule
+    from headwater.node.embedded import host
     from headwater.node.hosted import DONE, HostedAgent
     from headwater.node.sources import Source, SourceRecord
     from headwater.recovery import Recovered
@@ -173,6 +174,7 @@ __all__ = [
     "checkpoint_on_signals",
     "connect",
     "current_agent",
+    "host",
     "plain",
 ]
 
@@ -200,6 +202,7 @@ _HOMES = {
     "Wait": "headwater.agent.steps",
     "Limit": "headwater.agent.limit",
     "RetryAfter": "headwater.agent.retry_after",
+    "host": "headwater.node.embedded",
     "HostedAgent": "headwater.node.hosted",
     "Schedule": "headwater.life.schedules",
     "Source": "headwater.node.sources",

@@ -85,12 +85,15 @@ def connect(
     dataclasses, msgspec structs and enums.
     """
     check_real_threads()
-    if not isinstance(config, Config | None):
-        raise ConfigError('config must be a Config; name brokers as bootstrap_servers="host:port"')
     if migrations is not None:
         migrations.check()
+    return Connection(resolved_config(config, settings), follow_index, migrations, types)
+
+
+def resolved_config(config: Config | None, settings: Settings) -> Config:
+    """The given configuration, or else the environment's, overridden by ``settings``."""
+    if not isinstance(config, Config | None):
+        raise ConfigError('config must be a Config; name brokers as bootstrap_servers="host:port"')
     if config is None:
-        config = Config.load(**settings)
-    elif settings:
-        config = config.with_(**settings)
-    return Connection(config, follow_index, migrations, types)
+        return Config.load(**settings)
+    return config.with_(**settings) if settings else config

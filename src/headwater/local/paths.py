@@ -35,6 +35,11 @@ def backup_dir(name: str) -> Path:
     return _data() / "backup" / name
 
 
+def nodes_dir() -> Path:
+    """The parent of the nodes' default data directories."""
+    return _data() / "nodes"
+
+
 def retention_dir() -> Path:
     """The directory of retention's caches, which may be deleted at any time."""
     return _data() / "retention"

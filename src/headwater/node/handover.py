@@ -68,6 +68,8 @@ class Handover:
         self._host = host
         self._tasks = tasks
         self._fleet = fleet
+        self.leaves_agents = False
+        """Whether agents that :meth:`distribute` cannot move wait for any node."""
 
     def move_to(
         self, target: str, slots: list[AgentSlot], grace_s: float, command: Command | None
@@ -110,6 +112,7 @@ class Handover:
         kinds = _kinds(slots)
         errors: dict[str, str] = {}
         with self._host.hold_all(slots, min(grace_s, timeout_s)):
+            kept = [slot for slot in slots if not slot.gone and slot.ending is None]
             for placement in self._placements(kinds, self._fleet.peer_details):
                 errors = placement.refused | errors
                 transfer = _Transfer(command=command, until_s=until_s)
@@ -121,10 +124,20 @@ class Handover:
                     del kinds[agent_id]
                 if transfer.remaining_s <= 0 or not transfer.released:
                     break
+        for slot in kept if self.leaves_agents else ():
+            if slot.agent_id in kinds and slot.gone and self._is_still_routed(slot):
+                self._host.outbox.leave(slot)
         for slot in slots:
             if slot.agent_id in kinds:
                 error = errors.get(slot.agent_id, "no other node started it")
                 yield _result(slot, f"not moved: {error}")
+
+    def _is_still_routed(self, slot: AgentSlot) -> bool:
+        """False if it has finished, or was stopped, deleted or claimed elsewhere meanwhile."""
+        route = self._fleet.route(slot.agent_id)
+        if slot.done or not slot.was_claimed or route is None:
+            return False
+        return route.epoch < slot.epoch or (route.epoch == slot.epoch and route.needs_node)
 
     def _placements(
         self, kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]

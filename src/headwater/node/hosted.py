@@ -275,12 +275,16 @@ def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)
+    return kinds_of(cls for spec in specs for cls in _classes(spec))
+
+
+def kinds_of(classes: Iterable[type[HostedAgent]]) -> dict[str, AgentKind]:
+    """The classes of one node, by kind. Raises :class:`ConfigError`."""
     kinds: dict[str, AgentKind] = {}
-    for spec in specs:
-        for cls in _classes(spec):
-            kind = kind_of(cls)
-            if kinds.setdefault(kind.name, kind).cls is not cls:
-                raise ConfigError(f"two classes are of kind {kind.name!r}; set `kind` in one")
+    for cls in classes:
+        kind = kind_of(cls)
+        if kinds.setdefault(kind.name, kind).cls is not cls:
+            raise ConfigError(f"two classes are of kind {kind.name!r}; set `kind` in one")
     by_every_name(kinds)
     return kinds
 

@@ -75,7 +75,8 @@ class NodeSettings:
     limit. The node keeps up to ``replicas`` warm replicas of other nodes' agents, of
     ``replica_bytes`` in total; 0 disables them. When the node drains, steps in progress get
     ``grace_s`` to end. An agent that has waited for ``sleep_after_s`` sleeps, as do others when the
-    node is full; with None, none does.
+    node is full; with None, none does. If it ``leaves_agents``, agents that a drain cannot move
+    wait for any node, and the end of this one is no failure.
     """
 
     listen: str = "127.0.0.1:0"
@@ -87,6 +88,7 @@ class NodeSettings:
     replica_bytes: int = 64 << 20
     grace_s: float = 5.0
     sleep_after_s: float | None = SLEEP_AFTER_S
+    leaves_agents: bool = False
 
 
 class Node:
@@ -114,7 +116,7 @@ class Node:
         self.lease = self.client.lease
         self._sender = Sender(config, linger_ms=_LINGER_MS)
         self.outbox = Outbox(self._sender, self.lease, self.client.partitions)
-        self.tasks = TaskPool()
+        self.tasks, self._moves, self._executions = TaskPool(), TaskPool(16), TaskPool(16)
         self.fleet = FleetFollower(config, self.lease.incarnation, self.client.partitions)
         lifecycle_of(self.client).recovery.narrow_index(self.fleet.own_partitions)
         self.host = AgentHost(
@@ -145,7 +147,7 @@ class Node:
         self.replicas = WarmReplicas(
             self.client, self.fleet, settings.replicas, settings.replica_bytes
         )
-        self.handover = Handover(config, self.host, TaskPool(16), self.fleet)
+        self.handover = Handover(config, self.host, self._moves, self.fleet)
         self.meter = ResourceMeter(settings.data_dir)
         executor = self._executor()
         self._holds = NodeHolds(self.host, self.tasks, self.fleet.holds, self.fleet.has_read)
@@ -166,6 +168,7 @@ class Node:
 
     def _connect_parts(self) -> None:
         self.host.replicas = self.replicas.take
+        self.handover.leaves_agents = self.settings.leaves_agents
         self.host.on_lost = self.orphans.claim_lost
         self.host.lease_holds, self.host.admit = self.guard.holds, self.admission.step
         self.host.strained = lambda: self.lease.strained
@@ -231,7 +234,7 @@ class Node:
     def _executor(self) -> CommandExecutor:
         return CommandExecutor(
             self.host,
-            TaskPool(16),
+            self._executions,
             self.handover,
             route=self.fleet.route,
             peer=self.fleet.peer,
@@ -328,8 +331,10 @@ class Node:
                 self.handover.distribute(slots, grace_s, None, timeout_s=grace_s + _HANDOVER_S)
             )
             left = [each for each in results if not each.ok]
+            is_usual = self.settings.leaves_agents and not self.host.slots
+            level = logging.INFO if is_usual else logging.WARNING
             for error, count in Counter(each.error for each in left).most_common(5):
-                log.warning("%d agents: %s", count, Content(error))
+                log.log(level, "%d agents: %s", count, Content(error))
             moved = len(results) - len(left)
             self.outbox.audit(
                 "node.drained",
@@ -358,8 +363,8 @@ class Node:
         self.host.abandon_all(SessionClosed("the node is shutting down"))
         self.host.async_steps.stop()
         self.host.thread_steps.stop()
-        self.tasks.stop()
-        self.host.wakes.stop()
+        for pool in (self.tasks, self._moves, self._executions, self.host.wakes):
+            pool.stop()
         self._loops.stop()
         self.outbox.flush()
         self.client.close()

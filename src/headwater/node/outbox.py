@@ -124,6 +124,12 @@ class Outbox:
         self._publish(route, is_act=is_act)
         return reason
 
+    def leave(self, slot: AgentSlot) -> None:
+        """After a release: publish a route without a node, which keeps a pause."""
+        status = RouteStatus.PAUSED if slot.paused else RouteStatus.RUNNING
+        why = (slot.pause_reason, slot.pause_cause) if slot.paused else ("its node stopped", NODE)
+        self._publish(route_without_node(slot.agent_id, slot.kind.name, status, slot.epoch, *why))
+
     def queue(self, slot: AgentSlot, due_ms: int) -> None:
         """Publish a route without a node for an agent that has been due since ``due_ms``."""
         cause = replace(QUEUED, attempts=slot.streak.failed, terminal=slot.streak.terminal)
