@@ -50,6 +50,11 @@ def test_the_manual_has_the_table():
     assert {each: found[each, "status"].replace("_", " ") for each in STATUSES} == STATUSES
 
 
+def test_the_manuals_diagram_has_every_status():
+    diagram = (ROOT / "docs/statuses.svg").read_text()
+    assert [each for each in LifeStatus if f">{each}</text>" not in diagram] == []
+
+
 @pytest.mark.parametrize("event", LifeEvent)
 def test_each_cell_holds_on_a_harness(event):
     assert len(on_harness(cells.script(event))) == len(Situation) - len(cells.ONLY_ON_NODES)
