@@ -37,6 +37,7 @@ SECTIONS = {
     "Waits and messages": "Wait Done Failed Inbox Message Schedule Source SourceRecord",
     "Watches": "WatchedState Update WatchOutcome",
     "Effects": "EffectLedger Effect RecordedEffect current_agent",
+    "Limits": "Limit RetryAfter",
     "Transactions and shared states": "Transaction SharedState Resolution",
     "Results": "ReadResult Recovered Opened Settled Checkpoint Emergency Restored "
     "Difference SnapshotInfo Prediction FleetPrediction Rehearsed Repaired Reconstructed Route",

@@ -255,8 +255,8 @@ class RecoveryContext:
         return found
 
     def wait_for_person(self, true: Callable[[], bool], timeout_s: float) -> bool:
-        """:meth:`wait_for`, for long: ``true`` is called once a second, and other recoveries may
-        start meanwhile.
+        """Like :meth:`wait_for`, but for long waits. ``true`` is called once a second, and other
+        recoveries may start meanwhile.
         """
         found, next_s = False, 0.0
 

@@ -425,8 +425,8 @@ class SharedState:
         return {name: values[-1] for name, values in self.read_all().items()}
 
     def read_all(self) -> dict[str, list[Any]]:
-        """Of each field all values that concurrent writes left, the last one at the end. It is more
-        than one with MULTI_VALUE only.
+        """Return each field's concurrently written values, oldest first. A field has several values
+        only with MULTI_VALUE.
         """
         try:
             state = self._recover().state

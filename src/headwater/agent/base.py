@@ -247,7 +247,7 @@ class SessionBase(FormerSession):
 
     @property
     def size_bytes(self) -> int:
-        """About what the state takes, packed; never less."""
+        """An estimate of the state's serialized size, which is never too low."""
         return self._size_bytes
 
     @property

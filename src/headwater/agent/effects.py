@@ -66,8 +66,8 @@ class EffectLedger(FormerLedger):
 
     @property
     def token(self) -> Token:
-        """The fencing token for asking a tool about an unknown effect. If the tool accepted lesser
-        ones after its answer, a late call could still follow.
+        """The fencing token to pass when you ask a tool about an unknown effect. The tool must
+        refuse lower tokens afterwards, or a delayed call could still take effect.
         """
         return self._writer.token
 
@@ -83,8 +83,8 @@ class EffectLedger(FormerLedger):
         return replace(effect, result=self._types.load(effect.result))
 
     def unused(self) -> list[RecordedEffect]:
-        """The calls that an interrupted attempt at this step has made, and that this attempt has
-        not asked for yet; but for idempotent ones and those with an explicit key.
+        """The calls that an interrupted attempt at this step made, and this attempt has not yet
+        requested. Idempotent calls and calls with an explicit key are left out.
         """
         unused = self._writer.attempt().unused(self._entries())
         return [self._loaded(each) for each in unused if each.finished]

@@ -69,10 +69,9 @@ class Session(WritingSession):
     """One agent, owned by this process. Made by ``connection.agent(...)``; any number of
     threads and tasks may use it at once.
 
-    An exception may end any method at any instruction: a signal's, as KeyboardInterrupt, or a
-    cancellation. What was sent is known all the same. A record is noted in the flight before it is
-    sent; until the session has advanced behind it the flight is marked as interrupted. A session
-    whose flight is interrupted or in doubt sends nothing before it has read the log.
+    A signal or a cancellation may interrupt any method at any point. The session still knows what
+    it has sent, because it notes each record first. After an interruption, or while a change is in
+    doubt, it reads the log before it sends anything else.
     """
 
     def __init__(self, context: Context, who: Claimant, claim: Claim) -> None:
@@ -190,14 +189,13 @@ class Session(WritingSession):
         """Restore the state at ``moment``: a version, an aware time, or the id of a checkpoint or
         snapshot.
 
-        First settles what is in flight, and makes a checkpoint of the present state that names
-        ``reason``; then writes one RESTORE event. The state, session and request included, equals
-        the old one; one of an older state version stays so until the agent is opened the next time.
-        Restoring the version from before undoes it. A state that breaks a rule is restored, too:
-        ``target.invalid`` names the check, and the next change has to correct it. The ledger of
-        effects stays unchanged: what was done stays done. Children report again. Raises
-        :class:`PointNotFound`, :class:`InvalidState` for a moment at which there was no state, and
-        errors as :meth:`change`.
+        It waits for pending changes, saves the present state in a checkpoint with ``reason``, and
+        writes one RESTORE event. To undo it, restore the previous version. The session and request
+        ids are restored too. Migrations run only when the agent is next opened. If the state breaks
+        a rule, ``target.invalid`` names the check, and the next change must correct it. Recorded
+        effects stay recorded, and children report again. Raises :class:`PointNotFound`,
+        :class:`InvalidState` if the agent had no state at that moment, and the errors of
+        :meth:`change`.
         """
         return self._in_turn(self._restore, moment, reason)
 

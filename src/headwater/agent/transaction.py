@@ -393,8 +393,8 @@ class Transaction:
         self._outputs.append(_Output(topic, partition, key, value, headers))
 
     def consume(self, consumer: Consumer, *messages: Message) -> None:
-        """Commit the offsets behind ``messages``, which ``consumer`` has read as a member of its
-        group, if the transaction commits. The consumer must not commit offsets by itself.
+        """Mark ``messages`` as consumed if the transaction commits. ``consumer`` must have read
+        them as a member of its group, and must not commit offsets by itself.
         """
         self._check_open()
         for message in messages:

@@ -127,7 +127,7 @@ class WritingSession(SessionBase, ABC):
         wait: bool | None = None,
         self_contained: bool = False,
     ) -> Checkpoint:
-        """Make a checkpoint: one small event behind all changes so far.
+        """Make a checkpoint of all changes so far, by writing one small event.
 
         ``type`` is "manual", "milestone" (kept longest), "emergency" or "automatic". Changes that
         are in flight are waited for together with it. ``self_contained``: the retention job
@@ -165,9 +165,9 @@ class WritingSession(SessionBase, ABC):
         return self._unreported.for_flush(current_caller(), last=last)
 
     def refresh(self) -> bool:
-        """Read what others have written since this session last read the log; whether there was
-        anything. An owner's state is always the newest. ``state.inbox`` then has every message
-        that was acknowledged before this call.
+        """Read what others have written since this session last read the log, and return whether
+        there was anything. An owner's state is always the newest. Afterwards, ``state.inbox`` has
+        every message that was acknowledged before this call.
         """
         if self._inbox.is_used:
             self._sync_inbox()

@@ -15,8 +15,8 @@ from headwater.threads import in_thread
 
 
 class Connection:
-    """A connection to be: entered by ``with`` it is a :class:`Client`, by ``async with`` an
-    :class:`AsyncClient`.
+    """A connection that is not open yet. ``with`` opens it as a :class:`Client`, and ``async with``
+    as an :class:`AsyncClient`.
     """
 
     def __init__(
@@ -76,13 +76,12 @@ def connect(
 ) -> Connection:
     """A connection to Headwater's Kafka.
 
-    Without ``config`` it is read from environment and file, see :meth:`Config.load`;
-    ``settings`` override it. ``follow_index`` keeps recent entries of the index in memory (2.5 MB
-    for each partition), and up to 32 MiB of events that recoveries have read repeatedly, so that
-    others find their snapshots at once and read only newer events.
-    ``migrations`` upgrades states that older code wrote; :class:`ConfigError` where a step of it
-    is missing. ``types`` are the classes whose instances states may hold: Pydantic models,
-    dataclasses, msgspec structs and enums.
+    Without ``config``, settings come from the environment and the file, as in :meth:`Config.load`.
+    ``settings`` override them. ``follow_index`` speeds up later recoveries by caching recent index
+    entries (2.5 MB per partition) and up to 32 MiB of repeatedly read events. ``migrations``
+    upgrades states that older code wrote, and a gap in its versions raises :class:`ConfigError`.
+    ``types`` are the classes whose instances states may hold: Pydantic models, dataclasses, msgspec
+    structs and enums.
     """
     check_real_threads()
     if migrations is not None:

@@ -51,8 +51,8 @@ class Migrations:
         with headwater.connect(migrations=migrations) as hw:
             ...
 
-    Without any, the code's version is 1. A function gets a state of its own; it must depend on
-    that alone, since it may be called again, and for reading only.
+    Without upgrade functions, the code's version is 1. Each function gets its own copy of the
+    state. It must depend on nothing else, because it may run repeatedly, even for a read.
     """
 
     def __init__(self) -> None:

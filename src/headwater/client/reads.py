@@ -55,8 +55,8 @@ class ReadOptions(TypedDict, total=False):
 class ReadResult(FormerRead):
     """An agent as a read found it.
 
-    ``staleness`` is how old the state is at most, or how many versions it lacks at most, if the
-    bound was one of versions; None if it is not known.
+    ``staleness`` is the state's maximum age, or None if that is unknown. If the read was bounded in
+    versions, it is the maximum number of versions that the state lacks.
     """
 
     agent_id: str
@@ -70,7 +70,7 @@ class ReadResult(FormerRead):
 
     @property
     def state(self) -> StateView:
-        """The state, to be read. It does not change any more. A plain copy without options."""
+        """The state as of the read. A view, or a plain copy if the read had no options."""
         if self._recovered is not None:
             return cast("StateView", self.copy())
         return read_only(self._document, types=self._types)

@@ -473,7 +473,7 @@ class Client:
 
     @property
     def token(self) -> str:
-        """For ``after=`` of a read elsewhere: all that this connection has read or changed."""
+        """A read with this token as ``after=`` sees all this connection has read or changed."""
         return self._context.causality.past.token
 
     @overload
@@ -499,12 +499,12 @@ class Client:
     def recover(
         self, agent_id: IdLike, *, upgrade: bool = True, layers: Collection[str] = ALL
     ) -> Recovered:
-        """Read the agent back from index, snapshots and tail, proving each; see
-        :class:`Recovered` for what it says about that.
+        """Read and verify an agent from its index entry, snapshots and latest events.
+        :class:`Recovered` has the state, and describes what was read.
 
-        A state of an older version is upgraded in memory, nothing is published; without
-        ``upgrade`` it is as the log has it. Searches only ``layers``, of
-        :mod:`headwater.recovery.layers`. Raises :class:`StateTooNew` and :class:`UpgradeFailed`.
+        An older state is upgraded in memory only, unless ``upgrade`` is false. ``layers`` limits
+        the sources to search (see :mod:`headwater.recovery.layers`). Raises :class:`StateTooNew`
+        and :class:`UpgradeFailed`.
         """
         self._check()
         recovered = self._recovery.recover(check_agent_id(agent_id), layers=layers)
@@ -682,12 +682,12 @@ class Client:
         missed: MissedPolicy = "latest",
         overlap: OverlapPolicy = "allow",
     ) -> bool:
-        """Have one agent of ``kind`` started at each time of ``cron`` in ``zone``, with ``task``
-        and ``labels``. Creates the schedule, or replaces its definition; False if it is as given.
+        """Start an agent of ``kind`` at each time of ``cron`` in ``zone``, with ``task`` and
+        ``labels``. Creates or replaces the schedule, and returns False if nothing changed.
 
-        Of due times that are a minute late, ``missed`` runs the "latest", "all", or none ("skip").
-        ``overlap`` decides about a run while the last one has not finished: "allow" it, "skip" it,
-        or "wait". Raises :class:`ConfigError`.
+        ``missed`` selects which runs still start if they are a minute late: "latest", "all", or
+        none ("skip"). If a run is due before the previous run has finished, ``overlap`` says
+        whether to "allow" it, "skip" it, or "wait". Raises :class:`ConfigError`.
         """
         return self._schedules.define(name, kind, cron, zone, task, labels, missed, overlap)
 
@@ -797,9 +797,9 @@ class Client:
         session: IdLike | None = None,
         limit: int | None = None,
     ) -> list[SnapshotInfo]:
-        """The agent's snapshots that retention keeps, newest first: of each session (or of
-        ``session`` alone) the last ``limit``, by default as many as the setting
-        ``snapshots_listed`` says. Raises :class:`AgentNotFound`.
+        """List the agent's retained snapshots, newest first. Returns up to ``limit`` for each
+        session, or only for ``session``. The default limit is the setting ``snapshots_listed``.
+        Raises :class:`AgentNotFound`.
 
         With ``session`` and no agent: its last ``limit`` across all agents; reads every snapshot.
         """
@@ -1001,7 +1001,7 @@ class Client:
         reason: str = "",
         timeout: DurationLike = CLAIM_TIMEOUT,
     ) -> Repaired:
-        """Continue an agent whose state the log no longer proves from its last proved state.
+        """Reset an agent whose state cannot be proved to its last provable state.
 
         Claims it, waiting as :meth:`agent` does, and appends that state as an event of its own;
         the events that it leaves out go to dead-letters first, and are listed. An agent that can
@@ -1030,9 +1030,9 @@ class Client:
         """Declare that an agent's state derives from others: ``derive`` makes it from
         :class:`Dependencies`, the states of ``agents`` and the records of ``topics``.
 
-        It is called where nothing else proves the state; its result is taken if it is the state
-        that the log names, and :meth:`reconstruct` makes a change of it otherwise. Declared for
-        this connection. Raises :class:`ConfigError` where states would derive from each other.
+        A recovery calls it if no other source can prove the state, and accepts the result if it
+        matches the hash in the log. Otherwise :meth:`reconstruct` can write it as a change. The
+        declaration applies to this connection. A cycle of derivations raises :class:`ConfigError`.
         """
         self._check()
         self._life.repairer.declare(
@@ -1069,8 +1069,8 @@ class Client:
     def routes(
         self, *, follow: bool = False, timeout: DurationLike | None = None
     ) -> Iterator[Route]:
-        """The route of every agent; with ``follow``, each later change of one as well, until
-        nothing has changed for ``timeout`` (None: without end).
+        """Yield every agent's route. With ``follow``, also yield each later change, until nothing
+        has changed for ``timeout``. A timeout of None follows forever.
         """
         self._check()
         resting, patience = self._life.statuses.finder.resting_routes, optional_timeout(timeout)

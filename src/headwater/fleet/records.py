@@ -577,7 +577,7 @@ class Route(FleetRecord, frozen=True, kw_only=True):
 
     @property
     def needed_version(self) -> int:
-        """The version of its state, if a node has left it to newer ones for that; else 0."""
+        """The version of the agent's state if it was too new for a node's code, or else 0."""
         cause = self.cause if self.pending and is_cause(self.cause, NEWER_STATE) else None
         return 0 if cause is None else cause.version
 

@@ -65,14 +65,13 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Repaired:
-    """What a repair did, or would do. ``version`` is that of the state that is kept, ``head`` the
-    one that nothing proves; they are the same where nothing was broken. ``dropped`` are the events
-    between them that the log still holds, which are in dead-letters once it is done.
+    """What a repair did, or would do. ``version`` is the version that is kept, and ``head`` the
+    version that cannot be proved. They are equal if nothing was broken. ``dropped`` lists the
+    retained events between them, which the repair copies to dead-letters.
 
-    If a derivation is declared for the agent and succeeds, the state is computed anew from the
-    agents and topics ``derived_from``, and no version counts as lost. Nor does one if a node has
-    written its copy: ``copies`` names that node. In a dry run it names nodes that may have one, and
-    the other fields say what happens if none has.
+    No version is lost if a declared derivation recomputes the state from the agents and topics in
+    ``derived_from``, or if the node in ``copies`` has written its copy. In a dry run, ``copies``
+    names the nodes that may have a copy, and the other fields assume that none does.
     """
 
     agent_id: str

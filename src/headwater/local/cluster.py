@@ -161,7 +161,7 @@ class LocalKafka:
         return self
 
     def stop(self) -> None:
-        """Stops the brokers: in order where their data stays, at once where it does not."""
+        """Stops the brokers: gracefully if their data is kept, and immediately otherwise."""
         if os.getpid() != self._owner:
             return  # a forked child: they are not its own
         if self._brokers is None:

@@ -57,10 +57,11 @@ class SourceRecord:
 class Source:
     """A Kafka topic whose records become messages to agents, for ``HostedAgent.sources``.
 
-    ``agent_id`` names a record's agent, by default its key. ``payload`` makes the message's
-    payload, by default the value, and ``labels`` those of an agent that the record starts. The
-    message's topic is ``message_topic``, or else the Kafka topic's name. ``key`` gives the
-    message's key, as in ``Client.send``: an agent gets one of the records that have the same.
+    ``agent_id`` returns the id of a record's agent, by default the record's key. ``payload``
+    returns the message's payload, by default the record's value. ``labels`` returns the labels of
+    an agent that the record starts. The message's topic is ``message_topic``, or else the Kafka
+    topic's name. ``key`` returns an idempotency key, as in ``Client.send``, so that an agent gets
+    only one record with that key.
 
     ``decode`` and ``decode_key`` are functions of bytes, or deserializers of confluent-kafka. By
     default values are JSON, and keys stay bytes. A record is skipped if ``where`` is false for it,

@@ -505,8 +505,8 @@ class StateView(Proxy):
         belongings.detach(self._recorder, agent_id)
 
     def then(self, following: life.NextStep) -> None:
-        """As returning a `Wait`, `Done` or `Failed` from the step, but as part of this change: no
-        crash comes between the two.
+        """Store a ``Wait``, ``Done`` or ``Failed`` as part of this change. This works like
+        returning it from the step, but a crash cannot separate it from the change.
         """
         life.set_next(self._recorder, following)
 

@@ -83,8 +83,9 @@ class Tier:
         return _master_in(key, self._sealed(key))
 
     def reencrypt(self, key: str) -> bool:
-        """Save a value again unless it has the current master key; whether it did. No other process
-        may save or delete the key meanwhile. Raises like :meth:`load` and :meth:`save`.
+        """Save a value again unless it has the current master key, and return whether it was saved.
+        No other process may save or delete the key meanwhile. Raises like :meth:`load` and
+        :meth:`save`.
         """
         sealed = self._sealed(key)
         if _master_in(key, sealed) == self.master_key:
@@ -119,9 +120,9 @@ class Tier:
             yield replace(entry, size_bytes=max(0, entry.size_bytes - OVERHEAD_BYTES))
 
     def sweep(self, older_than: timedelta = _INTERRUPTED) -> int:
-        """Remove what saves of processes that died have left behind; how many bytes.
+        """Remove the leftovers of saves whose process died, and return their size in bytes.
 
-        It is never visible otherwise. ``older_than`` is longer than any save can take.
+        Other calls never see leftovers. ``older_than`` must be longer than any save can take.
         """
         return self._open().sweep(older_than)
 

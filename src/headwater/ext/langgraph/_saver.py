@@ -370,7 +370,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             thread.write(*batch)
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """Delete all but what the threads continue from; with ``"delete"``, the threads."""
+        """Keep only what the threads need to continue. With ``"delete"``, delete the threads."""
         if strategy not in ("keep_latest", "delete", "delete_all"):  # the Agent Server's word
             raise ValueError(
                 f"strategy must be 'keep_latest' or 'delete', not {describe(strategy)}"
