@@ -34,6 +34,7 @@ from benchmarks.traffic import CountedKafka, counted_kafka
 from headwater.local import prepare
 from headwater.local.ports import is_free
 from headwater.process.supervise import ChildProcesses, headwater_command
+from headwater.text import install_hint
 from tests.support.postgres import find_programs, postgres
 
 ROLES = ("broker", "services", "worker", "client")
@@ -206,7 +207,7 @@ class HeadwaterEngine(Engine):
         address = r"HEADWATER_BOOTSTRAP_SERVERS=(\S+)\n"
         found = self.wait_for("headwater up", lambda: re.search(address, self._log("server")))
         if "Not running" in self._log("server"):
-            raise RuntimeError("headwater up left out a service; install headwater[all]")
+            raise RuntimeError(f"headwater up left out a service: {install_hint('all')}")
         self._environment["HEADWATER_BOOTSTRAP_SERVERS"] = self.settings["kafka"] = found[1]
 
     def start_worker(self, name: str = "worker") -> None:

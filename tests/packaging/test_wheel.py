@@ -65,7 +65,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def install(folder: Path, url: str, *others: Path) -> Path:
     """Install the project from a URL into a new environment; returns its `bin`.
 
-    Its dependencies are those locked for users, `headwater[cli,local]`. They are installed once,
+    Its dependencies are those locked for the extras `cli` and `local`. They are installed once,
     beside the other environments of `./dev`, and only put on the path here: so this works offline.
     """
     python = run(ROOT / "dev", "env", "runtime", cwd=ROOT, timeout_s=900).strip()
