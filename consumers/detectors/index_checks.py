@@ -15,7 +15,17 @@ from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route, RouteStatus
 from headwater.log.fold import Head, genesis
 from headwater.log.inboxes import inbox_id, is_inbox
-from headwater.log.lists import DUE, EXISTING, GONE, OWING, STAGED, AgentFacts, key_in, rows_of
+from headwater.log.lists import (
+    DUE,
+    EXISTING,
+    GONE,
+    OWING,
+    STAGED,
+    WAITING,
+    AgentFacts,
+    key_in,
+    rows_of,
+)
 from headwater.log.lives import LOST_LIFE, NO_LIFE, SLEEPER_KEY, Duty, LifeEntry, with_runtime
 from headwater.log.pages import count_rows
 from headwater.recovery import Recovered, Recovery
@@ -104,7 +114,9 @@ class IndexView:
             for found in recover_partition(self._recovery, self._number, set(left)):
                 agent = left[found.agent_id.encode()]
                 if isinstance(found, Recovered) and found.version == agent.head.version:
-                    problems[agent.key] = _state_problem(agent.life, found.agent.document)
+                    problems[agent.key] = _state_problem(
+                        agent.life, found.agent.document, has_waits=pointer.has_waits
+                    )
         return {key: why for key, why in problems.items() if why}
 
     def page_problems(self, offsets: Mapping[bytes, int]) -> Iterator[str]:
@@ -119,6 +131,8 @@ class IndexView:
         """For agents that the lists or a message would not find."""
         rows = {row: each.head.agent_id for each in agents for row in each.rows}
         for row in self._lists.lacking(rows):
+            if row.startswith(WAITING) and not self._lists.has_waits:
+                continue
             what = "the due time" if row.startswith(DUE) else "a row"
             yield f"the lists lack {what} of agent {rows[row]}"
         for each in agents:
@@ -132,7 +146,8 @@ class IndexView:
             if sum(count_rows(page) for _, page in lists.pages.each(run.offsets)) != run.rows:
                 yield "the pages have another number of rows than their root"
         yield from _list_problems(lists)
-        rows = [row for prefix in (DUE, OWING) for row in lists.rows(prefix, limit=AGENTS_A_ROUND)]
+        prefixes = [DUE, OWING, *[WAITING] * lists.has_waits]
+        rows = [row for prefix in prefixes for row in lists.rows(prefix, limit=AGENTS_A_ROUND)]
         agents = {each.key: each for each in self.agents(set(map(key_in, rows)))}
         for row in rows:
             agent = agents.get(key_in(row))
@@ -175,7 +190,7 @@ def _entry_problem(agent: IndexedAgent) -> str:
     return next((why for why, applies in problems.items() if applies), "")
 
 
-def _state_problem(life: LifeEntry, document: Document) -> str:
+def _state_problem(life: LifeEntry, document: Document, *, has_waits: bool = False) -> str:
     if Duty.REVIEW in life.owed or not (runtime := runtime_of(document)):
         return ""
     stored = with_runtime(NO_LIFE, runtime)
@@ -183,6 +198,8 @@ def _state_problem(life: LifeEntry, document: Document) -> str:
         return "it lacks the agent's start"
     if life.outcome and not stored.outcome:
         return "it has an outcome, but the agent has not finished"
+    if has_waits and life.should_run and life.waits_for not in (None, stored.waits_for):
+        return "it does not name the topics that the agent waits for"
     if life.sleep is None or (wait := wait_of(document)) is None or wait.due_at is None:
         return ""
     is_late = life.sleep.due_at is None or life.sleep.due_at > wait.due_at

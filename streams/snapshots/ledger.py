@@ -37,6 +37,7 @@ from headwater.log.inboxes import is_inbox
 from headwater.log.large import decode_large
 from headwater.log.life_table import LifeTable
 from headwater.log.lists import (
+    PUT,
     UNMARKED,
     WITH_POLICY,
     AgentFacts,
@@ -44,8 +45,17 @@ from headwater.log.lists import (
     changes_between,
     key_in,
     rows_of,
+    wait_rows,
 )
-from headwater.log.lives import LIFE_HEADER, LIFE_KEY, LOST_LIFE, NO_LIFE, RUNTIME_MARK, life_in
+from headwater.log.lives import (
+    LIFE_HEADER,
+    LIFE_KEY,
+    LOST_LIFE,
+    NO_LIFE,
+    RUNTIME_MARK,
+    life_in,
+    may_hide_wait,
+)
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, decode_entry
@@ -118,6 +128,7 @@ class Ledger:
         """As `RootPointer` says. The reconciler sets it."""
         self.index = RecentIndex(committed.records, committed.older)
         self.lives = LifeTable(partitions, self.index, self._head_of)
+        self.waits = committed.waits
         self._sought = position.next_offset
         self._partitions = partitions
         self._position = position
@@ -174,14 +185,14 @@ class Ledger:
         due time, a dead letter, complete lists, or the position of a parked partition.
         """
         pending = self._pending
-        is_completed = self.is_complete != self._was_complete
+        is_completed = self.is_complete != self._was_complete or self.waits.needs_commit
         return bool(pending.is_awaited or pending.dead_letters or is_completed or self.parked)
 
     @property
     def has_pending(self) -> bool:
         """Whether there are changes to commit."""
         pending = self._pending
-        has_changed = bool(pending.agents or self.index.before)
+        has_changed = bool(pending.agents or self.index.before or self.waits.needs_commit)
         is_completed = self.is_complete != self._was_complete and pending.start > 0
         return self._position.next_offset > pending.start or has_changed or is_completed
 
@@ -261,6 +272,7 @@ class Ledger:
         if self.index.older is not None:
             self.index.older.check()
         self.lives.adopt_proposed(self.next_offset)
+        self.waits.adopt(self.lives, self.next_offset)
         has_more = self.lives.wake_due(now_ms)
         if not self._is_swept and now_ms - self._swept_ms >= _SWEEP_MS:
             self._swept_ms = now_ms
@@ -346,6 +358,8 @@ class Ledger:
 
     def _changed_rows(self, dirty: list[Tracked]) -> Rows:
         index, rows = self.index, Rows()
+        for key in self.waits.harvest():  # an older compactor may have built lists without them
+            rows |= dict.fromkeys(wait_rows(key, self.lives.get(key)), PUT)
         keys = {key.removeprefix(LIFE_KEY).removeprefix(POLICY_KEY) for key in index.before}
         for key in keys.union(agent.key for agent in dirty):
             if key.startswith(b"!") or is_inbox(key):
@@ -495,6 +509,8 @@ class Ledger:
         if large is None and is_in_parts(patch):
             patch = NO_PATCH
         self.lives.take(before, agent.head, change, patch if large is None else large.summary)
+        if large is not None and before.owned and may_hide_wait(large.summary):
+            self.lives.set_wait(agent.key, None)
         if change.kind in RESETTING:
             agent.begin_anew(offset, patch)
             self._pending.is_awaited = True

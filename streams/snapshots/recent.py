@@ -93,7 +93,7 @@ class RecentIndex:
         for agent in used if self.older else ():
             self._agents[agent] = self._agents.pop(agent, None)
         before, self.before = self.before, {}
-        return {key: self._values[key] for key in before}
+        return {key: self._values[key] for key, old in before.items() if self._values[key] != old}
 
     def forget(self, kept: int, is_changed: Callable[[bytes], bool]) -> list[bytes]:
         """After a commit: drop all but ``kept`` agents, if the pages have them; returns which."""

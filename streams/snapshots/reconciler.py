@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from itertools import groupby, islice
+from itertools import groupby, islice, takewhile
 from operator import itemgetter
 
 from confluent_kafka import Message
@@ -42,6 +42,7 @@ from headwater.waves import WAVE_SIZE
 
 from .ledger import Ledger
 from .retiring import SpareRoutes
+from .wait_review import WaitReview
 
 log = logging.getLogger("headwater.reconciler")
 
@@ -120,6 +121,7 @@ class Reconciler:
         """By partition: the agents that ``routes`` had at first, and whose lives may lack acts."""
         self._suspects: dict[str, _Suspect] = {}
         self._working: dict[str, Future[None]] = {}
+        self._reviewing: Future[None] | None = None
         self._pool = ThreadPoolExecutor(_WORKERS, "reconciler")
         self._client: Client | None = None
         self._read_s = self._used_s = 0.0
@@ -218,6 +220,7 @@ class Reconciler:
             self._check_due(now_s)
             self._spare.remove(self._ledgers, now_s)
         self._complete_lists()
+        self._review_waits(now_s)
         if not self._working and now_s - self._used_s > _IDLE_CLIENT_S:
             self._disconnect()
 
@@ -299,6 +302,21 @@ class Reconciler:
             if not agents and (ledger := self._ledgers.get(number)) is not None:
                 ledger.is_complete = True
 
+    def _review_waits(self, now_s: float) -> None:
+        """One worker at most, so that lives are reconciled meanwhile."""
+        if self._reviewing is not None and not self._reviewing.done():
+            self._used_s = now_s
+        elif reviews := [each.waits for each in self._ledgers.values() if each.waits.unread]:
+            self._reviewing = self._pool.submit(self._review, reviews, self._connected(now_s))
+
+    def _review(self, reviews: list[WaitReview], lifecycle: Lifecycle) -> None:
+        for review in takewhile(lambda _: not self._stop.is_set(), reviews):
+            try:
+                review.read(lifecycle.recovery)
+            except Exception as error:  # noqa: BLE001 - listings read the states meanwhile
+                self._report("waiting agents are indexed later", error)
+                self._stop.wait(_ROUTES_S)
+
     def _checked(self, agent_id: str, partition: int) -> None:
         (self._unchecked or {}).get(partition, set()).discard(agent_id)
 
@@ -365,18 +383,21 @@ class Reconciler:
     def _end_of(self, partition: int) -> int:
         return self._readers.topic("events").end(partition)
 
-    def _submit(self, agent_id: str, ledger: Ledger, life: LifeEntry, now_s: float) -> None:
+    def _connected(self, now_s: float) -> Lifecycle:
         if self._client is None:
             # Its heartbeats are a client's, and must not pass for the service's.
             own = self._config.with_(node_id=f"{self._config.node_id}-reconciler")
             self._client = Client(own, follow_index=True)
         self._used_s = now_s
+        return lifecycle_of(self._client)
+
+    def _submit(self, agent_id: str, ledger: Ledger, life: LifeEntry, now_s: float) -> None:
         # An owner with many children takes a while; a dead one's lease has ended by then.
         owner_s = self._config.timing.lease_ms / 1000 + self._grace_s - GRACE_S
         owner_s = owner_s if life.owed == (Duty.SPAWN,) else 0.0
         patient = partial(self._suspects[agent_id].is_left_to_owner, now_s, owner_s)
         job = (
-            lifecycle_of(self._client),
+            self._connected(now_s),
             agent_id,
             ledger,
             life,

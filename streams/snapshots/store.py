@@ -31,7 +31,16 @@ from headwater.kafka.topics import connect_topics
 from headwater.kafka.writer import Headers, TransactionalWriter
 from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.log.deletions import copy_key, is_deletion_key
-from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
+from headwater.log.lists import (
+    CHANGES_KEY,
+    WAITING,
+    LifeStage,
+    Rows,
+    apply_changes,
+    decode_rows,
+    key_in,
+    stage_prefix,
+)
 from headwater.log.pages import (
     NO_ROOT,
     REMOVED,
@@ -53,6 +62,7 @@ from .paging import PageWriter
 from .rebuilding import rebuilt
 from .recent import OlderIndex
 from .tracked import Position
+from .wait_review import WaitReview
 
 log = logging.getLogger("headwater.compactor")
 
@@ -66,6 +76,7 @@ _GAP = 16
 _SHORT_RUN = 256
 _CACHED_PAGES = 16_000
 """Of about 4 kB each, for all partitions together."""
+_UNFINISHED = stage_prefix(LifeStage.ROUTED), stage_prefix(LifeStage.ASLEEP)
 _LARGE = 50_000
 """Index partitions with more offsets are read whole one at a time, to limit memory."""
 
@@ -91,6 +102,7 @@ class Committed:
     older: OlderIndex | None = None
     is_complete: bool = False
     checkpoint_keys: Callable[[], Iterable[bytes]] = tuple
+    waits: WaitReview = field(default_factory=WaitReview, compare=False)
 
 
 def committed_in(
@@ -281,6 +293,10 @@ class _Newest:
             self.offsets[key] = offset_of(message) if value else REMOVED
 
 
+def _review_of(rows: Iterable[bytes]) -> WaitReview:
+    return WaitReview(key_in(row) for row in rows if row.startswith(_UNFINISHED))
+
+
 class KafkaStore:
     """A :class:`SnapshotStore` in Kafka, with a transactional producer.
 
@@ -314,6 +330,7 @@ class KafkaStore:
         self._pages = PageWriter(lists, NO_ROOT, 0, {})
         self._older = _PagedIndex(lists, partition, readers.damaged)
         self._is_complete = self._has_root = False
+        self._waits = WaitReview()
         self._writer = TransactionalWriter(self._make_producer, self._timeout_s, doing)
 
     def _make_producer(self) -> Producer:
@@ -378,20 +395,27 @@ class KafkaStore:
         values, changes = tail.values, Rows()
         if tail.pointer is None and any(map(is_paged, values)):
             raise KeyError(POSITION_KEY)
-        at, commits, self._is_complete = tail.pointer or (NO_ROOT, 0, False)
+        at, commits, self._is_complete, has_waits = tail.pointer or RootPointer(NO_ROOT, 0, False)
         if tail.offsets.get(ROOT_KEY, NO_ROOT) != at:
             raise KeyError(ROOT_KEY)
         root = PageRoot() if at == NO_ROOT else decode_root(values[ROOT_KEY])
         for number in range(commits):
             apply_changes(changes, decode_rows(values[CHANGES_KEY + b"%d" % number]))
         lists = self._older.lists = IndexLists(self._older.lists.pages, root, changes)
+        if self._is_complete and not has_waits and self._older.rows(WAITING, limit=1):
+            raise KeyError(WAITING)  # an older compactor may have left these rows outdated
+        self._waits = _review_of(
+            () if has_waits else (row for prefix in _UNFINISHED for row in self._older.rows(prefix))
+        )
         self._pages = PageWriter(lists, at, commits, tail.offsets)
         self._pages.add_skips(value for key, value in values.items() if key.startswith(SKIP_KEY))
         return self._committed(values | {decode_skip(each).key: each for each in root.skips})
 
     def _committed(self, values: Mapping[bytes, bytes]) -> Committed:
         committed = committed_in(values, self._checkpoint_keys)
-        return replace(committed, older=self._older, is_complete=self._is_complete)
+        return replace(
+            committed, older=self._older, is_complete=self._is_complete, waits=self._waits
+        )
 
     def _checkpoint_keys(self) -> Iterator[bytes]:
         """Waits for open transactions, which hide the commits after them."""
@@ -408,6 +432,7 @@ class KafkaStore:
         rows, records = rebuilt(index.values, self._readers.partitions)
         self._pages = PageWriter(IndexLists(self._older.lists.pages), NO_ROOT, 0, index.offsets)
         self._pages.add_skips(value for key, value in own.items() if key != POSITION_KEY)
+        self._waits = _review_of(() if index.pointer and index.pointer.has_waits else rows)
         records |= self._deletions()
         self.begin()
         for key, value in records.items():
@@ -463,7 +488,9 @@ class KafkaStore:
     def _put_position(self, value: bytes | None, *, with_root: bool = False) -> None:
         with self._older.checked():
             self._has_root = self._pages.update(self, is_due=with_root)
-        pointer = RootPointer(self._pages.at, self._pages.commits, self._is_complete)
+        pointer = RootPointer(
+            self._pages.at, self._pages.commits, self._is_complete, self._waits.is_harvested
+        )
         event = self._readers.last_events.get(self._partition, self._anchor[:2])
         anchor = Anchor(*event, self._snapshots_end)
         headers = [(ROOT_HEADER, encode_pointer(pointer)), (ANCHOR_HEADER, anchor.encode())]

@@ -24,6 +24,7 @@ from headwater.node.places import Places
 from headwater.recovery import index
 from headwater.waves import Waves, apart
 from streams.snapshots.reconciler import Reconciler
+from streams.snapshots.wait_review import WaitReview
 from tests.unit.node.test_agent_slot import ManualClock, Worker
 from tests.unit.strategies.test_runs import FAILURE, first_result, shared_with
 
@@ -39,7 +40,7 @@ def cluster(round_trip_s):
 
 @pytest.mark.parametrize(("round_trip_s", "due_at_s"), [(FAST_S, 2), (SLOW_S, 7)])
 def test_the_reconciler_leaves_an_act_to_a_caller_that_is_only_slow(round_trip_s, due_at_s):
-    ledger = SimpleNamespace(lives=SimpleNamespace(changed=deque([b"a"])))
+    ledger = SimpleNamespace(waits=WaitReview(), lives=SimpleNamespace(changed=deque([b"a"])))
     reconciler = Reconciler(cluster(round_trip_s), 1, lambda: {0: ledger}, lambda *_: {})
     reconciler._read_routes = reconciler._check_due = lambda _: None
     reconciler._round(0.0)

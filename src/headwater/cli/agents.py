@@ -87,6 +87,12 @@ _SORT_KEYS: dict[str, Callable[[_Row], Any]] = {
 )
 @status_option
 @click.option("--kind", metavar="NAME", help="Only hosted agents of this kind.")
+@click.option(
+    "--waiting-for",
+    metavar="TOPIC",
+    multiple=True,
+    help="Only agents that wait for this topic; interrupt: hosted graphs with an open question.",
+)
 @number_option("--limit", None, "Only the first N, in the order of their ids.")
 @click.option("--after", metavar="ID", default="", help="Only agents whose ids follow this one.")
 @json_option
@@ -125,6 +131,7 @@ def _rows(
     labels: dict[str, Any],
     statuses: frozenset[LifeStatus],
     kind: str | None,
+    waiting_for: tuple[str, ...],
     limit: int | None,
     after: str,
     predicting: bool,
@@ -140,7 +147,11 @@ def _rows(
         with reading(follow_index=predicting) as recovery:
             reader, kinds = StatusReader(recovery), () if kind is None else [kind]
             selection = Selection(
-                labels=as_selector(labels), kinds=kinds, stages=stages_of(statuses), built_in=False
+                labels=as_selector(labels),
+                kinds=kinds,
+                stages=stages_of(statuses),
+                built_in=False,
+                waits=frozenset(waiting_for),
             )
             listed = reader.in_order(reader.finder.sorted(selection, after))
             matches = (each for each in listed if not statuses or each.status in statuses)

@@ -309,13 +309,21 @@ class AsyncClient:
         labels: LabelsLike | None = None,
         status: StatusLike | None = None,
         kind: KindLike | None = None,
+        waiting_for: str | Collection[str] | None = None,
         after: IdLike | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[str]:
         """The ids of all agents, or of the matching ones; see :meth:`Client.agents`."""
         agents = self._client.agents
         return stepped(
-            lambda: agents(labels=labels, status=status, kind=kind, after=after, limit=limit)
+            lambda: agents(
+                labels=labels,
+                status=status,
+                kind=kind,
+                waiting_for=waiting_for,
+                after=after,
+                limit=limit,
+            )
         )
 
     async def send(

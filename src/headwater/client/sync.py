@@ -78,7 +78,7 @@ from headwater.life.lifecycle import Lifecycle
 from headwater.life.repair import Reconstructed, Repaired
 from headwater.life.results import ResultWatch
 from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules
-from headwater.life.selecting import Selection
+from headwater.life.selecting import Selection, as_waits
 from headwater.life.status import StatusReader
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import Head
@@ -641,6 +641,7 @@ class Client:
         labels: LabelsLike | None = None,
         status: StatusLike | None = None,
         kind: KindLike | None = None,
+        waiting_for: str | Collection[str] | None = None,
         after: IdLike | None = None,
         limit: int | None = None,
     ) -> Iterator[str]:
@@ -651,6 +652,10 @@ class Client:
         With ``status``, only agents with this :meth:`status`, or with one of several; with
         ``kind``, only hosted agents of that kind. With ``after`` or ``limit``, a sorted page: at
         most so many ids, which follow the last one of the page before.
+
+        With ``waiting_for``, sorted, only agents whose :class:`Wait` names this topic, or one of
+        several, unless they are stopped, paused or quarantined. "interrupt" also selects hosted
+        graphs with an open question, and "*" selects agents that wait for any topic.
         """
         self._check()
         statuses = None if status is None else as_statuses(status)
@@ -661,12 +666,13 @@ class Client:
             kinds=() if kind is None else {kind_name(kind), *former_names(kind)},
             stages=stages_of(statuses or ()),
             built_in=False,
+            waits=as_waits(waiting_for),
         )
         start = "" if after is None else as_id(after, "after")
         parts = self._life.statuses.finder.by_partition(selection, start)
         if statuses is not None:
             parts = [self._life.statuses.having(statuses, part) for part in parts if statuses]
-        if selection.labels or limit is not None:
+        if selection.labels or selection.waits or limit is not None:
             return iter(list(islice(heapq.merge(*parts), limit)))
         return chain(*parts) if after is None else heapq.merge(*parts)
 

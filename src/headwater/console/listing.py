@@ -14,7 +14,7 @@ from headwater.console.census import AgentCensus
 from headwater.console.markup import PAGE_ROWS, PageAddress
 from headwater.errors import HeadwaterError
 from headwater.fleet.status import LifeStatus, as_statuses, stages_of
-from headwater.life.selecting import Selection
+from headwater.life.selecting import Selection, as_waits
 from headwater.life.status import ListedAgent, StatusReader
 from headwater.log.lists import LifeStage
 
@@ -36,6 +36,7 @@ class AgentQuery:
     label: str
     kind: str
     owner: str
+    waiting_for: str
     statuses: frozenset[LifeStatus]
     order: str
     after: str
@@ -50,6 +51,7 @@ class AgentQuery:
             label=here.get("label").strip(),
             kind=here.get("kind"),
             owner=here.get("owner"),
+            waiting_for=here.get("waiting_for"),
             statuses=as_statuses(here.get("status") or ()),
             order=here.get("sort") if here.get("sort") in ORDERS else "",
             after=here.get("after"),
@@ -59,7 +61,7 @@ class AgentQuery:
     @property
     def has_filter(self) -> bool:
         """Whether it may leave agents out by more than their status."""
-        return any((self.text, self.prefix, self.label, self.kind, self.owner))
+        return any((self.text, self.prefix, self.label, self.kind, self.owner, self.waiting_for))
 
     def selection(self) -> Selection:
         """What the lists have in the order of ids: not a label with any value."""
@@ -70,6 +72,7 @@ class AgentQuery:
             kinds=[self.kind] if self.kind else (),
             stages=stages_of(self.statuses),
             built_in=False,
+            waits=as_waits(self.waiting_for or None),
         )
 
     def matches(self, agent: ListedAgent) -> bool:
@@ -114,7 +117,7 @@ class AgentListing:
         if outage is not None:
             raise outage.with_traceback(None)
         began_s = time.thread_time()
-        found = self._search(query, census)
+        found = self._search(query, None if query.waiting_for else census)
         until_s = time.monotonic() + REST_FACTOR * (time.thread_time() - began_s)
         with self._lock:
             self._known[query] = found, until_s

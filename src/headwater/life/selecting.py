@@ -1,4 +1,4 @@
-"""Finds agents by label, kind and stage: in the lists of the index, and in the events since."""
+"""Finds agents by label, kind, stage and wait: in the lists of the index, and in later events."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import Self, TypeVar
 
 from msgspec.structs import replace
 
+from headwater.errors import ConfigError, RetryableError, describe
 from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
@@ -26,12 +27,15 @@ from headwater.log.lists import (
     label_prefix,
     stage_of,
     stage_prefix,
+    wait_prefix,
 )
 from headwater.log.lives import NO_LIFE, LifeEntry
-from headwater.recovery import Recovery
-from headwater.recovery.bulk import agent_lives, next_life, noted_agent, noted_life
+from headwater.log.waits import wait_names_in
+from headwater.recovery import Failed, Recovery
+from headwater.recovery.bulk import agent_lives, look_many, next_life, noted_agent, noted_life
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in
+from headwater.state.inbox import as_topics
 
 T = TypeVar("T")
 
@@ -49,6 +53,7 @@ class Selection:
     """Agents with all ``labels``, where None matches any value, of one of the ``kinds``, and at one
     of the ``stages``; empty ones select all. Labels alone also select ids without an agent. The
     ids begin with ``prefix``. Without ``built_in``, only a kind or prefix selects schedules.
+    With ``waits``, agents also wait under one of these names.
     """
 
     labels: Mapping[str, str | None] = field(default_factory=dict)
@@ -56,10 +61,11 @@ class Selection:
     stages: Collection[LifeStage] = ()
     prefix: str = ""
     built_in: bool = True
+    waits: frozenset[str] = frozenset()
 
     def matches(self, head: Head, life: LifeEntry) -> bool:
-        """Whether it has an agent, whatever its id."""
-        if not self.has_labels(life):
+        """Whether it has an agent, whatever its id and its wait."""
+        if not self.has_labels(life) or (self.waits and not life.should_run):
             return False
         if not (self.kinds or self.stages):
             return head.exists or bool(self.labels)
@@ -166,37 +172,68 @@ class AgentFinder:
                 return
             except PagesOutdated:
                 continue
-        needs_routes = selection.labels or selection.kinds or selection.stages
+        needs_routes = selection.labels or selection.kinds or selection.stages or selection.waits
         keys = (
             head.agent_id.encode()
             for head, life in self._all_lives(partition, recorded if needs_routes else None)
             if selection.matches(head, life) or _may_match(selection, head, life)
         )
-        yield from sorted(key for key in keys if key >= start)
+        for batch in in_batches(sorted(key for key in keys if key >= start)):
+            yield from self._waiting(selection, batch) if selection.waits else batch
 
     def _from_lists(
         self, selection: Selection, partition: int, lists: IndexLists, position: int, start: bytes
     ) -> Iterator[bytes]:
         events, _, _ = self._recovery.read_tail(partition, None, position)
         keys = {key for each in events if (key := each.key()) and not key.startswith(b"!")}
-        recent = self._matching(selection, partition, {key for key in keys if not is_inbox(key)})
-        listed = _common(_terms(lists, selection), start)
+        matching = partial(self._matching, selection, partition, has_waits=lists.has_waits)
+
+        def checked(keys: Iterable[bytes]) -> Iterator[bytes]:
+            batches = (matching(set(batch)) for batch in in_batches(keys))
+            return (key for found in batches for key, matches in found.items() if matches)
+
+        recent = matching({key for key in keys if not is_inbox(key)})
+        listed = _common(_terms(lists, selection, list(map(wait_prefix, selection.waits))), start)
         if None in selection.labels.values() and (
-            len(selection.labels) > 1 or selection.kinds or selection.stages
+            len(selection.labels) > 1 or selection.kinds or selection.stages or selection.waits
         ):
-            checked = (self._matching(selection, partition, set(b)) for b in in_batches(listed))
-            listed = (key for found in checked for key, matches in found.items() if matches)
+            listed = checked(listed)
+        if selection.waits and lists.has_waits:
+            unknown = _common(_terms(lists, selection, [wait_prefix(None)]), start)
+            listed = heapq.merge(listed, checked(unknown))
+        elif selection.waits:
+            stages = LifeStage.ROUTED, LifeStage.ASLEEP
+            unfinished = Selection(labels=selection.labels, kinds=selection.kinds, stages=stages)
+            listed = checked(_common(_terms(lists, unfinished), start))
         return heapq.merge(
             (key for key in listed if key not in recent),
             (key for key, matches in recent.items() if matches and key >= start),
         )
 
     def _matching(
-        self, selection: Selection, partition: int, keys: set[bytes]
+        self, selection: Selection, partition: int, keys: set[bytes], *, has_waits: bool
     ) -> dict[bytes, bool]:
         """For each of some agents, in order, whether it is selected at the end of the log."""
         found = agent_lives(self._recovery, partition, keys, missing_ok=True) if keys else ()
-        return {e.head.agent_id.encode(): selection.matches(e.head, life) for e, life in found}
+        matches, unknown = {}, []
+        for entry, life in found:
+            matches[key := entry.head.agent_id.encode()] = selection.matches(entry.head, life)
+            if selection.waits and matches[key]:
+                names = life.waits_for if has_waits else None
+                matches[key] = not selection.waits.isdisjoint(names or ())
+                unknown += [key] * (names is None)
+        return matches | dict.fromkeys(self._waiting(selection, unknown) if unknown else (), True)
+
+    def _waiting(self, selection: Selection, keys: list[bytes]) -> list[bytes]:
+        """The agents whose states have one of the waits, in order. A damaged one takes no step."""
+        waiting = []
+        for found in look_many(self._recovery, [key.decode() for key in keys]):
+            if not isinstance(found, Failed):
+                if selection.waits.intersection(wait_names_in(found.agent.document)):
+                    waiting.append(found.agent_id.encode())
+            elif isinstance(found.error, RetryableError):
+                raise found.error
+        return sorted(waiting)
 
     def _all_lives(
         self, partition: int, recorded: _Recorded | None
@@ -213,8 +250,19 @@ class AgentFinder:
         yield from ((genesis(name), replace(NO_LIFE, labels=labels[name])) for name in left)
 
 
+def as_waits(topics: object) -> frozenset[str]:
+    """The argument ``waiting_for``. Raises `ConfigError`."""
+    if topics is None:
+        return frozenset()
+    if not (names := as_topics([topics])):
+        raise ConfigError(f"waiting_for needs at least one topic, not {describe(topics)}")
+    return names
+
+
 def listed_ids(lists: IndexLists, selection: Selection, after: str) -> Iterator[str]:
-    """The selected ids in one partition's lists. All labels need values. Raises `PagesOutdated`."""
+    """The selected ids in one partition's lists. All labels need values, and waits are ignored.
+    Raises `PagesOutdated`.
+    """
     return _as_ids(selection, _common(_terms(lists, selection), _first_key(selection, after)))
 
 
@@ -269,6 +317,8 @@ def in_batches(items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]
 
 def _may_match(selection: Selection, head: Head, life: LifeEntry) -> bool:
     """An entry that is not complete may lack the outcome, or the restore that took it back."""
+    if selection.waits:
+        return False
     stages = {*_FINISHED, LifeStage.ROUTED} if life.is_finished else _FINISHED
     is_asked = life.kind and not life.outcome and stages.intersection(selection.stages)
     return bool(is_asked) and Selection(labels=selection.labels, kinds=selection.kinds).matches(
@@ -276,10 +326,12 @@ def _may_match(selection: Selection, head: Head, life: LifeEntry) -> bool:
     )
 
 
-def _terms(lists: IndexLists, selection: Selection) -> list[_Term]:
+def _terms(lists: IndexLists, selection: Selection, waits: Collection[bytes] = ()) -> list[_Term]:
     """An agent is in all of them. A label without a value has one only if nothing else does."""
     valued = [label_prefix(k, v) for k, v in selection.labels.items() if v is not None]
     terms: list[_Term] = [partial(_first_ids, lists, [prefix]) for prefix in valued]
+    if waits:
+        terms.append(partial(_first_ids, lists, list(waits)))
     if selection.kinds or selection.stages:
         prefixes = [
             prefix

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Protocol
+
+from msgspec.structs import replace
 
 from headwater.log.deletions import ERASES
 from headwater.log.fold import Head, genesis
@@ -30,6 +33,7 @@ from headwater.log.lives import (
 )
 from headwater.log.lives import life_in as life_in
 from headwater.log.records import StateChange
+from headwater.log.waits import WaitNames
 
 _WAKES_AT_ONCE = 200
 
@@ -99,7 +103,8 @@ class LifeTable:
         if (life := change(before := self.get(key))) != before or before is LOST_LIFE:
             self.needs_pages |= before is LOST_LIFE
             self._index.put(LIFE_KEY, key, encode_life(life))
-            self.changed.append(key)
+            if before is LOST_LIFE or replace(life, waits_for=before.waits_for) != before:
+                self.changed.append(key)  # a wait alone leaves the reconciler nothing to do
 
     def take_patch(self, key: bytes, patch: bytes) -> None:
         """Fold an admitted patch of an owner that has `RUNTIME_MARK`."""
@@ -205,4 +210,24 @@ class LifeTable:
         """Replace the entries for which the log has been read far enough."""
         while self._proposed and self._proposed[0][3] <= next_offset:
             key, before, after, _ = self._proposed.popleft()
-            self._change(key, lambda life: after if life == before else life)  # noqa: B023
+            self._change(key, partial(_adopted, before, after))
+
+    def set_wait(self, key: bytes, names: WaitNames) -> None:
+        """Replace what an agent's entry says about its wait."""
+        self._change(key, lambda life: replace(life, waits_for=names))
+
+    def adopt_waits(self, waits: Mapping[bytes, tuple[WaitNames, int]]) -> None:
+        """Take waits from states, each given with its version, which the log has reached."""
+        self._index.load(waits)
+        for key, (names, version) in waits.items():
+            if self.get(key).waits_for != names:
+                head = self._head_of(key)
+                self.set_wait(key, names if head and head.version == version else None)
+
+
+def _adopted(before: LifeEntry, after: LifeEntry, life: LifeEntry) -> LifeEntry:
+    """Waits come and go without a trace, so a proposed one may be older than the entry's."""
+    if replace(life, waits_for=before.waits_for) != before:
+        return life
+    is_known = after.waits_for in (before.waits_for, life.waits_for)
+    return replace(after, waits_for=life.waits_for if is_known else None)

@@ -1,4 +1,4 @@
-"""Lists: which agents of an index partition have a label, a kind, a stage or a due time. Pure.
+"""Lists: which agents of an index partition have a label, kind, stage, wait or due time. Pure.
 
 A *row* is a prefix and an agent's id. Each commit writes how it changes the rows, and each root of
 the pages merges these changes into sorted *runs*. A run is a tree, whose leaves map rows to
@@ -26,6 +26,8 @@ CHANGES_KEY = b"!listed/"
 EXISTING, STAGED, LABELLED = b"A", b"K", b"L"
 DUE = b"T"
 """Before the time at which a sleeping agent is due."""
+WAITING = b"W"
+"""Before the name of a wait."""
 OWING = b"O"
 """Its life owes something, or has a message that is set aside."""
 UNMARKED, WITH_POLICY = b"C", b"P"
@@ -80,6 +82,19 @@ def label_prefix(name: str, value: str | None = None) -> bytes:
     return LABELLED + sha256(name.encode()).digest()[:_NAME_BYTES] + hashed
 
 
+def wait_prefix(name: str | None) -> bytes:
+    """Of the agents that wait under a name; with None, of those whose entries do not tell."""
+    if name is None:
+        return WAITING + bytes(_VALUE_BYTES)
+    return WAITING + sha256(name.encode(errors="surrogatepass")).digest()[:_VALUE_BYTES]
+
+
+def wait_rows(key: bytes, life: LifeEntry) -> set[bytes]:
+    """The rows of an agent that begin with `WAITING`."""
+    names = (None,) if life.waits_for is None else life.waits_for
+    return {wait_prefix(name) + key for name in names if life.should_run}
+
+
 def due_prefix(due_at: int) -> bytes:
     """Of the agents that are due at a time, in ms since 1970."""
     return DUE + min(max(due_at, 0), 2**63).to_bytes(_TIME_BYTES, "big")
@@ -89,7 +104,7 @@ def key_in(row: bytes) -> bytes:
     """The id in a row."""
     if row.startswith(STAGED):
         return row.rpartition(b"\0")[2]
-    lengths = {LABELLED: _NAME_BYTES + _VALUE_BYTES, DUE: _TIME_BYTES}
+    lengths = {LABELLED: _NAME_BYTES + _VALUE_BYTES, DUE: _TIME_BYTES, WAITING: _VALUE_BYTES}
     return row[1 + lengths.get(row[:1], 0) :]
 
 
@@ -113,7 +128,7 @@ def rows_of(key: bytes, facts: AgentFacts, life: LifeEntry) -> set[bytes]:
     is_marked = life.lists_set_aside or (life.has_set_aside and not life.outcome)
     prefixes += [OWING] * bool(life.owed or is_marked)
     prefixes += [WITH_POLICY] * facts.has_policy
-    return {prefix + key for prefix in prefixes}
+    return {prefix + key for prefix in prefixes} | wait_rows(key, life)
 
 
 def changes_between(before: set[bytes], after: set[bytes]) -> Rows:

@@ -19,6 +19,7 @@ from headwater.log.causes import Cause
 from headwater.log.deletions import ERASES
 from headwater.log.fold import Head
 from headwater.log.records import StateChange
+from headwater.log.waits import WaitNames, fits_entry, wait_names
 from headwater.state.inbox import CURSOR
 from headwater.state.life import REOPENED, REPORTED, START
 from headwater.state.patch import REMOVE, SET, Op, decode_patch
@@ -218,6 +219,9 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
     ``lists_set_aside`` repeats ``has_set_aside``, except in entries of releases that gave a
     finished agent no row for it: the rows of a stored entry must never change.
+
+    ``waits_for`` names the topics of its stored wait, and is None if only the state tells. It can
+    be outdated while a compactor before 0.10.0 has the partition, and for a moment afterwards.
     """
 
     born_version: int = 0
@@ -248,6 +252,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     spared_epoch: int = 0
     lists_set_aside: bool = False
     damage: str = ""
+    waits_for: WaitNames = ()
 
     @property
     def has_status(self) -> bool:
@@ -264,6 +269,11 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     def needs_route(self) -> bool:
         """Whether ``routes`` has to have it."""
         return bool(self.kind) and not self.is_finished and self.sleep is None
+
+    @property
+    def should_run(self) -> bool:
+        """Whether a message could lead to a step, without a start or a resume."""
+        return bool(self.kind) and self.status == _RUNNING and not self.outcome
 
     @property
     def deletion(self) -> Duty | None:
@@ -463,7 +473,7 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
         if name == START and value is not None:
             life = _started(life, value)
         elif name == NEXT:
-            life = _with_outcome(life, value)
+            life = _with_next(life, value)
         elif name == OUTBOX:
             life = life.owing(Duty.SPAWN) if value else life.without(Duty.SPAWN)
         elif name == REPORTED and value:
@@ -479,6 +489,11 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
             life = replace(life, **{name: value})
             life = replace(life, status=_RUNNING) if life.status == _FINISHED else life
     return life
+
+
+def may_hide_wait(summary: bytes) -> bool:
+    """Before 0.10.0, the summary of a large patch did not tell a new wait from a removed one."""
+    return (SET, [*_PATH, NEXT], None) in acts_in(ops_in(summary))
 
 
 def after_run_request(life: LifeEntry, message_id: int) -> LifeEntry:
@@ -503,6 +518,13 @@ def _started(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
     is_doomed = life.has_epoch(life.deletion_epoch) and set(life.owed) & set(DELETIONS)
     born_epoch = life.born_epoch if is_doomed else max(life.born_epoch, start.get("epoch", 0))
     return replace(life, kind=start["kind"], status=_RUNNING, born_epoch=born_epoch)
+
+
+def _with_next(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
+    if entry is None or "topics" not in entry:
+        return _with_outcome(replace(life, waits_for=()) if life.waits_for != () else life, entry)
+    names = None if entry["topics"] is False else wait_names(entry["topics"])
+    return _with_outcome(replace(life, waits_for=names), None)
 
 
 def _with_outcome(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
@@ -548,9 +570,10 @@ def _reduced(name: str, value: Any) -> Any:
         return None
     if name == START:
         return msgspec.to_builtins(msgspec.convert(value, _Start))
+    if name == NEXT and "topics" in value:
+        return {"topics": fits_entry(value["topics"]) and value["topics"]}
     if name == NEXT:
-        error = None if value.get("error") is None else ""
-        return None if "topics" in value else {"error": error}
+        return {"error": None if value.get("error") is None else ""}
     if name == CURSOR:  # with an id up to which all messages were taken
         return [0 if value[1] else int(value[0]), [], [], [0] * bool(value[3])]
     return int(value) if name in (REOPENED, RETRY) else bool(value)

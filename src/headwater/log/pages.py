@@ -34,22 +34,25 @@ _PREFIXES = (LIFE_KEY, POLICY_KEY, SLEEPER_KEY, *DELETION_KEYS.values())
 class RootPointer(NamedTuple):
     """The header of a position record: the root's offset, and how many ``commits`` have changed
     the lists since. ``is_complete``: the life entries have all that only ``routes`` had.
+    ``has_waits``: they also have all waits. A compactor before 0.10.0 does not pass that on.
     """
 
     offset: int
     commits: int
     is_complete: bool
+    has_waits: bool = False
 
 
 def encode_pointer(pointer: RootPointer) -> bytes:
     """The value of the header."""
-    return b"%d %d %d" % pointer
+    level = pointer.is_complete * (1 + pointer.has_waits)
+    return b"%d %d %d" % (pointer.offset, pointer.commits, level)
 
 
 def decode_pointer(value: bytes) -> RootPointer:
     """Raises `ValueError`."""
-    offset, commits, is_complete = map(int, value.split())
-    return RootPointer(offset, commits, bool(is_complete))
+    offset, commits, level = map(int, value.split())
+    return RootPointer(offset, commits, bool(level), level > 1)
 
 
 class PageRun(msgspec.Struct, frozen=True, array_like=True):

@@ -161,7 +161,9 @@ class IndexTail:
             with suppress(KeyError, UndecodableRecord):
                 for number in range(pointer.commits):
                     apply_changes(changes, decode_rows(self._changes[CHANGES_KEY + b"%d" % number]))
-                self._lists = IndexLists(self._pages, self._root or PageRoot(), changes)
+                self._lists = IndexLists(
+                    self._pages, self._root or PageRoot(), changes, pointer.has_waits
+                )
         return self._lists
 
     def _apply(self, newest: dict[bytes | None, bytes | None]) -> None:

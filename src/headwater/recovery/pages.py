@@ -182,6 +182,8 @@ class IndexLists:
     pages: PageReader
     root: PageRoot = field(default_factory=PageRoot)
     changes: Rows = field(default_factory=dict)
+    has_waits: bool = False
+    """As in `RootPointer`; only readers set it."""
 
     @cached_property
     def _sorted(self) -> list[tuple[bytes, int]]:

@@ -117,7 +117,7 @@ class MemoryClient(Client):
 
     def agents(self, **filters: Any) -> AgentIds:
         """As ``Client.agents``. Where that promises no order, the oldest agent comes first."""
-        found, paging = AgentIds(super().agents(**filters)), ("after", "limit")
+        found, paging = AgentIds(super().agents(**filters)), ("after", "limit", "waiting_for")
         if not filters.get("labels") and all(filters.get(name) is None for name in paging):
             found.sort(key=self._fleet.cluster.first_offset)
         return found

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -255,12 +255,22 @@ class Harness:
         labels: LabelsLike | None = None,
         status: StatusLike | None = None,
         kind: KindLike | None = None,
+        waiting_for: str | Collection[str] | None = None,
         after: IdLike | None = None,
         limit: int | None = None,
     ) -> list[str]:
         """The ids of all agents, oldest first; with a filter, as ``Client.agents``."""
         agents = self._own.agents
-        return list(agents(labels=labels, status=status, kind=kind, after=after, limit=limit))
+        return list(
+            agents(
+                labels=labels,
+                status=status,
+                kind=kind,
+                waiting_for=waiting_for,
+                after=after,
+                limit=limit,
+            )
+        )
 
     def status(self, agent_id: IdLike) -> LifeStatus:
         """As ``Client.status``."""
