@@ -1,15 +1,20 @@
-"""Loads plugins, and the apps in ``streams/`` and ``consumers/``, by name."""
+"""Loads users' modules, plugins, and the apps in ``streams/`` and ``consumers/``, by name."""
 
 from __future__ import annotations
 
+import os
+import sys
+import traceback
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.metadata import entry_points
 from importlib.util import find_spec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from headwater.errors import ConfigError
+from headwater.text import error_text
 
 
 def load_app(name: str) -> ModuleType:
@@ -25,6 +30,73 @@ def app_module(name: str) -> str:
     if find_spec(f"headwater.{name.partition('.')[0]}") is None:
         raise ConfigError(f"{name} is not there: install headwater again, from its wheel")
     return f"headwater.{name}"
+
+
+def source_path(name: str) -> Path | None:
+    """The file that ``name`` stands for; None for the name of a module.
+
+    Raises :class:`ConfigError` if there is no such file.
+    """
+    path = Path(os.path.normpath(Path(name).absolute()))
+    if path.suffix == ".py" and path.is_file():
+        return path
+    if os.sep in name or (path.suffix == ".py" and not _may_be_package(name.partition(".")[0])):
+        raise ConfigError(f"cannot import {name}: there is no such Python file")
+    return None
+
+
+def _may_be_package(name: str) -> bool:
+    """A package may have a module that is named ``py``."""
+    return any(Path(folder, name).is_dir() for folder in (".", *sys.path))
+
+
+def load_module(name: str) -> ModuleType:
+    """Import a user's module by its name or its path. A file can import its neighbours, or its
+    package. Raises :class:`ConfigError`, with the file and line of the error.
+    """
+    path = source_path(name)
+    dotted = name if path is None else _make_importable(path)
+    try:
+        module = import_module(dotted)
+    except (Exception, SystemExit) as error:  # the module's own code may raise anything
+        raise ConfigError(f"cannot import {name}: {_with_place(error)}") from error
+    if path is not None and Path(getattr(module, "__file__", "") or "").resolve() != path.resolve():
+        raise ConfigError(f"cannot import {name}: another module is named {dotted!r}; rename it")
+    return module
+
+
+def _make_importable(path: Path) -> str:
+    if "." in path.stem:
+        raise ConfigError(f"cannot import {path.name}: a module's name has no dots; rename it")
+    root = next(each for each in path.parents if not (each / "__init__.py").is_file())
+    if sys.path[:1] != [str(root)]:
+        sys.path.insert(0, str(root))
+    return ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+
+
+def is_application(module: str, filename: str) -> bool:
+    """Whether a module is neither Python's, nor Headwater's, nor that of an installed package."""
+    path = Path(filename)
+    return not (
+        module.partition(".")[0] == "headwater"
+        or filename.startswith("<")
+        or path.is_relative_to(Path(traceback.__file__).parent)
+        or {"site-packages", "dist-packages"}.intersection(path.parts)
+    )
+
+
+def _with_place(error: BaseException) -> str:
+    """The error, after the last line of the application, or else of a module, that led to it."""
+    if isinstance(error, SyntaxError) and (error.filename or "").endswith(".py"):
+        return f"{error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"
+    own, any_module = "", ""
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        code = frame.f_code
+        if is_application(str(frame.f_globals.get("__name__")), code.co_filename):
+            own = f"{code.co_filename}, line {line}: "
+        elif code.co_name == "<module>":
+            any_module = f"{code.co_filename}, line {line}: "
+    return (own or any_module) + error_text(error)
 
 
 def installed_plugins(group: str, only: str | None = None) -> Iterator[tuple[str, Any]]:

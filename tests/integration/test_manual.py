@@ -60,12 +60,14 @@ def test_the_three_ways_to_run_an_agent_work(terminal):
     assert "invoice 18 sent" in follow("docs/concepts.md", terminal)
 
 
-@pytest.mark.parametrize("services", ["detect heal", "up"])
+@pytest.mark.parametrize("services", ["detect, heal, node run app.py", "up app.py --reload"])
 @pytest.mark.long
 def test_the_tutorials_agents_survive_their_kills(terminal, services):
-    for service in services.split():
-        terminal.start(service, "headwater", [service])
+    Path("app.py").write_text(blocks("docs/tutorial.md", "python")[0])
+    for words in map(str.split, services.split(", ")):
+        terminal.start(words[0], "headwater", words)
     output = follow("docs/tutorial.md", terminal)
+    assert "Hello, Ada" in output
     assert re.search(r"starting after page [1-7]\n", output)
     assert re.search(r"SUCCEEDED +node north", output)
     with headwater.connect(terminal.config) as hw:

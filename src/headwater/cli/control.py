@@ -6,48 +6,40 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
-import os
-import signal
-import sys
-import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import chain
-from pathlib import Path
-from types import FrameType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from headwater.cli.connection import (
     audit_request,
-    child_command,
-    environment,
     fleet_config,
     load_config,
     reading,
     user,
 )
+from headwater.cli.developing import develop
 from headwater.cli.errors import Exit, NoTopics
 from headwater.cli.life import label_option
+from headwater.cli.node_process import run
 from headwater.cli.nodes import complete_node_ids
 from headwater.cli.options import (
     agents_argument,
     change_options,
     duration_option,
-    number_option,
 )
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say
 from headwater.cli.values import parse_task, tagged_option
 from headwater.clock import wall_ms
-from headwater.errors import AgentExists, AgentNotFound, AgentOwned, ConfigError, HeadwaterError
+from headwater.errors import AgentExists, AgentNotFound, AgentOwned, HeadwaterError, TopicMismatch
 from headwater.fleet.processes import read_nodes, read_processes
-from headwater.text import install_hint
+from headwater.state.ids import is_built_in
 
 if TYPE_CHECKING:
     from headwater.client import Client
@@ -55,8 +47,6 @@ if TYPE_CHECKING:
     from headwater.fleet.commands import CommandClient, CommandResult
     from headwater.fleet.processes import ProcessView
     from headwater.fleet.records import Command, Route
-
-log = logging.getLogger("headwater.node")
 
 AgentIds = tuple[str, ...]
 Placement = Mapping[str, Iterable[tuple[str, str]]]
@@ -115,6 +105,7 @@ def start(
         _check_known(agent_ids, routes, "; for a new agent, pass its class with --kind")
     kinds = {agent_id: kind or routes[agent_id].kind for agent_id in agent_ids}
     if not (nodes or node_id or force):
+        _warn_of_missing_kinds(config, set(kinds.values()))
         return _without_nodes(
             f"start {_names(list(kinds))} as soon as a node runs their kind",
             ([name] for name in kinds),  # in the order of their queue
@@ -131,6 +122,22 @@ def start(
             config, "start", {node_id: list(kinds.items())}, arguments, routes=routes, **options
         )
     return _start_anywhere(config, kinds, nodes, arguments, routes, **options)
+
+
+def _warn_of_missing_kinds(config: Config, kinds: set[str]) -> None:
+    try:
+        views = read_processes(config.with_(create_topics=False))
+    except TopicMismatch:
+        views = []
+    except HeadwaterError:  # a start needs no right to read heartbeats
+        return
+    served = {
+        kind for each in views if each.is_live and each.process for kind in each.process.kinds
+    }
+    others = ", ".join(sorted(kind for kind in served if not is_built_in(kind)))
+    advice = f"Nodes run {others}." if others else "Start one with `headwater node run MODULE`."
+    for kind in sorted(kinds - served):
+        say(f"Warning: no node runs kind {kind!r}, so its agents will wait. {advice}")
 
 
 @click.command()
@@ -477,6 +484,9 @@ def node() -> None:
     """Run a node, drain it, or send it a command."""
 
 
+node.add_command(run)
+node.add_command(develop)
+
 _node_argument = click.argument("node_id", metavar="NODE", shell_complete=complete_node_ids)
 
 
@@ -531,166 +541,3 @@ def _parse_arguments(texts: Iterable[str]) -> dict[str, Any]:
         except ValueError:
             arguments[name] = value
     return arguments
-
-
-_FIRST_SIGN_S = 120.0
-"""The supervisor kills a new node that is not ready for agents within this time."""
-_SILENCE_S = 60.0
-"""The supervisor kills a node that hangs for this long."""
-_MARGIN_S = 2.0
-"""A node that should have ended by itself is killed this much later."""
-
-
-@node.command()
-@click.argument("classes", metavar="MODULE:CLASS...", nargs=-1, required=True)
-@click.option("--node-id", metavar="NAME", help="Default: HEADWATER_NODE_ID, else host and pid.")
-@click.option(
-    "--listen",
-    metavar="HOST:PORT",
-    default="127.0.0.1:0",
-    help="Address of the health endpoint; port 0 picks a free one.",
-)
-@click.option(
-    "--advertise",
-    metavar="HOST:PORT",
-    help="Address at which other nodes reach the health endpoint. Default: --listen.",
-)
-@click.option(
-    "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Directory for emergency checkpoints. Default: in the user's data directory.",
-)
-@number_option("--threads", 32, "How many steps that are not async may run at once.")
-@number_option("--max-agents", 0, "How many agents the node accepts; 0: 10,000.", least=0)
-@number_option(
-    "--replicas", 1000, "How many warm replicas of other nodes' agents to keep; 0: none.", least=0
-)
-@click.option(
-    "--replica-memory",
-    type=click.IntRange(min=1),
-    default=64,
-    metavar="MB",
-    help="Limit for the total stored size of all replicas.",
-)
-@duration_option("--sleep-after", "10m", "How long a waiting agent keeps its place on the node.")
-@click.option("--sleep/--no-sleep", default=True, help="Let waiting agents sleep.")
-@duration_option("--grace", "5s", "How long steps may continue after a signal to stop.")
-@click.option(
-    "--supervise/--no-supervise",
-    default=True,
-    help="Restart the node's process when it crashes or hangs.",
-)
-def run(
-    classes: tuple[str, ...],
-    node_id: str | None,
-    grace: timedelta,
-    supervise: bool,
-    **options: Any,
-) -> int:
-    """Run a node, which hosts agents.
-
-    MODULE:CLASS names a class of agents, MODULE alone all classes that it defines; modules in the
-    current directory are found too. SIGTERM and Ctrl-C drain the node: its agents move to other
-    nodes, and it exits with 0, at most 22 s after --grace. A second signal stops it immediately.
-    """
-    from headwater.node import SHUTDOWN_S
-    from headwater.process.supervise import connect_to_supervisor
-
-    alive = connect_to_supervisor()
-    if supervise and alive is None:
-        node_id = load_config(node_id=node_id).node_id
-        return _supervise(classes, node_id, grace.total_seconds(), options)
-    try:
-        from headwater.kafka.checked import checking_once
-        from headwater.node.hosted import load_kinds
-        from headwater.node.node import NodeSettings, connect_node
-        from headwater.node.node import run as run_node
-        from headwater.process.endpoint import Monitor
-        from headwater.process.logs import withholding_content
-        from headwater.process.program import settled
-    except ModuleNotFoundError as error:
-        if error.name is None or error.name.partition(".")[0] == "headwater":
-            raise
-        raise ConfigError(f"a node needs {error.name}: {install_hint('node')}") from error
-    # Long-running programs log at INFO by default.
-    logging.getLogger("headwater").setLevel(min(logging.INFO, log.getEffectiveLevel()))
-    kinds = load_kinds(classes)
-    config = load_config(node_id=node_id)
-    sleep_after_s = options.pop("sleep_after").total_seconds()
-    settings = NodeSettings(
-        sleep_after_s=sleep_after_s if options.pop("sleep") else None,
-        data_dir=options.pop("data_dir") or _default_data_dir(config.node_id),
-        replica_bytes=options.pop("replica_memory") << 20,
-        grace_s=grace.total_seconds(),
-        **options,
-    )
-    monitor = Monitor(config, "node")
-    click.get_current_context().with_resource(withholding_content(config))
-    with settled(), monitor.serving(), _stop_event(settings.grace_s + SHUTDOWN_S) as stopping:
-        with checking_once():
-            made = connect_node(config, kinds, settings, alive, stopping)
-        if made is not None:
-            made.report_to(monitor)
-        code = 0 if made is None else run_node(made, stopping)
-    # Threads of steps that never return must not keep the process alive.
-    return _exit(code)
-
-
-def _supervise(
-    classes: Iterable[str], node_id: str, grace_s: float, options: Mapping[str, Any]
-) -> int:
-    """Run this command in a supervised child process, and return its exit code."""
-    from headwater.node import SHUTDOWN_S
-    from headwater.process.supervise import Patience, run_supervised
-
-    # The default name contains the process id: a restarted node must keep the first one.
-    words = ["node", "run", *classes, "--node-id", node_id, "--grace", f"{grace_s}s"]
-    for name, value in options.items():
-        flag = name.replace("_", "-")
-        if isinstance(value, bool):
-            words.append(f"--{flag}" if value else f"--no-{flag}")
-        elif value is not None:
-            text = f"{value.total_seconds():f}s" if isinstance(value, timedelta) else str(value)
-            words += [f"--{flag}", text]
-    return run_supervised(
-        f"node {node_id}",
-        child_command(*words),
-        environment(),
-        Patience(
-            first_s=_FIRST_SIGN_S, silence_s=_SILENCE_S, orderly_s=grace_s + SHUTDOWN_S + _MARGIN_S
-        ),
-        say,
-    )
-
-
-@contextlib.contextmanager
-def _stop_event(limit_s: float) -> Iterator[threading.Event]:
-    """An event that the first signal sets. The process ends at the second signal, or ``limit_s``
-    after the first.
-    """
-    from headwater.process.program import exit_after
-
-    stopping = threading.Event()
-
-    def handle(number: int, frame: FrameType | None) -> None:
-        if stopping.is_set():
-            _exit(128 + number)
-        stopping.set()
-        exit_after(limit_s)
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handle)
-    yield stopping
-
-
-def _exit(code: int) -> NoReturn:
-    with contextlib.suppress(OSError):
-        sys.stdout.flush()
-        sys.stderr.flush()
-    os._exit(code)
-
-
-def _default_data_dir(node_id: str) -> Path:
-    from headwater.local import data_dir
-
-    return data_dir(1).parent / "nodes" / node_id

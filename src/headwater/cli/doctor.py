@@ -31,6 +31,7 @@ from headwater.errors import (
 )
 from headwater.fleet.incidents import INCIDENT_TOPICS, WAITING, read_incidents
 from headwater.fleet.records import ProcessRole
+from headwater.process.services import missing_services
 from headwater.text import printable
 
 if TYPE_CHECKING:
@@ -230,7 +231,7 @@ def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
             config, len(cluster.topics[config.topic("checkpoints")].partitions), runs=runs
         )
     yield from _restorable(config, cluster)
-    yield _processes(processes)
+    yield _processes(config, processes)
     if has_fleet:
         yield _failures(
             [i for i in incidents if not (i.escalation and condition_name(i.escalation))]
@@ -565,7 +566,7 @@ def _compactor_health(
     return _ok("compactor", f"{running}, lag {counted(lag, 'event')}", **details)
 
 
-def _processes(processes: list[ProcessView]) -> CheckResult:
+def _processes(config: Config, processes: list[ProcessView]) -> CheckResult:
     """The live processes of each role, and the services that do not run."""
     from headwater.fleet.components import SERVICES
     from headwater.fleet.processes import live_by_role
@@ -577,13 +578,12 @@ def _processes(processes: list[ProcessView]) -> CheckResult:
     missing = {role.lower(): command for role, command in SERVICES.items() if not live[role]}
     if not missing:
         return _ok("processes", message, **details)
-    commands = ", ".join(f"`headwater {command}`" for command in missing.values())
-    return _warning(
-        "processes",
-        f"{message}; not running: {', '.join(missing)}",
-        f"run {commands}; `headwater up` runs all services",
-        **details,
-    )
+    lacks = {name: what for name, what in missing_services(config).items() if name in missing}
+    commands = ", ".join(f"`headwater {missing[name]}`" for name in missing if name not in lacks)
+    advice = [f"run {commands}, or `headwater up`"] if commands else []
+    advice += [f"before you start {name}: {what}" for name, what in lacks.items()]
+    message += f"; not running: {', '.join(missing)}"
+    return _warning("processes", message, "; ".join(advice), **details)
 
 
 def _compactor_instances(config: Config) -> int | None:

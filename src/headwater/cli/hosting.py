@@ -9,10 +9,9 @@ import click
 
 from headwater.cli.connection import load_config
 from headwater.cli.console import hosted_console
-from headwater.cli.local import missing_services
 from headwater.cli.output import say
 from headwater.cli.services import bind, check_strategy, check_webhooks, default_options
-from headwater.process.services import SERVICES
+from headwater.process.services import SERVICES, missing_services
 
 _ALIVE_S = 1.0
 _STOP_S = 30.0

@@ -9,9 +9,8 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -21,6 +20,7 @@ import click
 from headwater.cli import apps
 from headwater.cli.connection import (
     NO_SERVER,
+    VARIABLES,
     child_command,
     environment,
     explained,
@@ -28,6 +28,7 @@ from headwater.cli.connection import (
     silence_client_logs,
 )
 from headwater.cli.console import LISTEN_VARIABLE, console_socket
+from headwater.cli.developing import PATIENT, AppProcess
 from headwater.cli.errors import Exit
 from headwater.cli.options import json_option
 from headwater.cli.output import (
@@ -43,8 +44,9 @@ from headwater.cli.services import check_strategy, check_webhooks
 from headwater.config import Config, named_servers, without_password
 from headwater.config.sources import EMPTY
 from headwater.console.access import DEFAULT_ADDRESS
-from headwater.errors import HeadwaterError, Unavailable
-from headwater.process.services import SERVICES
+from headwater.errors import ConfigError, HeadwaterError, Unavailable
+from headwater.loader import source_path
+from headwater.process.services import SERVICES, is_installed, missing_services
 from headwater.process.signals import handling
 from headwater.text import install_hint, printable, shell_word
 
@@ -60,11 +62,11 @@ _CHECK_INTERVAL_S = 0.2
 _SERVICES = [name for name in SERVICES if name != "compactor"]
 _SILENCE_S = 60.0
 """The services' process is killed if its main thread cannot run for this long."""
-_PACKAGES = {"backup": ("fsspec", "tiers"), "insights": ("faust", "streams")}
-"""The package that a service needs, and the extra that installs it."""
 
 
 @click.command()
+@click.argument("specs", metavar="[APP]...", nargs=-1)
+@click.option("--reload", is_flag=True, help="Load APP again when one of its files is saved.")
 @click.option(
     "--brokers", type=_BROKERS, help="Brokers of the local Kafka; three replicate. Default: 1."
 )
@@ -92,6 +94,8 @@ _PACKAGES = {"backup": ("fsspec", "tiers"), "insights": ("faust", "streams")}
 )
 @click.option("--temporary", is_flag=True, help="Delete the data on exit.")
 def up(
+    specs: tuple[str, ...],
+    reload: bool,
     brokers: str | None,
     partitions: int | None,
     compactors: int,
@@ -100,6 +104,9 @@ def up(
     temporary: bool,
 ) -> Exit:
     """Start a local Kafka and all services.
+
+    With APP, such as app.py or MODULE:CLASS, it also runs a node for development. That node prints
+    what its agents do, and stops at breakpoint().
 
     The services are the compactor, retention, a detector, the recovery strategies, a backup and
     insights. If another Kafka is configured (--bootstrap-servers, HEADWATER_BOOTSTRAP_SERVERS, the
@@ -115,6 +122,7 @@ def up(
     load_config(bootstrap_servers=NO_SERVER)  # reports wrong settings before anything starts
     check_strategy()
     check_webhooks()
+    _prepare_app(specs, reload)
     size = None if brokers is None else int(brokers)
     with stop_signals(), _kafka(existing_kafka(size, temporary), size or 1, temporary) as kafka:
         config = load_config(
@@ -141,13 +149,26 @@ def up(
             # This process keeps the socket, so that the address holds across restarts.
             listening = console_socket(console) if wants_console else None
             _add_services(supervisor, config, names, listening)
-            _announce(config, compactors, missing)
-            try:
-                _supervise(supervisor, kafka.started)
-            finally:
-                _ignore_signals()
-                say("stopping ...")
+            _announce(config, compactors, missing, has_node=bool(specs))
+            environ = _service_environment(config, f"{config.node_id}-node")
+            app = AppProcess(specs, environ, reload) if specs else None
+            _supervise(supervisor, kafka.started, app)
     return Exit.OK
+
+
+def _prepare_app(specs: tuple[str, ...], reload: bool) -> None:
+    """Report mistakes before anything starts, and set the variables for development."""
+    if not specs:
+        if reload:
+            raise click.UsageError("--reload needs your agents: headwater up app.py --reload")
+        return
+    for spec in specs:
+        source_path(spec.partition(":")[0])
+    for package in ("aiohttp", "fsspec", "psutil", *["watchfiles"] * reload):
+        if not is_installed(package):
+            raise ConfigError(f"this command needs {package}: {install_hint('cli,local')}")
+    variables = click.get_current_context().meta.setdefault(VARIABLES, {})
+    variables |= {name: value for name, value in PATIENT.items() if name not in os.environ}
 
 
 @dataclass(slots=True)
@@ -201,7 +222,7 @@ def backup_address(config: Config, partitions: int, temporary: LocalKafka | None
     """
     from headwater.local.settings import LOOPBACK
 
-    if config.backup or not _is_installed("fsspec"):
+    if config.backup or not is_installed("fsspec"):
         return config.backup
     if temporary is not None:
         return str(temporary.status.data_dir / "backup")
@@ -209,25 +230,6 @@ def backup_address(config: Config, partitions: int, temporary: LocalKafka | None
     if all(each.rpartition(":")[0] in (LOOPBACK, "localhost") for each in servers):
         return str(apps.backup.local_place(config, partitions))
     return None
-
-
-def _is_installed(package: str) -> bool:
-    try:
-        return find_spec(package) is not None
-    except ValueError:  # it is imported, and has replaced its own module, as Faust does
-        return True
-
-
-def missing_services(config: Config) -> dict[str, str]:
-    """The services that cannot be started, with what is missing."""
-    missing = {
-        name: install_hint(extra)
-        for name, (package, extra) in _PACKAGES.items()
-        if not _is_installed(package)
-    }
-    if config.backup is None:
-        missing.setdefault("backup", "set HEADWATER_BACKUP to a place that all machines can reach")
-    return missing
 
 
 def _create_topics(config: Config) -> int:
@@ -291,7 +293,9 @@ def _service_environment(config: Config, node_id: str) -> dict[str, str]:
     return environ
 
 
-def _announce(config: Config, compactors: int, missing: Mapping[str, str]) -> None:
+def _announce(
+    config: Config, compactors: int, missing: Mapping[str, str], *, has_node: bool
+) -> None:
     running = [name for name in _SERVICES if name not in missing]
     services = [counted(compactors, "compactor"), *running] if compactors else ["no services"]
     say(f"Running for {config.prefix}* at {config.bootstrap_servers}: {', '.join(services)}.")
@@ -306,15 +310,25 @@ def _announce(config: Config, compactors: int, missing: Mapping[str, str]) -> No
     if config.prefix != "headwater.":
         echo(f"export HEADWATER_PREFIX={shell_word(config.prefix or EMPTY)}")
     say("")
-    say("and try:  headwater demo   |   headwater agents   |   headwater doctor")
+    first = "start ID --kind KIND" if has_node else "demo"
+    say(f"and try:  headwater {first}   |   headwater agents   |   headwater doctor")
 
 
-def _supervise(supervisor: Supervisor, kafka: LocalKafka | None) -> None:
-    while True:
-        supervisor.tend()
-        if kafka is not None:
-            _restart_brokers(kafka)
-        time.sleep(_CHECK_INTERVAL_S)
+def _supervise(supervisor: Supervisor, kafka: LocalKafka | None, app: AppProcess | None) -> None:
+    try:
+        while True:
+            supervisor.tend()
+            if app is not None:
+                app.tend()
+            if kafka is not None:
+                _restart_brokers(kafka)
+            time.sleep(_CHECK_INTERVAL_S)
+    finally:
+        _ignore_signals()
+        with suppress(OSError):  # the terminal may have been closed
+            say("stopping ...")
+        if app is not None:
+            app.close()
 
 
 def _restart_brokers(kafka: LocalKafka) -> None:

@@ -23,6 +23,8 @@ from headwater.cli.output import (
     utc,
 )
 from headwater.clock import wall_ms
+from headwater.process.services import is_installed
+from headwater.text import install_hint
 
 if TYPE_CHECKING:
     from headwater.config import Config
@@ -100,7 +102,7 @@ def _stored_states(config: Config) -> int:
 
 def _print(summaries: list[MetricSummary], stored: int, *, as_json: bool, follow: bool) -> None:
     if not summaries:
-        say(_NONE)
+        say(_NONE if is_installed("faust") else f"{_NONE}; {install_hint('streams')}")
     if as_json:
         emit_json([_json(each, stored) for each in summaries], in_line=follow)
     elif summaries:

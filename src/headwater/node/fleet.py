@@ -215,6 +215,11 @@ class FleetFollower:
         """How many agents of a kind have no node, without those that wait for a newer one."""
         return 0 if self._routes is None else self._routes.pending_counts[kind]
 
+    def pending_kinds(self) -> set[str]:
+        """The kinds for which :meth:`count_pending` is not 0."""
+        counts = {} if self._routes is None else dict(self._routes.pending_counts)
+        return {kind for kind, count in counts.items() if count}
+
     def holds(self) -> dict[str, Route]:
         """See `RouteTable`."""
         return {} if self._routes is None else self._routes.holds

@@ -111,6 +111,8 @@ class AgentHost:
         self.changed: set[AgentSlot] = set()
         self.stepped: set[AgentSlot] = set()
         self.replicas: Callable[[Iterable[str]], Mapping[str, Recovered]] = lambda _: {}
+        self.on_claim: Callable[[AgentSlot, Session], None] = lambda *_: None
+        self.on_step: Callable[[AgentSlot, AgentRun], None] = lambda *_: None
         self.on_lost: Callable[[AgentSlot], None] = lambda _: None
         self.on_stolen: Callable[[str, int], None] = lambda *_: None
         self.lease_holds: Callable[[], bool] = lambda: True
@@ -279,6 +281,8 @@ class AgentHost:
                 ):
                     yield self._claim_failed(slot, refusal, again=False)
                 else:
+                    if not again:
+                        self.on_claim(slot, each.session)
                     if slot.paused and not again:
                         self.outbox.agent_still_paused(slot)
                     yield self._start(slot, each.session, *why)
@@ -449,7 +453,8 @@ class AgentHost:
         with self.hold(slot, grace_s) as ended:
             if not ended:
                 self.abandon(slot, SessionClosed(f"agent {slot.agent_id!r} was released"))
-            if slot.run is None and slot.claiming:
+            # A drain waits for the reclaimer: no thread would be left to release the agent.
+            if slot.run is None and slot.claiming and not (self.draining and slot.was_claimed):
                 if status is not None:  # with its old route it would be claimed again
                     raise Unavailable(f"agent {slot.agent_id!r} is being claimed; try again")
                 self.remove(slot)  # if the claim succeeds, it is released at once
@@ -573,6 +578,7 @@ class AgentHost:
         if took_s is None:
             return False
         slot.kind.statistics.completed(took_s)
+        self.on_step(slot, run)
         if run.cycle.is_deleted:
             self.remove(slot)
             return False
@@ -598,7 +604,7 @@ class AgentHost:
         run.control.invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
         if verdict.action is FailureAction.DEFER:
             again = "agent %s: its step is repeated in %.1f s: %s"
-            log.info(again, slot.agent_id, fault.retry_s, Content(text))
+            log.getChild("retries").info(again, slot.agent_id, fault.retry_s, Content(text))
             self.outbox.step_failed(run, text, None)
             return
         slot.kind.statistics.failed()

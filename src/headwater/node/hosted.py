@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -24,6 +23,7 @@ from headwater.client.migrations import Migrations, is_fresh, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
+from headwater.loader import load_module
 from headwater.node.sources import Source, sources_of
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import (
@@ -36,7 +36,7 @@ from headwater.state.life import (
 )
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
-from headwater.text import clean_text, error_text
+from headwater.text import clean_text
 
 LONGEST_PAUSE_S: Final = 365_000 * 86_400.0
 """A longer ``pause`` is shortened to this."""
@@ -270,7 +270,7 @@ def by_every_name(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
 def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:
     """Import the classes named ``module:Class``, or all of a ``module``; returns them by kind.
 
-    Modules in the current directory are found, too. Raises :class:`ConfigError`.
+    A module may be a path, or be in the current directory. Raises :class:`ConfigError`.
     """
     here = str(Path.cwd())
     if here not in sys.path:
@@ -291,10 +291,7 @@ def kinds_of(classes: Iterable[type[HostedAgent]]) -> dict[str, AgentKind]:
 
 def _classes(spec: str) -> list[type[HostedAgent]]:
     name, _, attribute = spec.partition(":")
-    try:
-        module = import_module(name)
-    except (Exception, SystemExit) as error:  # the module's own code may raise anything
-        raise ConfigError(f"{spec}: cannot import {name}: {error_text(error)}") from error
+    module = load_module(name)
     if attribute:
         found = getattr(module, attribute, None)
         if not (isinstance(found, type) and issubclass(found, HostedAgent)):
@@ -303,7 +300,9 @@ def _classes(spec: str) -> list[type[HostedAgent]]:
     found_all = [
         each
         for each in vars(module).values()
-        if isinstance(each, type) and issubclass(each, HostedAgent) and each.__module__ == name
+        if isinstance(each, type)
+        and issubclass(each, HostedAgent)
+        and each.__module__ == module.__name__
     ]
     if not found_all:
         raise ConfigError(f"{name} defines no subclass of HostedAgent")

@@ -8,7 +8,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Any
 
 from headwater.agent.hosting import SessionControl
@@ -75,16 +75,16 @@ class FailureNotes:
         )  # fmt: skip
 
 
+def step_frames(frames: TracebackType | None) -> TracebackType | None:
+    """A traceback without the node's own frames at its beginning."""
+    while frames and frames.tb_next and frames.tb_frame.f_globals.get("__package__") == __package__:
+        frames = frames.tb_next
+    return frames
+
+
 def _format(cause: object) -> Iterable[str]:
     if isinstance(cause, BaseException):
-        frames = cause.__traceback__
-        while (
-            frames
-            and frames.tb_next
-            and frames.tb_frame.f_globals.get("__package__") == __package__
-        ):
-            frames = frames.tb_next  # the node's own
-        return traceback.format_exception(type(cause), cause, frames)
+        return traceback.format_exception(type(cause), cause, step_frames(cause.__traceback__))
     # Without source lines: the watchdog must not wait for a file.
     lines = [
         f'  File "{frame.f_code.co_filename}", line {frame.f_lineno}, in {frame.f_code.co_name}\n'

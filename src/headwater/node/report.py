@@ -28,6 +28,7 @@ from headwater.fleet.records import (
 from headwater.fleet.usage import KIND_USAGE, LimitReport, SourceReport
 from headwater.log.causes import NO_THREAD, QUEUED
 from headwater.node.agent_slot import AgentSlot
+from headwater.node.debugging import is_debugging
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 
@@ -242,7 +243,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
         "last_error": slot.last_error,
         "size_bytes": size,
     }
-    if mode is AgentMode.WAITING:
+    if mode is AgentMode.WAITING or (mode is AgentMode.RUNNING and is_debugging()):
         return record | STORED_WAITING | ({"cause": QUEUED} if is_limited else {})
     if record["last_error"]:
         return record | {"cause": slot.error_cause}

@@ -22,6 +22,7 @@ from headwater.clock import suspended_clock
 from headwater.errors import SessionClosed
 from headwater.fleet.components import agent_component
 from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.debugging import is_debugging
 from headwater.node.fencing import LeaseGuard
 from headwater.node.host import AgentHost
 
@@ -113,6 +114,7 @@ class NodeWatchdog:
 
     def run(self, stop: threading.Event) -> None:
         """Check until the event is set."""
+        self._ran_s = suspended_clock()
         while not stop.is_set():
             self._guard.check()
             self._check_suspension()
@@ -133,13 +135,16 @@ class NodeWatchdog:
         return min(remaining_s, _TICK_S if is_busy or self.is_needed() else self._idle_tick_s)
 
     def _check_suspension(self) -> None:
-        """Extend all deadlines if the process was suspended, or got no processor time."""
+        """Extend all deadlines if the process was suspended, got no processor time, or is
+        stopped in the debugger.
+        """
         now_s = suspended_clock()
         delay_s, self._ran_s = now_s - self._ran_s, now_s
         self.late_s = max(0.0, delay_s - self._rest_s - _TICK_S)
-        if delay_s - self._rest_s > _SUSPENDED_S:
+        if was_suspended := delay_s - self._rest_s > _SUSPENDED_S:
             level = logging.WARNING if delay_s > self._max_delay_s else logging.DEBUG
             log.log(level, "the process did not run for %.2f s; deadlines are extended", delay_s)
+        if was_suspended or is_debugging():
             self._host.async_steps.loop.ignore_suspension(delay_s)
             for slot in list(self._host.slots.values()):
                 slot.extend_deadline(delay_s)

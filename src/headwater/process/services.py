@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
 from headwater.config import Config
@@ -12,6 +13,7 @@ from headwater.config import services as tables
 from headwater.errors import ConfigError
 from headwater.loader import load_app
 from headwater.process.startup import prepare_process
+from headwater.text import install_hint
 
 Environment = Mapping[str, str]
 Arguments = dict[str, Any]
@@ -74,6 +76,29 @@ SERVICES = {
     ),
 }
 """By the role in their heartbeats."""
+
+_PACKAGES = {"backup": ("fsspec", "tiers"), "insights": ("faust", "streams")}
+"""The package that a service needs, and the extra that installs it."""
+
+
+def is_installed(package: str) -> bool:
+    """Whether a package can be imported."""
+    try:
+        return find_spec(package) is not None
+    except ValueError:  # it is imported, and has replaced its own module, as Faust does
+        return True
+
+
+def missing_services(config: Config) -> dict[str, str]:
+    """The services that cannot be started, with what is missing."""
+    missing = {
+        name: install_hint(extra)
+        for name, (package, extra) in _PACKAGES.items()
+        if not is_installed(package)
+    }
+    if config.backup is None:
+        missing.setdefault("backup", "set HEADWATER_BACKUP to a place that all machines can reach")
+    return missing
 
 
 def run_module(name: str) -> int:

@@ -30,7 +30,8 @@ def commands(
         for name in command.list_commands(ctx):
             found = command.get_command(ctx, name)
             assert found is not None
-            yield from commands(found, f"{path} {name}")
+            if not found.hidden:
+                yield from commands(found, f"{path} {name}")
 
 
 EVERY = dict(commands())

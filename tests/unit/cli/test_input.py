@@ -42,6 +42,7 @@ def hw(monkeypatch):
     for module in (messages, change):
         monkeypatch.setattr(module, "connected", lambda: nullcontext(hw))
     monkeypatch.setattr(control, "fleet_config", MagicMock())
+    monkeypatch.setattr(control, "read_processes", lambda _: [])
     monkeypatch.setattr(control, "_without_nodes", lambda _, __, act, ___: act(hw, "a") and None)
     monkeypatch.setattr(schedules, "_change", lambda _, __, act, ___: act(hw, "s"))
     monkeypatch.setattr(effects, "_decide", lambda *given, **_: given[3](hw))

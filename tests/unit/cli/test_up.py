@@ -11,14 +11,15 @@ import pytest
 from click.testing import CliRunner
 
 from headwater import Config
-from headwater.cli import cli
-from headwater.cli.local import backup_address, existing_kafka, missing_services
+from headwater.cli import cli, doctor, metrics
+from headwater.cli.local import backup_address, existing_kafka
 from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole
 from headwater.local import data_dir
 from headwater.local.layout import Cluster, make_directory, new_id, write_cluster, write_running
 from headwater.local.process import Identity, began_at
 from headwater.local.settings import BrokerNode
+from headwater.process.services import missing_services
 
 BROKERS = tuple(BrokerNode(id=n, port=29_090 + n, controller_port=29_190 + n) for n in (1, 2, 3))
 ADDRESS = ",".join(each.address for each in BROKERS)
@@ -83,7 +84,7 @@ def test_a_service_that_cannot_run_is_named_with_what_to_do(
     assert address is None
     without = missing_services(config.with_(backup=address))
     assert "HEADWATER_BACKUP" in without.pop("backup") and not without
-    monkeypatch.setattr("headwater.cli.local.find_spec", lambda name: None)
+    monkeypatch.setattr("headwater.process.services.find_spec", lambda name: None)
     assert missing_services(config) == {
         "backup": "run `pip install '.[tiers]'` in a clone of Headwater",
         "insights": "run `pip install '.[streams]'` in a clone of Headwater",
@@ -91,7 +92,7 @@ def test_a_service_that_cannot_run_is_named_with_what_to_do(
 
 
 def test_python_315_is_named_as_the_reason_why_insights_is_missing(monkeypatch):
-    monkeypatch.setattr("headwater.cli.local.find_spec", lambda name: None)
+    monkeypatch.setattr("headwater.process.services.find_spec", lambda name: None)
     monkeypatch.setattr("headwater.text.sys", SimpleNamespace(version_info=(3, 15, 1)))
     missing = missing_services(Config(bootstrap_servers="elsewhere:9092"))
     assert "no build for Python 3.15" in missing["insights"]
@@ -128,3 +129,12 @@ def test_only_another_kafka_is_warned_of(address, warns):
 def test_a_restarted_service_is_listed_once():
     process = SimpleNamespace(node_id="b", role=ProcessRole.BACKUP, is_live=True)
     assert live_by_role([process, process])[ProcessRole.BACKUP] == ["b"]
+
+
+def test_no_command_advises_a_service_that_cannot_run(monkeypatch, capsys):
+    monkeypatch.setattr("headwater.process.services.find_spec", lambda name: None)
+    said = str(doctor._processes(Config(bootstrap_servers="elsewhere:9092"), []))
+    assert "`headwater detect`" in said and "`headwater insights`" not in said
+    assert "before you start insights" in said
+    metrics._print([], 0, as_json=False, follow=False)
+    assert "streams" in capsys.readouterr().err

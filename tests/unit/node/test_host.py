@@ -327,6 +327,17 @@ def test_an_agent_that_is_being_claimed_is_not_reported_as_stopped(host: AgentHo
     assert "a" not in host.slots
 
 
+def test_a_drain_releases_an_agent_that_the_reclaimer_is_claiming(host, monkeypatch):
+    slot, session = abandoned(host, "a", epoch=4), FakeSession("a", 5)
+    run = AgentRun(session, Worker, None)
+    run.control = SimpleNamespace(releasing=lambda: session.release() or ())
+    monkeypatch.setattr(AgentSlot, "await_claim", lambda *_: slot.start_run(run))
+    assert slot.begin_claim()
+    host.draining = True
+    host.release(slot, 0.0, None, "")
+    assert session.ended
+
+
 def test_a_finished_agent_is_released_again_until_that_succeeds(
     host: AgentHost, client: FakeClient
 ) -> None:

@@ -1,0 +1,269 @@
+"""`headwater up app.py --reload`, driven through a pseudo-terminal."""
+
+import os
+import select
+import subprocess
+import sys
+import termios
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+import headwater
+from headwater.fleet.tables import read_tables
+from tests.support.clusters import fresh_config
+from tests.support.processes import environment, eventually
+
+pytestmark = [pytest.mark.kafka, pytest.mark.timeout(400)]
+
+LOGIN = "import os, sys; os.login_tty(0); os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
+APP = """
+import os, readline, subprocess, time
+import headwater
+import tariffs
+
+def note(agent):
+    with open(f"{agent.agent_id}.steps", "a") as steps:
+        steps.write(".")
+
+class Claim(headwater.HostedAgent):
+    max_attempts = 1
+
+    def step(self, agent):
+        if agent.state.task == "divide":
+            return headwater.Done(10 // tariffs.RATE)
+        return headwater.Done(tariffs.RATE) if tariffs.RATE else headwater.Wait("approval")
+
+class Reader(headwater.HostedAgent):
+    def step(self, agent):
+        with agent.change() as state:
+            shares = [each.payload // tariffs.RATE for each in state.inbox.take()]
+        return headwater.Done(shares) if shares else headwater.Wait()
+
+class Plain(headwater.HostedAgent):
+    deadline = 2
+
+    def step(self, agent):
+        note(agent)
+        with agent.change() as state:
+            breakpoint()
+            state.step += 1
+        return headwater.Done(tariffs.RATE)
+
+class Async(Plain):
+    async def step(self, agent):
+        if agent.state.step < (agent.state.task or 0):
+            async with agent.change() as state:
+                state.step += 1
+            return __import__("datetime").timedelta(seconds=1)
+        note(agent)
+        breakpoint()
+        return headwater.Done(tariffs.RATE)
+
+class Long(headwater.HostedAgent):
+    deadline = 600
+
+    def step(self, agent):
+        if not tariffs.RATE:
+            subprocess.run("echo sleeping; sleep 600", shell=True)
+        return headwater.Done("short")
+
+class Payer(headwater.HostedAgent):
+    def step(self, agent):
+        def pay():
+            note(agent)
+            print("paying")
+            while not os.path.exists("paid"):
+                time.sleep(0.05)
+        with agent.effect("pay") as effect:
+            effect.run(pay)
+        return headwater.Done("paid")
+"""
+
+
+class Terminal:
+    def __init__(self, config):
+        self.config, self.text, self.seen, self.process = config, "", 0, None
+        self.keyboard, self.device = os.openpty()
+
+    def run(self, *words):
+        variables = environment(self.config)
+        del variables["HEADWATER_NODE_ID"]
+        command = [sys.executable, "-c", LOGIN, "-m", "headwater", *words]
+        self.process = subprocess.Popen(command, stdin=self.device, env=variables)
+
+    def read(self, seconds):
+        end_s = time.monotonic() + seconds
+        while time.monotonic() < end_s:
+            if select.select([self.keyboard], [], [], 0.02)[0]:
+                self.text += os.read(self.keyboard, 65536).decode(errors="replace")
+
+    def expect(self, *texts):
+        """Wait for these texts in any order, after those that were expected before."""
+        end_s = time.monotonic() + 90
+        while missing := [each for each in texts if each not in self.text[self.seen :]]:
+            assert time.monotonic() < end_s, f"the terminal does not show {missing}"
+            self.read(0.02)
+        self.seen = max(self.text.index(each, self.seen) + len(each) for each in texts)
+
+    def type(self, keys):
+        os.write(self.keyboard, keys.encode())
+
+    def interrupt(self):
+        children = psutil.Process(self.process.pid).children(recursive=True)
+        self.type("\x03")
+        eventually(lambda: self.read(0.02) or self.process.poll() is not None, 60, "up ends")
+        assert self.process.returncode == 130
+        eventually(lambda: not any(map(is_alive, children)), 30, "its processes end")
+        assert termios.tcgetattr(self.device)[3] & termios.ECHO
+
+
+def is_alive(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+def save(name, text):
+    Path(".saving").write_text(text)
+    Path(".saving").replace(name)
+
+
+def incidents(config):
+    """Without those about this machine's disk and memory."""
+    tables = read_tables(config, {"recovery": "beginning", "escalations": "beginning"})
+    found = [*tables.failures.values(), *tables.escalations.values()]
+    return [each for each in found if each.type != "RESOURCE_EXHAUSTION"]
+
+
+@pytest.fixture
+def terminal(headwater_kafka, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / ".data"))
+    monkeypatch.setenv("HEADWATER_CONSOLE_LISTEN", "off")
+    monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
+    save("app.py", APP)
+    save("tariffs.py", "RATE = 0\n")
+    made = Terminal(fresh_config(headwater_kafka, profile="default", partitions=1, lease="6s"))
+    yield made
+    print(made.text)
+    made.process.kill()
+    made.process.wait()
+    os.close(made.keyboard)
+    os.close(made.device)
+
+
+@pytest.fixture
+def hw(terminal):
+    with headwater.connect(terminal.config) as client:
+        yield client
+
+
+def command(terminal, *words):
+    line, variables = [sys.executable, "-m", "headwater", *words], environment(terminal.config)
+    return subprocess.run(line, env=variables, capture_output=True, text=True, check=True).stderr
+
+
+def test_start_edit_syntax_error_breakpoint_and_ctrl_c(terminal, hw):
+    terminal.run("up", "app.py", "--reload", "--compactors=0")
+    terminal.expect("running Claim")
+    hw.start("waiter", kind="Claim")
+    hw.start("divider", kind="Claim", task="divide")
+    warning = command(terminal, "start", "typo", "--kind=Clam", "--task=1", "--yes")
+    assert "no node runs kind 'Clam'" in warning
+    terminal.expect(
+        "agent waiter started (Claim)",
+        "agent waiter waits for a message on 'approval'",
+        "agent divider: its step failed: ZeroDivisionError",
+        "agent divider is paused",
+        "no node runs kind 'Clam'",
+    )
+    save("tariffs.py", "\nRATE = (\n")
+    terminal.expect("tariffs.py, line 2: SyntaxError", "until you save")
+    save("tariffs.py", "RATE = 2\n")
+    terminal.expect("agent waiter is done: 2", "agent divider is done: 5")
+
+    hw.start("async", kind="Async")
+    terminal.expect("(Pdb)")
+    eventually(lambda: hw.status("async") == "waiting", 30, "heartbeats excuse the agent")
+    terminal.read(2.5)  # longer than the deadline
+    terminal.type("p agent.agent_id * 2\nc\n")
+    terminal.expect("'asyncasync'", "agent async is done: 2")
+    assert Path("async.steps").read_text() == "."
+
+    hw.start("plain", kind="Plain")
+    terminal.expect("(Pdb)")
+    terminal.interrupt()
+    eventually(lambda: hw.status("plain") == "pending", 30, "the agent waits for any node")
+
+
+@pytest.mark.long
+def test_a_save_reaches_each_agent_but_one_that_a_person_paused(terminal, hw):
+    terminal.run("up", "--compactors=1")
+    words = "node", "run", "app.py", "--sleep-after=1s"
+    node = subprocess.Popen(
+        [sys.executable, "-m", "headwater", *words], env=environment(terminal.config)
+    )
+    try:
+        hw.start("sleeper", kind="Claim")
+        eventually(lambda: terminal.read(0.1) or hw.locate("sleeper").is_asleep, 90, "it sleeps")
+    finally:
+        node.terminate()
+        node.wait()
+    terminal.interrupt()
+    terminal.run("up", "app.py", "--reload")
+    kinds = {"held": "Claim", "long": "Long", "payer": "Payer", "reader": "Reader", "new": "New"}
+    for name, kind in kinds.items():
+        hw.start(name, kind=kind)
+    hw.send("reader", 8)
+    terminal.expect("agent held waits", "sleeping", "paying")
+    eventually(lambda: terminal.read(0.1) or hw.inbox("reader")[0].set_aside, 60, "set aside")
+    command(terminal, "pause", "held", "--yes")
+    save("tariffs.py", "RATE = 2\n")
+    terminal.expect("waiting for an effect of agent payer", "agent long: its step is interrupted")
+    terminal.read(4)
+    save("app.py", f"{APP}\nclass New(Claim): pass\n")
+    Path("paid").touch()
+    terminal.expect(*(f"agent {each} is done" for each in {"sleeper", *kinds} - {"held"}))
+    assert Path("payer.steps").read_text() == "."
+    assert hw.status("held") == "paused"
+
+
+@pytest.mark.long
+def test_minutes_at_a_breakpoint_are_no_incident(terminal, hw):
+    terminal.run("up", "app.py", "--reload")
+    hw.start("async", kind="Async", task=25)  # the detector learns its pace
+    terminal.expect("(Pdb)")
+    hw.start("plain", kind="Plain")
+    save("tariffs.py", "RATE = 2\n")
+    terminal.expect("waiting for the debugger")
+    terminal.read(80)
+    assert terminal.text.count("(Pdb)") == 1
+    terminal.type("n\nn\n")  # out of the step
+    terminal.expect("agent async is done: 0", "state.step += 1")
+    terminal.type("c\n")
+    terminal.expect("agent plain is done: 0", "running Claim")
+    assert Path("async.steps").read_text() == Path("plain.steps").read_text() == "."
+    assert not incidents(terminal.config)
+
+
+@pytest.mark.long
+def test_ctrl_c_and_minutes_of_broken_code_are_no_incident(terminal, hw):
+    terminal.run("up", "app.py")
+    for name in ("Claim", "Long", "Async"):
+        hw.start(name.lower(), kind=name)
+    terminal.expect("agent claim waits", "sleeping", "(Pdb)")
+    terminal.interrupt()
+    save("tariffs.py", "from rates import RATE\n")
+    terminal.run("up", "app.py")
+    terminal.expect("tariffs.py, line 1: ModuleNotFoundError")
+    assert terminal.process.wait(60) == 2
+    terminal.run("up", "app.py", "--reload")
+    terminal.expect("tariffs.py, line 1: ModuleNotFoundError")
+    terminal.read(85)
+    save("rates.py", "RATE = 3\n")
+    terminal.expect("agent claim is done: 3", "agent long is done", "(Pdb)")
+    assert not incidents(terminal.config)
