@@ -16,8 +16,8 @@ from urllib.parse import unquote
 ROOT = Path(__file__).resolve().parent.parent
 README_LINES = 120
 WORDS_PER_EXAMPLE = 150
-FIRST_GUIDES = (("Start",), ("Build",), ("Frameworks",))
-"""The headings in docs/README.md of the pages that a newcomer needs; subgroups are for later."""
+GUIDE_GROUPS = frozenset({"Start", "Build", "Frameworks"})
+"""The headings in docs/README.md whose pages, with those of their subgroups, are guides."""
 
 FENCE = re.compile(r"^ *(```|~~~).*?^ *\1", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"`[^`\n]*`")
@@ -97,25 +97,26 @@ def prose_and_examples(text: str) -> tuple[int, int]:
 
 
 def measured(root: Path) -> Iterator[tuple[str, int, int, bool]]:
-    """Name, words and examples of each listed page, and whether a newcomer needs it."""
+    """Name, words and examples of each listed page, and whether it is a guide."""
     for headings, _, link in contents(root):
         page = root / "docs" / link
         if "/" not in link and page.exists():
-            yield link, *prose_and_examples(page.read_text()), headings in FIRST_GUIDES
+            is_guide = not GUIDE_GROUPS.isdisjoint(headings[:1])
+            yield link, *prose_and_examples(page.read_text()), is_guide
 
 
 def ratios(root: Path) -> Iterator[str]:
     """A table of words and examples."""
     yield f"{'page':26} words examples ratio limit"
-    for name, words, examples, is_first in measured(root):
-        limit = WORDS_PER_EXAMPLE if is_first else "none"
+    for name, words, examples, is_guide in measured(root):
+        limit = WORDS_PER_EXAMPLE if is_guide else "none"
         yield f"{name:26} {words:5} {examples:8} {words / max(examples, 1):5.0f} {limit:>5}"
 
 
 def wordy_guides(root: Path) -> Iterator[str]:
-    """One line for each guide that a newcomer needs, and that has too few examples."""
-    for name, words, examples, is_first in measured(root):
-        if is_first and words > WORDS_PER_EXAMPLE * examples:
+    """One line for each guide that has too few examples."""
+    for name, words, examples, is_guide in measured(root):
+        if is_guide and words > WORDS_PER_EXAMPLE * examples:
             yield (
                 f"docs/{name}: has {words} words of prose and {examples} examples, more than "
                 f"{WORDS_PER_EXAMPLE} for each: add an example, or move text to another page"

@@ -79,13 +79,14 @@ def test_docs_check_finds_unlisted_pages_and_unnumbered_decisions(tmp_path: Path
     ]
 
 
-def test_docs_check_limits_the_prose_of_first_guides_only(tmp_path: Path) -> None:
+def test_docs_check_limits_the_prose_of_guides_only(tmp_path: Path) -> None:
     """Headings, tables and code are no prose; fenced and indented blocks are examples."""
     index = "## Build\n- [A](a.md)\n- [B](b.md)\n### Later\n- [C](c.md)\n## Run\n- [D](d.md)\n"
     full = "# Title\n\n```sh\nls\n```\n\n    ls\n\n| a | b |\n\n" + "word " * 300
     over = dict.fromkeys(("b.md", "c.md", "d.md"), full + "more")
-    (only,) = manual(tmp_path, {"README.md": index, "a.md": full, **over})
-    assert only.startswith("docs/b.md: has 301 words of prose and 2 examples")
+    first, in_subgroup = manual(tmp_path, {"README.md": index, "a.md": full, **over})
+    assert first.startswith("docs/b.md: has 301 words of prose and 2 examples")
+    assert in_subgroup.startswith("docs/c.md: has 301 words")
 
 
 def test_docs_check_finds_commits_outside_of_the_table_of_versions(tmp_path: Path) -> None:
