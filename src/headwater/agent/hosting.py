@@ -16,7 +16,7 @@ from headwater.log.checkpoints import Checkpoint
 from headwater.log.notes import CheckpointType
 from headwater.log.steps import StepMarks
 from headwater.state.inbox import StoredMessage
-from headwater.state.life import BLOCKS, STRICT
+from headwater.state.life import BLOCKS, STRICT, outcome_of
 from headwater.state.model import Document, state_hash
 from headwater.state.runtime import set_runtime
 from headwater.state.values import copy_value
@@ -82,7 +82,9 @@ class SessionControl:
 
     @property
     def is_too_new(self) -> bool:
-        """Whether newer code has written the state."""
+        """Whether the agent needs newer code. A finished one takes no step, so it does not."""
+        if outcome_of(self.document) is not None:
+            return False
         return self.state_version > (self._session._code_version or 0)
 
     def use_code_version(self, version: int) -> None:

@@ -22,6 +22,7 @@ from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
 from headwater.recovery import Recovery
 from headwater.state.life import wait_of
+from headwater.state.version import STATE_VERSION
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tests.support.releases import (
@@ -145,6 +146,29 @@ def test_a_state_that_is_too_new_is_left_to_a_newer_node(hw, paused):
         with node(hw, Refund, name="n3"):
             assert list(hw.result(name, timeout=PATIENCE)) == [4900, True]
     assert alerts(hw, name) == []
+
+
+def test_an_agent_that_finishes_during_a_rollback_needs_no_newer_node(hw):
+    began = threading.Event()
+
+    class LastStep(Refund):
+        kind = "Refund"
+
+        def step(self, agent):
+            began.set()
+            until(lambda: new.host.slots["last"].held, "its node drains")
+            return Done("paid")
+
+    with node(hw, LastStep, name="n3") as new:
+        hw.start("last", kind=LastStep, task=4900)
+        assert began.wait(PATIENCE)
+        with node(hw, RolledBack) as old:
+            until(lambda: "n1" in [each.node_id for each in new.fleet.peer_details()], "it is seen")
+            new.drain("the release is rolled back")
+            until(lambda: "last" not in old.host.slots, "it is released")
+    assert alerts(hw, "last") == []
+    assert (hw.status("last"), hw.result("last", timeout=PATIENCE)) == ("done", "paid")
+    assert hw.recover("last").state.metadata[STATE_VERSION] == 2
 
 
 @pytest.mark.long
