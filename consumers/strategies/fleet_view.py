@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
@@ -20,7 +20,7 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.alerts import route_conditions
 from headwater.fleet.components import isolated_nodes, nodes_of
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import FeedStart
+from headwater.fleet.feed import FeedStart, partitions_of
 from headwater.fleet.nodes import FleetNode, NodeProcess
 from headwater.fleet.overdue import DueAgent, due_agents
 from headwater.fleet.records import (
@@ -37,6 +37,7 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.fleet.tables import TableUpdate, TopicTables
+from headwater.kafka.survey import OffsetSurvey
 
 _RESTED_S = 1.0
 """For so long, what the log has said about an agent without a route counts."""
@@ -127,6 +128,17 @@ class FleetView:
         if lease_ms >= _BATCHED_LEASE_MS:
             self._tables.read_in_batches(_BATCH_S, self._is_calm)
         self._tables.start()
+
+    def read_to_ends(self, topics: Iterable[str], timeout_s: float) -> bool:
+        """Wait until the tables have all that these topics hold now; whether they do."""
+        self.hurry()
+        with suppress(HeadwaterError), closing(OffsetSurvey(self._config)) as survey:
+            ends = {name: survey.ends(name, range(partitions_of(name))) for name in topics}
+            places = [(name, *each) for name, found in ends.items() for each in found.items()]
+            return len(places) == sum(map(partitions_of, ends)) and self.wait_for(
+                lambda: all(self._tables.position(t, p) >= end for t, p, end in places), timeout_s
+            )
+        return False
 
     def hurry(self) -> None:
         """Read each record at once for a while, because a recovery runs or may begin soon."""

@@ -205,10 +205,11 @@ class AgentMover:
         process = self._context.fleet.process(route.node_id)
         if process is None or (route.incarnation and route.incarnation != process.incarnation):
             return ""
+        back = suspended_clock() - process.read_s <= process.lease_s
         if before is not None and route.epoch <= before.epoch:
-            back = suspended_clock() - process.read_s <= process.lease_s
             return route.node_id if self._context.cleared and back else ""
-        return route.node_id
+        # The failed node's own route may have been read only now.
+        return route.node_id if back or route.node_id not in self._excluded else ""
 
     def _left_nodes(self, agent: str) -> str:
         if self.owner:

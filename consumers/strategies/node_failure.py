@@ -7,10 +7,12 @@ no agents: its work is done by another instance, if there is one.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,6 +20,7 @@ import msgspec
 
 from headwater.agent.transaction import end_transaction, transactional_prefix
 from headwater.client.hosting import lifecycle_of
+from headwater.clock import back_off
 from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.components import SERVICES, role_of
 from headwater.fleet.nodes import NodeProcess
@@ -46,6 +49,7 @@ _PATIENCE_S = 10.0
 _LONGEST_S = 86_400.0
 # How long to wait for a supervisor to restart the node.
 _RESTART_S = 4.0
+_READ_S = 2.0
 _NAMED_BYTES = 500
 
 
@@ -176,7 +180,24 @@ class NodeFailureStrategy:
             mover.move_one_by_one("trial", sorted(trial - mover.moved))
         # Last, because agents that fit no node may wait for long.
         self._move(context, mover, simple, rounds=_ROUNDS)
-        return self._result(context, node_id, mover, quarantined)
+        result = self._result(context, node_id, mover, quarantined)
+        if (result.success or not result.again) and self._has_missed(context, node_id, origins):
+            late = "the routes of further agents were read late"
+            return replace(result, success=False, error=late, again=True, after_s=0.0)
+        return result
+
+    def _has_missed(self, context: RecoveryContext, node_id: str, origins: Origins) -> bool:
+        """Whether the process had more agents than the tables showed at first. This comes last, so
+        that no agent waits for its requests.
+        """
+        for turn in itertools.count():
+            if context.cleared:
+                return False
+            if context.fleet.read_to_ends(("routes", "commands"), context.patience_s(_READ_S)):
+                break
+            context.sleep(back_off(turn + 1, _READ_S / 4, self._patience_s))
+        found = affected(context, node_id, incarnation_of(context.failure))
+        return not found.keys() <= origins.keys()
 
     def _found(
         self, context: RecoveryContext, node_id: str, incarnation: bytes

@@ -107,6 +107,15 @@ def test_the_log_shows_each_kind_of_work_that_waits_for_the_compactor(hw, monkey
     assert hw._directory.route("unrouted") is None
     assert waiting(finder) == ["asked", "unrouted"]
 
+    def look_while_busy(finder):
+        for _ in range(3):
+            producer.produce(hw.config.topic("events"), b"noise", b"noise", 0)
+        producer.flush(30)
+        return finder.look(0, 0, has_compactor=False)
+
+    busy = new_finder()
+    assert any(look_while_busy(busy) is not None for _ in range(50))
+
     parked = new_finder()
     assert waiting(parked, has_compactor=True) == []
     assert waiting(parked, has_compactor=True) == ["asked", "unrouted"]

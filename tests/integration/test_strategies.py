@@ -17,6 +17,7 @@ from headwater import Config, connect
 from headwater.agent.lease import Heartbeats
 from headwater.clock import wall_ms
 from headwater.errors import Unavailable
+from headwater.fleet.deriving import route_without_node
 from headwater.fleet.feed import Feed, Sender
 from headwater.fleet.records import (
     Command,
@@ -106,6 +107,25 @@ def test_the_agents_of_a_failed_node_start_on_the_others(
         assert actions(config, dead, "recovery.finished") == [
             "recovery.begun", "node.unavailable", "step.begun", "step.done", "recovery.finished",
         ]  # fmt: skip
+
+
+def test_an_agent_whose_route_is_read_late_is_taken_over_too(config, detector, monkeypatch):
+    with (
+        scripted(config, "late-a", "late-b", kinds=("Late",)) as (a, b),
+        healing(config, NodeFailureStrategy()) as service,
+    ):
+        a.has_many(["late-1"], kind="Late")
+        await_read(service, a)
+        monkeypatch.setattr(service._fleet._tables._feeds["routes"], "read", lambda _: [])
+        pending = route_without_node("late-2", "Late", RouteStatus.RUNNING, 0, "")
+        service._fleet._routes.take("late-2", pending)
+        a.has_many(["late-2"], kind="Late")
+        a.die()
+        detector.report(dead := death(a))
+        eventually(lambda: "late-1" in b.agents, 60, "the known agent moves without delay")
+        monkeypatch.undo()
+        assert detector.ended(dead).status is RecoveryStatus.SUCCEEDED
+        assert starts(b) == {"late-1": 1, "late-2": 1}
 
 
 def test_the_transaction_of_a_failed_client_is_aborted(

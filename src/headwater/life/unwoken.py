@@ -61,6 +61,7 @@ class LivesAhead:
 
     def __init__(self, recovery: Recovery, partition: int, position: int) -> None:
         self.position = self._next_offset = position
+        self._end = 0
         self._recovery, self._partition = recovery, partition
         self._values: dict[bytes, bytes] = {}
         self._heads: dict[bytes, Head] = {}
@@ -76,15 +77,16 @@ class LivesAhead:
             return
         sleepers = [SLEEPER_KEY + key for key in new if is_inbox(key)]
         index = self._recovery.index_of(self._partition, [*new, *sleepers], lives=True)
+        named = {key: index.others[key] for key in sleepers if key in index.others}
+        # First: if this read fails, the inboxes do not count as loaded.
+        self.load([key for key in set(named.values()).difference(new) if not is_inbox(key)])
         for key in new:
             self._heads[key] = genesis(key.decode(errors="replace"))
             with suppress(UndecodableRecord):  # the audit reports it
                 self._heads[key] = entry.head if (entry := index.entry(key)) else self._heads[key]
             if key in index.lives:
                 self.put(LIFE_KEY, key, index.lives[key])
-        named = {key: index.others[key] for key in sleepers if key in index.others}
         self._values |= named
-        self.load(named.values())
 
     def get(self, prefix: bytes, agent: bytes) -> bytes:
         """See `LifeIndex`."""
@@ -123,9 +125,11 @@ class LivesAhead:
             self._next_rows[prefix] = passed[-1] + b"\0"
 
     def advance(self) -> bool:
-        """Fold the next events; whether that were all."""
+        """Fold the new events and a part of the backlog; whether none is left."""
         recovery, number = self._recovery, self._partition
-        until = min(end := recovery.events_end(number), self._next_offset + _MOST_EVENTS)
+        end = recovery.events_end(number)
+        arrived, self._end = max(0, end - (self._end or end)), end
+        until = min(end, self._next_offset + _MOST_EVENTS + arrived)
         events = recovery.events(number, None, self._next_offset, until)
         while self._next_offset < until and (batch := list(islice(events, _BATCH))):
             self.load(list(self._needed(batch)))

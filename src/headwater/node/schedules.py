@@ -60,7 +60,10 @@ class BlockedSchedules:
 
     def conditions(self) -> list[Condition]:
         """For the node's heartbeats."""
-        return [each for each, until_s in list(self._found.values()) if suspended_clock() < until_s]
+        for agent_id, (_, until_s) in list(self._found.items()):
+            if suspended_clock() >= until_s:
+                self.clear(agent_id)
+        return [each for each, _ in list(self._found.values())]
 
 
 class ScheduleAgent(HostedAgent):

@@ -45,6 +45,9 @@ class FakeFleetView:
 
     lease_s = 3.0
 
+    def read_to_ends(self, *_):
+        return True
+
     def __init__(self, refused: Callable[[str], bool]) -> None:
         self._refused = refused
         self._routes = {agent: route(agent, "dead", DEAD, 1) for agent in AGENTS}
