@@ -25,6 +25,7 @@ from headwater.errors import ConfigError, LocalKafkaError, describe
 from headwater.local.lock import file_lock
 from headwater.local.paths import nodes_dir
 from headwater.loops import LoopThreads
+from headwater.node.debugging import allowing_breakpoints
 from headwater.node.hosted import AgentKind, HostedAgent, kinds_of
 from headwater.process.logs import withholding_content
 from headwater.text import install_hint
@@ -105,6 +106,7 @@ class EmbeddedNode:
     def __enter__(self) -> Client:
         with ExitStack() as block:
             block.enter_context(withholding_content(self._config))
+            block.enter_context(allowing_breakpoints())
             name, folder = block.enter_context(_reserved_name(self._config, self._kinds))
             # Not the node's client: this one outlasts a node that is drained or replaced.
             client = Client(self._config.with_(node_id=f"{name}-client"), types=self._types)
