@@ -88,14 +88,14 @@ class HostedAgent:
         raise NotImplementedError(f"{type(self).__name__} has no step")
 
     def on_cancel(self, agent: Any) -> Any:
-        """Clean up after a cancellation. It is called in place of :meth:`step`, and as that is:
-        again after an error or a crash, or if it returns a :class:`~headwater.Wait`. Asynchronous
-        agents may make this an ``async def``.
+        """Clean up after a cancellation. The node calls this instead of :meth:`step`, and calls it
+        again after an error, a crash or a returned :class:`~headwater.Wait`. Asynchronous agents
+        may make this an ``async def``.
         """
 
     def decide_effects(self, agent: Any, effects: Sequence[RecordedEffect]) -> Any:
-        """Decide what is known about ``effects``, by ``agent.effect.confirm()`` or ``withdraw()``;
-        asynchronous agents may make this an ``async def``.
+        """Settle ``effects`` whose outcome is unknown, by calling ``agent.effect.confirm()`` or
+        ``withdraw()``. Asynchronous agents may make this an ``async def``.
         """
 
 
