@@ -40,6 +40,7 @@ class Log:
 
 NO_WAITS = SimpleNamespace(
     due_in_s=float,
+    ends_slowdown=bool,
     has_inbox=lambda: True,
     begin=lambda: True,
     end=lambda r: r,
