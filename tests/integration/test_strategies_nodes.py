@@ -171,6 +171,7 @@ def test_a_minority_changes_nothing_until_its_links_are_back(
     fleet: NodeFleet, detector: Detector, hw: Client
 ) -> None:
     """Then all of its agents are compared with the log, and go on."""
+    fleet.move([AGENTS[1]], "n-2")
     cut = failure(FailureType.NETWORK_PARTITION, "partition:n-1")
     detector.report(cut)
     await_mode(fleet, "n-1", NodeMode.READ_ONLY)

@@ -64,7 +64,8 @@ ERRORS = {
     Unmade: "SystemExit: no API key",
     Quoting: "ValueError: not a plan: I will \\ud83d",
     Mute: "an exception that cannot be shown",
-    Odd: "KeyboardInterrupt",
+    Odd: "TypeError: a step must return None, a timedelta, Wait(), Done() or Failed(), "
+    "not a value of type _Secret",
 }
 """What a node says of them."""
 
