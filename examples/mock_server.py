@@ -134,14 +134,14 @@ def local_services():
 
 
 @contextmanager
-def local_fleet(module, reply=echo):
-    """The same, with Headwater's services and a node for the agents in a module."""
+def local_fleet(module=None, reply=echo):
+    """The same, with Headwater's services, and a node if a module of agents is given."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: sys.exit())
     with ExitStack() as stack:
         if scratch := _start_missing(stack, reply):
             os.environ["XDG_DATA_HOME"] = scratch  # for the backup and emergency files
-        for words in (["up"], ["node", "run", module]):
+        for words in [["up"], ["node", "run", module]] if module else [["up"]]:
             command = [sys.executable, "-m", "headwater", *words]
             stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
         yield

@@ -1,11 +1,10 @@
-"""`python -m examples.chat_service`: Headwater's services, a node and the HTTP interface."""
+"""`python -m examples.chat_service`: Headwater's services and one web worker."""
 
 import os
 
 import uvicorn
 
-from examples.chat_service.api import app
 from examples.mock_server import local_fleet
 
-with local_fleet("examples.chat_service.agents"):  # with a mock model and a Kafka, unless named
-    uvicorn.run(app, port=int(os.getenv("PORT") or 8000), timeout_graceful_shutdown=2)
+with local_fleet():  # with a mock model and a Kafka, unless named
+    uvicorn.run("examples.chat_service.api:app", port=int(os.getenv("PORT") or 8000))

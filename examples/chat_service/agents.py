@@ -42,7 +42,8 @@ def listen(agent, state):
     for message in state.inbox.take("user", limit=1):
         state.messages.append({"role": "user", "content": message.payload["text"]})
         state.status = "asking" if message.payload["research"] else "answering"
-        state.data = {"question": message.id, "deadline": agent.now() + APPROVAL, "notes": []}
+        question = state.inbox.defer(message)  # a caller waits for the end of the turn
+        state.data = {"question": question, "deadline": agent.now() + APPROVAL, "notes": []}
         return None
     return Wait("user")
 
@@ -60,8 +61,7 @@ def decide(agent, state):
             state.spawn(f"{agent.agent_id}/{question}/{side}", kind=Researcher, task=task)
         state.status = "researching"
     else:
-        state.data["notes"].append("The research was not approved.")
-        state.status = "answering"
+        state.status, state.data["notes"] = "answering", ["The research was not approved."]
     return None
 
 
@@ -86,4 +86,5 @@ async def answer(agent):
                 state.data["draft"] = text
     async with agent.change() as state:
         state.messages.append({"role": "assistant", "content": text})
+        state.inbox.reply(state.data["question"], {"answer": text})
         state.status, state.data = "idle", {}

@@ -1,54 +1,51 @@
-"""The HTTP interface. It keeps nothing, so any number can run. Add your own authentication."""
+"""The HTTP interface. Any number of workers can run it. Add your own authentication."""
 
 from contextlib import asynccontextmanager
-from typing import Annotated
 from uuid import UUID
 
 from fastapi import Body, FastAPI, Header
-from fastapi.responses import JSONResponse, StreamingResponse
+from fastapi.responses import JSONResponse
+from sse_starlette import EventSourceResponse
 
-import headwater
+from examples.chat_service.agents import Chat, Researcher
+from headwater import AgentNotFound, ConfigError, HeadwaterError, TooLarge, host
 
 
 @asynccontextmanager
 async def lifespan(app):
-    """One connection for the process."""
-    async with headwater.connect() as app.state.hw:
+    """Each worker also runs agents."""
+    async with host(Chat, Researcher) as app.state.hw:
         yield
 
 
-def respond(status):
-    """A handler for one class of errors."""
-    return lambda _, error: JSONResponse({"detail": str(error)}, status)
-
-
 app = FastAPI(title="Chat service", lifespan=lifespan)
-app.add_exception_handler(headwater.errors.AgentNotFound, respond(404))
-app.add_exception_handler(headwater.errors.TooLarge, respond(413))
-app.add_exception_handler(headwater.errors.ConfigError, respond(422))
-app.add_exception_handler(headwater.HeadwaterError, respond(503))
+for kind, code in (AgentNotFound, 404), (TooLarge, 413), (ConfigError, 422), (HeadwaterError, 503):
+    app.add_exception_handler(kind, lambda _, e, code=code: JSONResponse({"detail": str(e)}, code))
 
 
 @app.put("/users/{user}/chats/{chat}")
 async def start(user: str, chat: UUID):
     """Begin a conversation; may be repeated."""
-    return {"created": await app.state.hw.start(chat, kind="Chat", labels={"user": user})}
+    return {"created": await app.state.hw.start(chat, kind=Chat, labels={"user": user})}
 
 
 @app.post("/chats/{chat}/messages", status_code=202)
 async def send(
     chat: UUID,
-    text: Annotated[str, Body()],
-    research: Annotated[bool, Body()] = False,
-    idempotency_key: Annotated[str | None, Header()] = None,
+    text: str = Body(),
+    research: bool = Body(False),
+    wait: bool = Body(False),
+    key: str | None = Header(None, alias="Idempotency-Key"),
 ):
-    """Send a message, also while the last one is being answered."""
-    payload = {"text": text, "research": research}
-    return {"question": await app.state.hw.send(chat, payload, topic="user", key=idempotency_key)}
+    """Send a message, also while the last one is being answered. `wait` returns its answer."""
+    hw, payload = app.state.hw, {"text": text, "research": research}
+    if wait:
+        return JSONResponse(await hw.call(chat, payload, topic="user", key=key, timeout=60))
+    return {"question": await hw.send(chat, payload, topic="user", key=key)}
 
 
 @app.post("/chats/{chat}/approvals", status_code=202)
-async def approve(chat: UUID, question: Annotated[int, Body()], approved: Annotated[bool, Body()]):
+async def approve(chat: UUID, question: int = Body(), approved: bool = Body()):
     """Allow or refuse the research that the chat asks about."""
     await app.state.hw.send(chat, {"question": question, "approved": approved}, topic="approval")
 
@@ -61,18 +58,17 @@ async def show(chat: UUID):
 
 
 @app.get("/chats/{chat}/events")
-async def events(chat: UUID, last_event_id: Annotated[int, Header(ge=0)] = 0):
+async def events(chat: UUID, last_event_id: int = Header(0, ge=0)):
     """Server-sent events with each change. A browser that reconnects misses none."""
     await show(chat)
-    updates = app.state.hw.watch(chat, after=last_event_id)
-    lines = (f"id: {each.version}\ndata: {each.to_json()}\n\n" async for each in updates)
-    return StreamingResponse(lines, media_type="text/event-stream")
+    updates = app.state.hw.watch(chat, after=last_event_id, until_finished=True)
+    return EventSourceResponse({"id": str(u.version), "data": u.to_json()} async for u in updates)
 
 
 @app.get("/users/{user}/chats")
-async def chats(user: str):
-    """The ids of a user's conversations."""
-    return [chat async for chat in app.state.hw.agents(labels={"user": user})]
+async def chats(user: str, waiting_for: str | None = None):
+    """The ids of a user's conversations, or only of the ones that wait for an `approval`."""
+    return [c async for c in app.state.hw.agents(labels={"user": user}, waiting_for=waiting_for)]
 
 
 @app.delete("/users/{user}", status_code=204)

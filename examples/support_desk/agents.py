@@ -2,7 +2,6 @@
 
 import json
 import os
-from datetime import timedelta
 
 from openai import AsyncOpenAI
 from pydantic import BaseModel
@@ -45,7 +44,7 @@ class Ticket(HostedAgent):
     """Answers its questions in turn. A follow-up reopens it."""
 
     types = (Question,)
-    deadline = timedelta(minutes=5)
+    deadline = "5m"
     max_running_per_label = {"customer": 3}  # noqa: RUF012
     sources = (
         Source(
@@ -63,8 +62,8 @@ class Ticket(HostedAgent):
                 answer = await effect.run(ask, agent.state.messages.copy())
             await self.publish(agent, answer)
         async with agent.change() as state:
-            react = {"checking": self.collect, "asking": self.decide}.get(state.status, self.listen)
-            return react(agent, state)
+            is_open = state.status in ("checking", "asking")
+            return self.decide(state) if is_open else self.listen(agent, state)
 
     async def on_cancel(self, agent):
         """A question that is open gets its result, too."""
@@ -74,8 +73,7 @@ class Ticket(HostedAgent):
     def listen(self, agent, state):
         """Begin with the next question, or finish."""
         for message in state.inbox.take("tickets", limit=1):
-            question = message.payload
-            state.step += 1
+            question, state.step = message.payload, state.step + 1
             state.messages.append({"role": "user", "content": question.text})
             state.data = {"refund": question.refund, "approved": False, "checks": 0}
             state.status = "checking" if question.refund else "answering"
@@ -85,8 +83,8 @@ class Ticket(HostedAgent):
             return None
         return Done(state.messages[-1]["content"]) if state.messages else Wait("tickets")
 
-    def collect(self, agent, state):
-        """Wait for the sub-agents."""
+    def decide(self, state):
+        """Each question has its own topic, so a late approval cannot approve the next refund."""
         for report in state.inbox.take("children"):
             note = report.payload["value"] or "A check has failed."
             state.messages.append({"role": "system", "content": note})
@@ -94,17 +92,13 @@ class Ticket(HostedAgent):
         if state.data["checks"] < len(CHECKS):
             return Wait("children")
         state.status = "asking"
-        return None
-
-    def decide(self, agent, state):
-        """Each question has its own topic, so a late approval cannot approve the next refund."""
         for message in state.inbox.take(f"approval-{state.step}", limit=1):
-            state.data["approved"] = message.payload is True
+            state.status, state.data["approved"] = "answering", message.payload is True
             note = "Refund approved." if state.data["approved"] else "Refund declined."
             state.messages.append({"role": "system", "content": note})
-            state.status = "answering"
+            state.inbox.reply(message, note)
             return None
-        return Wait(f"approval-{state.step}")
+        return Wait([f"approval-{state.step}", "approval"])  # the second is for `waiting_for`
 
     def result(self, state, answer):
         """A record of the topic `results`."""
@@ -121,11 +115,11 @@ class Ticket(HostedAgent):
 
 
 class Digest(HostedAgent):
-    """Started each night; lists the tickets that wait."""
+    """Started each night; lists the tickets that wait for an approval."""
 
     def step(self, agent):
         """The only step."""
-        waiting = sorted(self.hw.agents(kind=Ticket, status="waiting"))
+        waiting = list(self.hw.agents(kind=Ticket, waiting_for="approval"))
         with self.hw.transaction() as tx:
             tx.send("results", json.dumps({"waiting": waiting}), key=agent.agent_id)
             tx.change(agent).then(Done(len(waiting)))

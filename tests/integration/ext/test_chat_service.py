@@ -1,12 +1,13 @@
 """The example chat service: its agents in memory, and the whole over HTTP while nodes fail."""
 
 import json
+import signal
 import socket
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from itertools import takewhile
-from types import SimpleNamespace
 from uuid import uuid4
 
 import httpx
@@ -17,8 +18,6 @@ from openai import AsyncOpenAI
 
 import headwater
 from examples.mock_server import echo, mock_server
-from headwater.node.hosted import kind_of
-from headwater.node.node import Node, NodeSettings
 from headwater.recovery.replay import history
 from headwater.testing import crash_at_every_point
 from tests.support.clusters import fresh_config
@@ -70,6 +69,11 @@ class Conversation:
         sent = self.http.post(f"{self.path}/messages", json=body, headers=headers)
         return sent.raise_for_status().json()["question"]
 
+    def ask(self, text):
+        body, headers = {"text": text, "wait": True}, {"Idempotency-Key": text}
+        sent = self.http.post(f"{self.path}/messages", json=body, headers=headers)
+        return sent.raise_for_status().json()["answer"]
+
     def approve(self, question):
         body = {"question": question, "approved": True}
         self.http.post(f"{self.path}/approvals", json=body).raise_for_status()
@@ -111,12 +115,47 @@ def connected(port):
         yield http
 
 
+@contextmanager
+def serving(run, name, model):
+    """A web worker, and a client of it."""
+    words = ["examples.chat_service.api:app", "--port", port := free_port()]
+    started = run.start(name, "uvicorn", words, XDG_DATA_HOME=str(run.directory), **model)
+    with connected(port) as http:
+        yield started, http
+
+
+def shut_down(worker):
+    worker.send_signal(signal.SIGTERM)
+    worker.await_logged("Application shutdown complete")
+    worker.wait()
+
+
+@pytest.mark.kafka
+@pytest.mark.timeout(300)
+def test_a_stream_ends_with_its_chat_and_does_not_block_a_shutdown(headwater_kafka, tmp_path):
+    config = fresh_config(headwater_kafka, partitions=1, lease="30s")
+    with (
+        mock_server(echo) as model,
+        programs(config, tmp_path) as run,
+        headwater.connect(config) as hw,
+        serving(run, "a", model) as (worker, http),
+    ):
+        cancelled, idle = Conversation(http, "u1"), Conversation(http, "u1")
+        assert idle.ask("hello") == idle.ask("hello") == "About: hello"
+        streams = [each.events(0, until="the end") for each in (cancelled, idle)]
+        assert [next(each)["version"] for each in streams] == [1, 1]
+        hw.cancel(cancelled.id)
+        assert list(streams[0])[-1]["outcome"]["status"] == "cancelled"
+        with closing(streams[1]):
+            shut_down(worker)
+
+
 @pytest.mark.kafka
 @pytest.mark.fault
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_over_http_through_a_kill_and_a_rolling_restart(headwater_kafka, tmp_path):
-    config, port = fresh_config(headwater_kafka, partitions=1, profile="default"), free_port()
+    config = fresh_config(headwater_kafka, partitions=1, profile="default")
     killed = threading.Event()
 
     def reply(messages):
@@ -126,38 +165,37 @@ def test_over_http_through_a_kill_and_a_rolling_restart(headwater_kafka, tmp_pat
 
         return echo(messages) if killed.is_set() else {"role": "assistant", "content": stalling()}
 
-    def node(name):
-        words = ["node", "run", AGENTS, "--no-supervise", "--data-dir", str(tmp_path / name)]
-        started = run.start(name, "headwater", words, **model)
-        eventually(lambda: " started at " in started.log.read_text(), PATIENCE_S, name, 0.1)
-        return started
+    def worker(name):
+        return stack.enter_context(serving(run, name, model))
 
     with (
         mock_server(reply) as model,
         programs(config, tmp_path) as run,
         headwater.connect(config) as hw,
     ):
-        run.start("api", "uvicorn", ["examples.chat_service.api:app", "--port", port])
         for service in ("detect", "heal"):
             run.start(service, "headwater", [service])
-        first = node("a")
-        with connected(port) as http:
+        with ExitStack() as stack:
+            first, http = worker("a")
             chat, other = Conversation(http, "u1"), Conversation(http, "u2")
             assert chat.say("hello") == chat.say("hello")
             seen = list(chat.events(0, until="Half"))
-            second = node("b")
+            second, chat.http = worker("b")
             first.kill()
             killed.set()
+            assert chat.ask("hello") == "About: hello"
             question = chat.say("tabs", research=True)
-            seen += chat.events(seen[-1]["version"], until="asking")
+            seen += chat.events(seen[-1]["version"], until='"approval"')
             assert [each["version"] for each in seen] == list(range(1, len(seen) + 1))
+            assert chat.http.get("/users/u1/chats?waiting_for=approval").json() == [chat.id]
+            assert chat.http.get("/users/u2/chats?waiting_for=approval").json() == []
 
-            third = node("c")
-            second.end()
-            node("d")
+            third, _ = worker("c")
+            shut_down(second)
+            http = chat.http = worker("d")[1]
             chat.approve(question)
             chat.say("thanks")
-            third.end()
+            shut_down(third)
             assert chat.until("idle", 6) == [
                 *("hello", "About: hello"),
                 *("tabs", f"About: tabs {RESEARCHED}"),
@@ -210,7 +248,9 @@ def test_an_answer_costs_bytes_in_proportion_to_its_tokens(headwater_kafka, monk
             lines = list(takewhile(lambda line: '"assistant"' not in line, stream.iter_lines()))
         assert sum('"/data/draft"' in line for line in lines) == tokens
         assert sum('"op":"text"' in line for line in lines) == tokens - 2
-        stored = sum(each.size_bytes for each in history(node.client._recovery, chat.id))
+        stored = sum(
+            each.size_bytes for each in history(api.app.state.hw.client._recovery, chat.id)
+        )
         return stored, sum(map(len, lines))
 
     config, port = fresh_config(headwater_kafka, partitions=1, lease="30s"), free_port()
@@ -220,11 +260,7 @@ def test_an_answer_costs_bytes_in_proportion_to_its_tokens(headwater_kafka, monk
         agents, api = import_module(AGENTS), import_module("examples.chat_service.api")
         client = httpx.AsyncClient(verify=False, trust_env=False)
         monkeypatch.setattr(agents, "llm", AsyncOpenAI(http_client=client))
-        monkeypatch.setattr(
-            api, "headwater", SimpleNamespace(connect=lambda: headwater.connect(config))
-        )
-        node = Node(config, {"Chat": kind_of(agents.Chat)}, NodeSettings())
-        stack.enter_context(closing(node)).start()
+        monkeypatch.setattr(api, "host", partial(headwater.host, config=config))
         server = uvicorn.Server(uvicorn.Config(api.app, port=int(port), ws="none", log_config=None))
         (thread := threading.Thread(target=server.run)).start()
         stack.callback(thread.join)

@@ -2,10 +2,11 @@
 
 import json
 import os
+import runpy
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
@@ -88,7 +89,7 @@ def test_each_question_has_one_result_wherever_the_node_dies(agents):
     def scenario(harness):
         renew_client(agents)
         harness.feed("tickets", question(1, refund=120))
-        harness.send("ticket-1", True, topic="approval-1")
+        assert harness.hw.call("ticket-1", True, topic="approval-1") == "Refund approved."
         assert harness.result("ticket-1") == "Yes."
         harness.feed("tickets", question(1, refund=80))
         harness.send("ticket-1", True, topic="approval-1")
@@ -117,6 +118,20 @@ def test_a_429_a_bad_record_and_the_digest(agents, replies):
             ("ticket-1", {"question": 1, "answer": "Yes.", "refund": 0}),
             ("digest@2027-01-04T02:00:00Z", {"waiting": ["ticket-3"]}),
         ]
+
+
+def test_a_person_decides_each_refund_that_waits(agents, monkeypatch, capsys):
+    renew_client(agents)
+    with Harness(agents.Ticket, agents.Check) as harness:
+        for number, refund in enumerate([0, 120, 80]):
+            harness.feed("tickets", question(number, refund=refund))
+        harness.advance("1d")
+        monkeypatch.setattr(headwater, "connect", lambda: nullcontext(harness.hw))
+        monkeypatch.setattr("builtins.input", lambda asked: "y" if "120" in asked else "n")
+        runpy.run_module("examples.support_desk.approve")
+        assert [result["refund"] for _, result in sent(harness)] == [0, 120, 0]
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[::2] == ["Refund approved.", "Refund declined."] and "done" in lines[1]
 
 
 class Results:
