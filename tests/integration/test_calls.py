@@ -151,7 +151,7 @@ def test_a_worker_is_killed_between_a_call_and_its_reply(headwater_kafka, tmp_pa
         port = str(server.getsockname()[1])
     config = fresh_config(headwater_kafka, partitions=1, lease="10s")
     words = ["tests.support.paying_app:app", "--workers", "2", "--port", port]
-    words += ["--timeout-worker-healthcheck", str(PATIENCE_S)]
+    words += ["--timeout-worker-healthcheck", "30"]  # a kill during a check is noticed after it
     with ThreadPoolExecutor(4) as threads, programs(config, tmp_path) as run:
         web = run.start("web", "uvicorn", words, BANK=str(tmp_path), XDG_DATA_HOME=str(tmp_path))
         web.await_logged("Application startup complete")
