@@ -40,7 +40,7 @@ TESTS = [name for _, name, _ in PROGRAMS if name.startswith("test_")]
 HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" in PAGES[page]}
 QUICK = {
     *("planner", "invoices", "plans"),  # first programs that need no node
-    *("translator", "cents", "fair", "searcher", "what_happened"),  # in memory
+    *("translator", "accounts", "cents", "fair", "searcher", "what_happened"),  # in memory
     *(name for page, name, _ in PROGRAMS if page == "recipes.md"),
 }
 
