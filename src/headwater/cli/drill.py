@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 DRILLS: Mapping[str, str] = {
     "node-failure": "Kill a node; its agents must resume on other nodes.",
     "partition": "Disconnect a node from the others; its agents must move, and it must resume.",
-    "corruption": "Corrupt an agent's state; it must be repaired.",
+    "corruption": "Give an agent a forbidden status; it must be escalated.",
     "layers": "Recover an agent from each layer in turn: log, warm replica, backup.",
     "slow-node": "Slow a node down; the slowness must be detected and mitigated.",
     "disk-full": "Fill a node's disk; its agents must move in time.",
