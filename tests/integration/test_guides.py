@@ -20,7 +20,7 @@ from headwater.ext import _common
 from headwater.node.hosted import load_kinds
 from headwater.node.node import Node, NodeSettings
 from tests.support.clusters import fresh_config
-from tests.support.processes import ROOT, environment
+from tests.support.processes import ROOT, environment, eventually
 from tools.check_docs import contents
 
 pytestmark = pytest.mark.kafka
@@ -96,7 +96,7 @@ def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
     names = [name for _, name, _ in PROGRAMS]
-    assert sorted(names) == sorted({*SCRIPTS, *TESTS, "streaming"})
+    assert sorted(names) == sorted({*SCRIPTS, *TESTS, "streaming", "approvals_page"})
 
 
 @pytest.mark.usefixtures("shared_node")
@@ -135,7 +135,24 @@ def test_a_browser_gets_the_streamed_answer_also_when_it_reconnects():
     with TestClient(sys.modules["streaming"].app) as browser:
         assert "EventSource" in browser.get("/").text
         for _ in range(2):
-            *events, last = browser.get("/answers/7").text.split("\n\n")[:-1]
+            *events, last = browser.get("/answers/7").text.split("\r\n\r\n")[:-1]
             texts = [json.loads(each.removeprefix("data: ")) for each in events]
-            assert (texts[-1], last) == ("The river rises here.", "event: done\ndata:")
+            outcome = json.loads(last.removeprefix("event: end\r\ndata: "))
+            assert texts[-1] == outcome["value"] == "The river rises here."
             assert all(texts[-1].startswith(each) for each in texts)
+
+
+@pytest.mark.usefixtures("shared_node")
+def test_the_approvals_page_lists_an_expense_until_its_first_decision():
+    expenses = [{"id": "taxi", "amount": 40}, {"id": "tea", "amount": 3}]
+    with TestClient(runpy.run_path("approvals_page.py")["app"]) as browser:
+        for each in expenses:
+            browser.put("/expenses/{id}?amount={amount}".format(**each))
+        eventually(lambda: browser.get("/approvals").json() == expenses, 60, "both wait")
+        assert browser.get("/approvals?after=taxi").json() == expenses[1:]
+        for answer in ("no", "yes"):
+            assert browser.post(f"/approvals/taxi?answer={answer}").json() == "no"
+            assert browser.get("/approvals").json() == expenses[1:]
+        browser.portal.call(browser.app.state.hw.cancel, "tea")
+        assert browser.post("/approvals/tea?answer=yes").status_code == 409
+        assert browser.post("/approvals/none?answer=yes").status_code == 404

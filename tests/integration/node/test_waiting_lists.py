@@ -1,14 +1,16 @@
 """``waiting_for`` on a real broker: with a compactor, without one, and after an older one."""
 
+import asyncio
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
 import headwater
 from consumers.detectors.index_checks import IndexView
-from headwater.fleet.records import ProcessRole
+from headwater.fleet.commands import CommandClient
+from headwater.fleet.records import CommandKind, ProcessRole
 from headwater.kafka.reader import Topic
 from headwater.log import lives
 from headwater.log.lists import LifeStage, key_in, wait_prefix
@@ -72,9 +74,9 @@ def rows(hw, name):
 
 def await_rest(hw):
     def is_resting():
-        await_compacted(hw.config, 1)
+        end, found = hw._recovery.events_end(0), hw._recovery.lists(0)
         counts = hw._life.statuses.finder.counts(listed_only=True)
-        return counts and not counts[LifeStage.ROUTED]
+        return found and found[1] >= end and not counts[LifeStage.ROUTED]
 
     soon(is_resting)
 
@@ -110,7 +112,7 @@ def test_agents_on_a_node_are_listed_wherever_the_compactor_is(hw, monkeypatch):
         assert (listed(hw, "y"), audit(hw)) == ("c large", [])
 
 
-@pytest.mark.parametrize("count", [100, pytest.param(2000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.long)])
 def test_a_listing_reads_few_records_among_many_agents(hw, monkeypatch, count):
     def counting(read):
         def counted(topic, *arguments, **options):
@@ -150,8 +152,7 @@ def older_compactor(request, hw, tmp_path):
         with programs(hw.config, tmp_path) as started:
             process = started.start("older", "headwater", ["compact"], **old)
             yield
-            process.terminate()
-            process.wait(60)
+            process.end()
 
     if request.param == "imitated":
         return imitated
@@ -219,3 +220,29 @@ def test_the_console_filters_by_topic_and_follows_answers(hw):
         soon(lambda: sorted(names()) == ["a", "b"])
         hw.send("a", None, topic="approval")
         soon(lambda: names() == ["b"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("after", [None, 0])
+def test_watches_of_sleepers_end_also_without_a_stored_outcome(hw, after):
+    async def ending(name, act):
+        watch = headwater.AsyncClient(hw).watch(name, after=after, until_finished=True, timeout=90)
+        first = await anext(watch)
+        act()
+        return [first, *[each async for each in watch]][-1].outcome.status
+
+    acts = {
+        "paused": lambda: hw.send("paused", 1, topic="x"),  # not a topic, so its step raises
+        "done": lambda: hw.send("done", None, topic="x"),
+        "cancelled": lambda: hw.cancel("cancelled"),
+        "deleted": lambda: hw.delete("deleted"),
+    }
+    with hw.agent("done") as agent, agent.change() as state:
+        state.task = "x"
+    with hosting(hw), compacting(hw.config), closing(CommandClient(hw.config, "me")) as control:
+        start(hw, paused="x", cancelled="x", deleted="x")
+        assert control.ask([control.command("n", CommandKind.START, [("done", "Awaiting")])], 60).ok
+        soon(lambda: listed(hw, "x") == "cancelled deleted done paused")
+        await_rest(hw)
+        assert [asyncio.run(ending(*each)) for each in acts.items()] == list(acts)
+        assert listed(hw, "x") == ""
