@@ -128,6 +128,7 @@ class StateAuditor:
         self._resumed: frozenset[int] = frozenset()
         self.derived = DerivedAudit(self._recovery, route, self._report, self._end)
         self._sweeps: dict[int, SweepPosition] = {}
+        self._held_back: dict[int, SweepPosition] = {}
 
     @property
     def sweeps(self) -> dict[int, SweepPosition]:
@@ -198,6 +199,7 @@ class StateAuditor:
             self._doubted.clear()
             self._resumed &= mine
             self._sweeps = {n: each for n, each in self._sweeps.items() if n in mine}
+            self._held_back = {n: each for n, each in self._held_back.items() if n in mine}
             self._cursors.resume(self._resumed, {})
         fresh.follow(mine)
         self._cursors.expect_changes(fresh.grown)
@@ -242,9 +244,11 @@ class StateAuditor:
         except Exception:
             self._cursors.repeat()
             raise
+        if sweep.is_full:
+            self._held_back[number] = sweep
         # A successor has to find an unconfirmed problem again.
-        if sweep.is_full and not self.derived.is_confirming(number):
-            self._sweeps = self._sweeps | {number: sweep}
+        if number in self._held_back and not self.derived.is_confirming(number):
+            self._sweeps = self._sweeps | {number: self._held_back.pop(number)}
 
     def _resume(self, new: frozenset[int]) -> None:
         self._sweeps = dict.fromkeys(new, SweepPosition(covered_at=wall_ms())) | self._sweeps

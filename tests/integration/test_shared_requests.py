@@ -121,3 +121,16 @@ def test_the_sweep_replays_unchanged_agents_only_after_a_loss(stage, monkeypatch
         delete_before(clients.admin(stage.config), stage.config.topic("events"), {other: 1}, 30)
         audit._sweep(copies)
         assert verify.call_count == 3
+
+
+def test_a_sweep_that_ends_with_a_doubt_counts_once_the_doubt_is_settled(stage):
+    copies = Mock(**{"verify_next.return_value": ()})
+    with closing(auditor.StateAuditor(stage.config, 2, lambda _: None)) as audit:
+        audit.scope = AuditScope(partitions=frozenset({0}))
+        audit.derived.is_confirming = lambda _: True
+        audit._sweep(copies)
+        assert not audit.sweeps[0].end
+        audit.derived.is_confirming = lambda _: False
+        audit._cursors.sweep_again([0])  # so soon after a full sweep, it checks only states
+        audit._sweep(copies)
+        assert audit.sweeps[0].end and audit.sweeps[0].is_full
