@@ -97,9 +97,11 @@ def test_a_key_counts_once_even_after_its_message_was_removed(hw, other, name):
     assert hw.inbox(name) == []
 
 
-@pytest.mark.parametrize("connections", [3, 50])
+@pytest.mark.parametrize("connections", [3, pytest.param(50, marks=pytest.mark.alone)])
 @pytest.mark.long
 def test_fifty_senders_each_keep_their_order(hw, config, name, connections):
+    """Every connection reads every attempt, so fifty of them in one process need a whole core."""
+
     def send_all(client, sender):
         for number in range(6):
             client.send(name, number, sender=str(sender))
