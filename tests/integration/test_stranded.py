@@ -65,7 +65,7 @@ def test_each_kind_of_client_continues_or_reports_it(tmp_path, monkeypatch):
         agent = stack.enter_context(hw.agent("a"))
         with agent.change() as state:
             state.step = 1
-        watch = hw.watch("a", timeout=PATIENCE_S)
+        watch = hw.watch("a", timeout=4 * PATIENCE_S)  # it includes the restart and the change
         assert next(watch).state.step == 1
 
         before.stop()
