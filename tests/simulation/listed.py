@@ -6,6 +6,7 @@ from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.fold import genesis
 from headwater.log.lists import key_in, rows_of, stage_of
 from headwater.log.snapshots import decode_entry
+from headwater.log.waits import wait_names_in
 from streams.snapshots.rebuilding import facts_of
 
 
@@ -27,6 +28,12 @@ def mislisted(hw):
         if rows != wanted or +stages != +Counter(lists.counts()):
             wrong = f"lists {rows - wanted}, lacks {wanted - rows}, counts {lists.counts()}"
             yield f"partition {partition} {wrong}"
+        for key in index.lives if lists.has_waits else ():
+            if (life := index.life(key)).should_run and life.waits_for is not None:
+                found = recovery.look(key.decode())
+                is_current = found.version == index.entry(key).head.version
+                if is_current and life.waits_for != wait_names_in(found.agent.document):
+                    yield f"the entry of {key} has the outdated wait {life.waits_for}"
 
 
 def _facts(index, key):
