@@ -330,8 +330,11 @@ class InboxWriter(GroupCommit[_Parcel]):
 
     def _read_agent(self) -> Document | None:
         """The agent's state, whose cursor is used from now on."""
+        replica = self._context.replica  # has the agents that are called, with all their replies
         try:
-            found = self._context.recovery.recover(self._agent_id)
+            found = replica.newest(self._agent_id) if self._agent_id in replica else None
+            if found is None or not found.head.exists:
+                found = self._context.recovery.recover(self._agent_id)
         except Unprovable:  # the agent gets its messages after its repair
             return None
         self._cursor = InboxCursor.of(runtime_of(found.agent.document))
