@@ -46,8 +46,9 @@ TEAMS = {"acme-": "acme.", "bolt-": "bolt.", "nested-": "acme.clients."}
 class Echo(HostedAgent):
     def step(self, agent):
         with agent.change() as state:
-            taken = [message.payload for message in state.inbox.take()]
-        return Done(taken[0]) if taken else Wait()
+            for message in (taken := state.inbox.take()):
+                state.inbox.reply(message, message.payload)
+        return Done(taken[0].payload) if taken else Wait()
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +100,7 @@ def test_a_caller_starts_sends_and_reads_but_commands_no_node(bolt):
         running(hw, "asked")
         hw.set_labels("asked", {"user": "ada"})
         assert hw.wake("asked") == ["asked"]
-        hw.send("asked", "one")
+        assert hw.call("asked", "one", key="k") == hw.call("asked", "one", key="k") == "one"
         hw.send("new", "two", start=Echo)
         assert [hw.result(name, timeout=PATIENCE_S) for name in ("asked", "new")] == ["one", "two"]
         assert list(hw.agents(labels={"user": "ada"})) == ["asked"]
