@@ -59,7 +59,10 @@ def load_module(name: str) -> ModuleType:
     try:
         module = import_module(dotted)
     except (Exception, SystemExit) as error:  # the module's own code may raise anything
-        raise ConfigError(f"cannot import {name}: {_with_place(error)}") from error
+        here = f"{Path.cwd()}{os.sep}"
+        raise ConfigError(
+            f"cannot import {name}: {_with_place(error).removeprefix(here)}"
+        ) from error
     if path is not None and Path(getattr(module, "__file__", "") or "").resolve() != path.resolve():
         raise ConfigError(f"cannot import {name}: another module is named {dotted!r}; rename it")
     return module

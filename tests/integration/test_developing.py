@@ -242,10 +242,8 @@ def test_minutes_at_a_breakpoint_are_no_incident(terminal, hw):
     terminal.expect("waiting for the debugger")
     terminal.read(80)
     assert terminal.text.count("(Pdb)") == 1
-    terminal.type("n\nn\n")  # out of the step
-    terminal.expect("agent async is done: 0", "state.step += 1")
-    terminal.type("c\n")
-    terminal.expect("agent plain is done: 0", "running Claim")
+    terminal.type("n\n" * 12)  # out of both steps
+    terminal.expect("agent async is done: 0", "agent plain is done: 0", "running Claim")
     assert Path("async.steps").read_text() == Path("plain.steps").read_text() == "."
     assert not incidents(terminal.config)
 

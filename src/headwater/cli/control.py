@@ -37,7 +37,7 @@ from headwater.cli.options import (
 from headwater.cli.output import confirm, counted, emit_json, emit_table, record_json, say
 from headwater.cli.values import parse_task, tagged_option
 from headwater.clock import wall_ms
-from headwater.errors import AgentExists, AgentNotFound, AgentOwned, HeadwaterError, TopicMismatch
+from headwater.errors import AgentExists, AgentNotFound, AgentOwned, HeadwaterError
 from headwater.fleet.processes import read_nodes, read_processes
 from headwater.state.ids import is_built_in
 
@@ -105,7 +105,7 @@ def start(
         _check_known(agent_ids, routes, "; for a new agent, pass its class with --kind")
     kinds = {agent_id: kind or routes[agent_id].kind for agent_id in agent_ids}
     if not (nodes or node_id or force):
-        _warn_of_missing_kinds(config, set(kinds.values()))
+        _warn_of_missing_kinds(set(kinds.values()))
         return _without_nodes(
             f"start {_names(list(kinds))} as soon as a node runs their kind",
             ([name] for name in kinds),  # in the order of their queue
@@ -124,10 +124,10 @@ def start(
     return _start_anywhere(config, kinds, nodes, arguments, routes, **options)
 
 
-def _warn_of_missing_kinds(config: Config, kinds: set[str]) -> None:
+def _warn_of_missing_kinds(kinds: set[str]) -> None:
     try:
-        views = read_processes(config.with_(create_topics=False))
-    except TopicMismatch:
+        views = read_processes(fleet_config())
+    except NoTopics:
         views = []
     except HeadwaterError:  # a start needs no right to read heartbeats
         return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import signal
 import termios
 import threading
 import time
@@ -66,6 +67,10 @@ class AppProcess:
             raise SystemExit(status)
         elif status is not None:
             say(self._worker.next_start(status))
+
+    def stop_soon(self) -> None:
+        """Have the node stop, without waiting for it."""
+        self._worker.tell(signal.SIGTERM)
 
     def close(self) -> None:
         """Stop the node."""

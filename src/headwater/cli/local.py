@@ -9,7 +9,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -139,7 +139,7 @@ def up(
         missing = missing_services(config) if compactors else dict.fromkeys(_SERVICES, "")
         if "backup" not in missing and (why := apps.backup.location_conflict(config, partitions)):
             missing["backup"] = f"change --backup or HEADWATER_BACKUP; {why}"
-        with Supervisor(say) as supervisor:
+        with ExitStack() as last, Supervisor(say) as supervisor:
             names = [name for name in _SERVICES if name not in missing]
             if compactors == 1:
                 names.insert(0, "compactor")
@@ -151,7 +151,7 @@ def up(
             _add_services(supervisor, config, names, listening)
             _announce(config, compactors, missing, has_node=bool(specs))
             environ = _service_environment(config, f"{config.node_id}-node")
-            app = AppProcess(specs, environ, reload) if specs else None
+            app = last.enter_context(closing(AppProcess(specs, environ, reload))) if specs else None
             _supervise(supervisor, kafka.started, app)
     return Exit.OK
 
@@ -328,7 +328,7 @@ def _supervise(supervisor: Supervisor, kafka: LocalKafka | None, app: AppProcess
         with suppress(OSError):  # the terminal may have been closed
             say("stopping ...")
         if app is not None:
-            app.close()
+            app.stop_soon()
 
 
 def _restart_brokers(kafka: LocalKafka) -> None:

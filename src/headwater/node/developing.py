@@ -14,8 +14,11 @@ from headwater.agent.session import Session
 from headwater.clock import PolledTimeout, wall_ms
 from headwater.errors import HeadwaterError, SessionClosed, TerminalError
 from headwater.fleet.routes import read_routes
+from headwater.life.selecting import Selection
+from headwater.log.lists import LifeStage
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.debugging import is_debugging
+from headwater.node.hosted import by_every_name
 from headwater.node.node import Node
 from headwater.state.ledger import LedgerEntries
 from headwater.state.life import StoredWait, cancel_reason, outcome_of, wait_of
@@ -71,9 +74,12 @@ class DevelopmentNode:
 
     def wake_agents(self) -> None:
         """Give each unfinished agent a step, and each of its set-aside messages an attempt."""
-        client, kinds = self._node.client, self._host.kinds.values()
+        client, life = self._node.client, self._host.life
+        stages = LifeStage.ROUTED, LifeStage.ASLEEP
+        unfinished = Selection(kinds=set(by_every_name(self._host.kinds)), stages=stages)
         try:
-            if woken := {name for kind in kinds for name in client.wake(kind=kind.cls)}:
+            found = list(life.statuses.finder.sorted(unfinished))
+            if woken := set(life.lives.wake_all(found, missing_ok=True)):
                 for name in woken.intersection(read_routes(client.config).set_aside):
                     with suppress(TerminalError):  # it was deleted or cancelled meanwhile
                         client.redeliver(name)
