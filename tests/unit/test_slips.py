@@ -2,10 +2,15 @@
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
 from headwater import Config, ConfigError, Done, HostedAgent, Wait
+from headwater.fleet.deriving import route_without_node
+from headwater.fleet.processes import ProcessView
+from headwater.fleet.records import RouteStatus
+from headwater.node.developing import _awaited
 from headwater.testing import Harness
 
 
@@ -85,3 +90,15 @@ def test_only_steps_without_a_record_a_result_or_a_pause_count_as_empty(way, cap
 def test_an_impossible_timing_is_not_answered_with_another(settings, advice):
     with pytest.raises(ConfigError, match=advice):
         Config(bootstrap_servers="localhost:1", **settings)
+
+
+@pytest.mark.parametrize("status", RouteStatus)
+def test_a_stopped_node_is_listed_only_while_an_agent_depends_on_it(status):
+    node = ProcessView("gone")
+    node.routes = [route_without_node("a", "Job", each, 1, "") for each in ("DONE", status)]
+    assert node.has_left is (status in ("DONE", "STOPPED"))
+
+
+def test_the_line_for_a_waiting_graph_has_its_question():
+    wait, questions = SimpleNamespace(topics=("", "a" * 32), due_at=None), [{"value": "Pay?"}]
+    assert "Pay?" in _awaited(wait, {"data": {"interrupts": questions}})

@@ -63,7 +63,8 @@ def nodes(node_ids: tuple[str, ...], of_agents: bool, long: bool, as_json: bool)
     except NoTopics as error:
         say(str(error))
         found = {}
-    wanted = [found[name] for name in node_ids or found if name in found]
+    present = [name for name, node in found.items() if not node.has_left]
+    wanted = [found[name] for name in node_ids or present if name in found]
     if as_json:
         others = [each for each in processes if each.role is not ProcessRole.NODE]
         emit_json([_process_json(each) for each in [*wanted, *([] if node_ids else others)]])
@@ -88,16 +89,17 @@ def nodes(node_ids: tuple[str, ...], of_agents: bool, long: bool, as_json: bool)
 def _print_others(processes: list[ProcessView], *, any_node: bool) -> None:
     """The live clients and services, and how to start what is missing."""
     from headwater.fleet.components import SERVICES
+    from headwater.process.services import missing_services
 
     if any_node:
         echo()
     else:
         say("no nodes; start one with `headwater node run MODULE:CLASS`")
     live = live_by_role(processes)
-    rows = [
-        [role.lower(), len(live[role]), ", ".join(live[role]) or f"start one: headwater {command}"]
-        for role, command in SERVICES.items()
-    ]
+    lacks, rows = missing_services(load_config()), []
+    for role, command in SERVICES.items():
+        advice = lacks.get(role.lower(), f"start one: headwater {command}")
+        rows.append([role.lower(), len(live[role]), ", ".join(live[role]) or advice])
     clients = live[ProcessRole.CLIENT]
     rows.append(["client", len(clients), ", ".join(clients) or "-"])
     emit_table(["ROLE", "LIVE", "PROCESSES"], rows, "LIVE")

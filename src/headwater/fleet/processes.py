@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from headwater.clock import wall_ms
-from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route
+from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route, RouteStatus
 
 if TYPE_CHECKING:  # `--help` does not load Kafka's client
     from headwater.config import Config
@@ -27,6 +27,12 @@ class ProcessView:
     silent_ms: int | None = None
     """Time since the last heartbeat; None without one in the last minute."""
     routes: list[Route] = field(default_factory=list)
+
+    @property
+    def has_left(self) -> bool:
+        """Whether it is known only from the routes of agents that have finished or were stopped."""
+        ended = RouteStatus.DONE, RouteStatus.STOPPED
+        return self.process is None and all(route.status in ended for route in self.routes)
 
     @property
     def is_live(self) -> bool:

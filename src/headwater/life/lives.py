@@ -140,7 +140,10 @@ class AgentLives:
             raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
         # A node writes the present name of a renamed kind into the route.
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
-            raise AgentExists(f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}")
+            raise AgentExists(
+                f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}; use another id, or "
+                "delete this agent first"
+            )
         if send is not None:
             yield from send(document, is_new)
         elif not (created or task is None or parent_version or is_built_in(start.kind)):

@@ -16,12 +16,14 @@ from headwater.errors import HeadwaterError, SessionClosed, TerminalError
 from headwater.fleet.routes import read_routes
 from headwater.life.selecting import Selection
 from headwater.log.lists import LifeStage
+from headwater.log.waits import INTERRUPT, wait_names
 from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.debugging import is_debugging
 from headwater.node.hosted import by_every_name
 from headwater.node.node import Node
 from headwater.state.ledger import LedgerEntries
 from headwater.state.life import StoredWait, cancel_reason, outcome_of, wait_of
+from headwater.state.model import Document
 from headwater.text import Content, age, clean_text, suggested
 
 log = logging.getLogger("headwater.up")
@@ -61,7 +63,7 @@ class DevelopmentNode:
             return
         if not slot.done:
             if slot.waiting and (wait := wait_of(document)) is not None:
-                log.info("agent %s waits for %s", name, _awaited(wait))
+                log.info("agent %s waits for %s", name, _awaited(wait, document))
         elif cancel_reason(document) is not None:
             log.info("agent %s was cancelled", name)
         elif outcome is not None and outcome.error is not None:
@@ -96,7 +98,7 @@ class DevelopmentNode:
         for kind in sorted(missing - self._unserved):
             log.warning(
                 "no node runs kind %r, so its agents wait; this node runs %s. If you renamed the "
-                "class, set former_kinds = [%r]",
+                "class, set former_kinds = [%r]. If the kind is a typo, delete its agents",
                 kind, ", ".join(self._host.kinds), kind,
             )  # fmt: skip
         self._unserved = missing
@@ -146,7 +148,9 @@ def _open_effect(slot: AgentSlot) -> str:
     return ""
 
 
-def _awaited(wait: StoredWait) -> str:
+def _awaited(wait: StoredWait, document: Document) -> str:
+    if INTERRUPT in wait_names(wait.topics) and (questions := document["data"].get("interrupts")):
+        return Content(f"an answer to {clean_text(repr(questions), _LONGEST_RESULT)}")
     span = "" if wait.due_at is None else age(wait.due_at - wall_ms() + 999)
     if wait.topics == ():
         return span
