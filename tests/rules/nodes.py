@@ -100,6 +100,6 @@ class NodeStage(Stage, World):
     def console(self, status=()):
         """The statuses in the console's list of agents."""
         unset = dict.fromkeys(("text", "prefix", "label", "kind", "owner", "order", "after"), "")
-        query = AgentQuery(**unset, statuses=as_statuses(status), wanted=1000)
+        query = AgentQuery(**unset, waiting_for="", statuses=as_statuses(status), wanted=1000)
         found = AgentListing(self.life.statuses).find(query, None).agents
         return {each.entry.head.agent_id: each.status for each in found}
