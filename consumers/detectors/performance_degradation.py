@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from statistics import median
+from statistics import median, quantiles
 
 from headwater.fleet.components import node_component
 from headwater.fleet.latency import quantile_ms
@@ -100,14 +100,17 @@ class MetricSeries:
             self.bad = self.unusual = 0
 
     def _is_explained_by(self, brokers_ms: float) -> bool:
-        """Whether Kafka is slower than in the baseline, by much or by enough for the last value."""
-        usual, usual_brokers_ms = median(self.values), median(self.brokers_ms)
+        """Whether Kafka is slower than in the baseline, by much or by enough for the last value.
+        ``brokers_ms`` is a recent peak, so on a busy Kafka it is always much above the median.
+        """
+        usual, (_, usual_ms, high_ms) = median(self.values), quantiles(self.brokers_ms)
         if self.sign > 0:
             excess_ms = self.value - usual
         else:
             excess_ms = 1000 / self.value - 1000 / usual if self.value > 0 else float("inf")
-        enough_ms = min(LEAST_MS["broker_rtt_ms"], excess_ms / _TRIPS)
-        return brokers_ms >= max(_BROKER_FACTOR * usual_brokers_ms, usual_brokers_ms + enough_ms)
+        much_ms = max(_BROKER_FACTOR * high_ms, high_ms + LEAST_MS["broker_rtt_ms"])
+        enough_ms = max(_BROKER_FACTOR * usual_ms, usual_ms + excess_ms / _TRIPS)
+        return brokers_ms >= min(much_ms, enough_ms)
 
     @property
     def degraded(self) -> bool:

@@ -38,6 +38,7 @@ from headwater.log.chain import partition_of
 from headwater.recovery.layers import BACKUP, LOG, REPLICA
 
 _STOPPED_S, _RUNNING_S = 0.6, 0.02
+_LEAST_CPU_S, _MOST_TURNS = 0.015, 10
 _GOOD = (RecoveryStatus.SUCCEEDED, RecoveryStatus.SKIPPED)
 _ASSIGNED = re.compile(r"(assigned|revoked|lost): recovery\[([\d, ]*)\]")
 
@@ -59,8 +60,19 @@ class IntermittentStop:
     def _run(self) -> None:
         while not self._stop.is_set() and self._process.signal(signal.SIGSTOP):
             self._stop.wait(self._stopped_s)
-            self._process.signal(signal.SIGCONT)
+            self._let_run()
+
+    def _let_run(self) -> None:
+        """On a busy machine the process must wait for a core. If that counted as its turn, it would
+        lose its lease and its links, which is a different failure.
+        """
+        before_s = self._process.cpu_s()
+        self._process.signal(signal.SIGCONT)
+        for _ in range(_MOST_TURNS):
             self._stop.wait(_RUNNING_S)
+            now_s = self._process.cpu_s()
+            if before_s is None or now_s is None or now_s - before_s >= _LEAST_CPU_S:
+                return
 
     def end(self) -> None:
         """Let the process run."""

@@ -33,6 +33,14 @@ class Identity:
         """Whether this very process still runs; a zombie does not."""
         return began_at(self.pid) == self.began
 
+    def cpu_s(self) -> float | None:
+        """The CPU time that the process has used. None if it is gone, or if this is not Linux."""
+        try:
+            fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()
+        except OSError:
+            return None
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
     def signal(self, number: int) -> bool:
         """Sends a signal; False when the process is gone."""
         if not self.alive:

@@ -82,6 +82,12 @@ def test_a_node_is_reported_on_a_kafka_that_is_always_far():
     assert "step_ms:K" in node.run(10, step_ms=333, node_ms=120)
 
 
+def test_a_node_is_reported_on_a_kafka_whose_round_trips_always_vary():
+    node, trips_ms = SteppingNode(), (30, 45, 90, 35, 70, 40, 85)
+    assert not any(node.run(1, step_ms=100, node_ms=ms) for ms in trips_ms * 10)
+    assert any(node.run(1, step_ms=1000, node_ms=ms) for ms in trips_ms * 2)
+
+
 def test_metrics_of_a_slow_period_are_explained_although_they_come_late(node):
     node.commit(20, commit_ms=20)
     node.run(20, step_ms=250, node_ms=80)
