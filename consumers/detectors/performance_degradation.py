@@ -10,6 +10,7 @@ A bad window does not count if the whole fleet's round trip to Kafka has risen e
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -73,10 +74,12 @@ class MetricSeries:
         if len(self.values) < _ENOUGH:
             return self.sign * float("inf")
         usual, deviation = spread(self.values)
-        by = max(_SCORE * deviation, self.least)
+        by = _SCORE * deviation
         if self.sign > 0:
-            return max(usual + by, usual * _FACTOR)
-        return min(usual - by, usual / _FACTOR)
+            return max(usual + by, usual + self.least, usual * _FACTOR)
+        # Subtracting would give an uneven rate a negative limit, which even a standstill meets.
+        share = math.exp(-by / usual) if usual > 0 else 0.0
+        return min(usual * share, usual - self.least, usual / _FACTOR)
 
     def take(self, start_ms: int, value: float, brokers: BrokerDelay | None = None) -> None:
         """Add the value of the window that started at ``start_ms``; a repeated window is

@@ -1,10 +1,12 @@
 """A Kafka that is slow for the whole fleet is no failure of a node or an agent."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
 from consumers.detectors.broker_delay import BrokerDelay
-from consumers.detectors.performance_degradation import PerformanceDegradationDetector
+from consumers.detectors.performance_degradation import MetricSeries, PerformanceDegradationDetector
 from consumers.detectors.timeout import TimeoutDetector
 from headwater.fleet.latency import bucket_of
 from headwater.fleet.records import LatencyBucket, Metric
@@ -86,6 +88,17 @@ def test_a_node_is_reported_on_a_kafka_whose_round_trips_always_vary():
     node, trips_ms = SteppingNode(), (30, 45, 90, 35, 70, 40, 85)
     assert not any(node.run(1, step_ms=100, node_ms=ms) for ms in trips_ms * 10)
     assert any(node.run(1, step_ms=1000, node_ms=ms) for ms in trips_ms * 2)
+
+
+@pytest.mark.parametrize("usual", [12, 20, 40])
+def test_an_uneven_throughput_is_a_degradation_only_when_it_collapses(usual):
+    series, dice = MetricSeries(sign=-1, least=5), random.Random(1)
+    for window in range(2000):
+        series.take(window, sum(dice.random() < 0.1 for _ in range(10 * usual)))
+        assert not series.degraded
+    for window in range(2000, 2003):
+        series.take(window, usual // 20)
+    assert series.degraded
 
 
 def test_metrics_of_a_slow_period_are_explained_although_they_come_late(node):
