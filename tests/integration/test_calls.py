@@ -26,6 +26,18 @@ pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
 PATIENCE_S = 120
 
 
+class SingleCashier(Cashier):
+    """Keeps the only place until the test frees it."""
+
+    max_running = 1
+    has_begun, may_continue = threading.Event(), threading.Event()
+
+    async def step(self, agent):
+        self.has_begun.set()
+        await asyncio.to_thread(self.may_continue.wait, PATIENCE_S)
+        await super().step(agent)
+
+
 @pytest.fixture(scope="module")
 def config(headwater_kafka):
     return fresh_config(headwater_kafka, partitions=1, lease="30s", encryption_key=new_key())
@@ -33,7 +45,8 @@ def config(headwater_kafka):
 
 @pytest.fixture(scope="module")
 def hw(config):
-    kinds = {cls.__name__: kind_of(cls) for cls in (Cashier, Customer, BlockingCustomer)}
+    classes = (Cashier, SingleCashier, Customer, BlockingCustomer)
+    kinds = {cls.__name__: kind_of(cls) for cls in classes}
     with (
         headwater.connect(config, types=[Receipt]) as client,
         closing(Node(config.with_(node_id="node"), kinds, NodeSettings())) as node,
@@ -95,6 +108,17 @@ def test_a_large_reply_and_a_repeat_after_a_timeout(hw, till):
         hw.call(till, None, topic="defer", key="k", timeout=0)
     hw.send(till, large := os.urandom(1_040_000), topic="answer")
     assert hw.call(till, None, key="k") == large
+
+
+def test_a_queued_agent_answers_when_it_gets_a_place(hw, threads):
+    hw.start("first", kind=SingleCashier)
+    assert SingleCashier.has_begun.wait(PATIENCE_S)
+    hw.start("queued", kind=SingleCashier)
+    waiting = threads.submit(hw.call, "queued", 7, timeout=PATIENCE_S)
+    eventually(lambda: hw.inbox("queued"), PATIENCE_S, "the message is stored")
+    assert not waiting.done()
+    SingleCashier.may_continue.set()
+    assert waiting.result() == Receipt(1, 7)
 
 
 def test_a_waiting_call_ends_with_a_cancellation(hw, till, threads):

@@ -9,6 +9,7 @@ import pytest
 
 import headwater
 from consumers.detectors.index_checks import IndexView
+from headwater.encryption import new_key
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind, ProcessRole
 from headwater.kafka.reader import Topic
@@ -85,6 +86,17 @@ def audit(hw):
     view = IndexView(hw._recovery, 0)
     agents = view.agents([name.encode() for name in hw.agents()])
     return [*view.life_problems(agents), *view.row_problems(agents), *view.structure_problems()]
+
+
+@pytest.mark.long
+def test_sleepers_are_listed_from_encrypted_topics(headwater_kafka):
+    config = fresh_config(headwater_kafka, partitions=1, lease="30s", encryption_key=new_key())
+    with headwater.connect(config) as hw:
+        with hosting(hw), compacting(config):
+            start(hw, a="x", b=["x", "y"], c="y")
+            soon(lambda: listed(hw, ["x", "y"]) == "a b c")
+            await_rest(hw)
+        assert (listed(hw, "x"), listed(hw, "y"), audit(hw)) == ("a b", "b c", [])
 
 
 def test_agents_on_a_node_are_listed_wherever_the_compactor_is(hw, monkeypatch):

@@ -114,6 +114,16 @@ def test_a_node_is_not_fenced_before_its_first_lease(stage: Stage) -> None:
     assert stage.host.audits == []
 
 
+@pytest.mark.parametrize(("stall_s", "is_advised"), [(20, True), (31, False)])
+def test_a_longer_lease_is_advised_only_if_it_is_allowed(stage, caplog, stall_s, is_advised):
+    stage.beat()
+    stage.at(0)
+    stage.host.slots["a"].stepping = True
+    stage.at(stall_s)
+    assert "held the GIL" in caplog.text
+    assert ("raise `lease`" in caplog.text) == is_advised
+
+
 def test_when_the_lease_expires_all_agents_stop_and_are_saved(stage: Stage) -> None:
     """Sessions are invalidated at once; their states are on the node's disk soon after."""
     stage.beat()
