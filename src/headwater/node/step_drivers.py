@@ -328,6 +328,19 @@ class StepThreads(DueTasks):
         self._ready: defaultdict[str, OrderedDict[int, None]] = defaultdict(OrderedDict)
         """The kind that was served last comes last."""
 
+    def add(self, kind: str, due_s: float, task: Callable[[], bool]) -> int:
+        """Schedule a task of a kind; a ``due_s`` of 0 means at once. Returns its number."""
+        with self.lock:
+            number = self.schedule(due_s, task)
+            self.kind_of[number] = kind
+            if not due_s:
+                self._ready[kind][number] = None
+            return number
+
+    def is_in_line(self, kind: str, number: int) -> bool:
+        """Whether a task only waits for a thread. Without the lock, False may be wrong."""
+        return number in self._ready.get(kind, ())
+
     def cancel(self, number: int) -> None:
         """See `DueTasks`."""
         with self.lock:
@@ -386,7 +399,9 @@ class ThreadStepDriver:
 
     def schedule(self, slot: AgentSlot, run: AgentRun) -> None:
         """Begin a step when it is due. Thread-safe."""
-        self._schedule(0.0, slot, run)
+        # The watchdog calls this for a whole backlog, and must not wait for the lock each time.
+        if not self._pool_of(run).is_in_line(slot.kind.name, run.timer):
+            self._schedule(0.0, slot, run)
 
     def cancel(self, *runs: AgentRun) -> None:
         """Replace the threads of abandoned steps, since threads cannot be cancelled."""
@@ -418,9 +433,9 @@ class ThreadStepDriver:
     def _schedule(self, due_s: float, slot: AgentSlot, run: AgentRun) -> None:
         with self._lock:
             pool = self._pool_of(run)
-            pool.cancel(run.timer)  # of several entries for a run, only the last one counts
-            run.timer = pool.schedule(due_s, partial(self._step, slot, run))
-            pool.kind_of[run.timer] = slot.kind.name
+            if not pool.is_in_line(slot.kind.name, run.timer):  # else it keeps its place
+                pool.cancel(run.timer)
+                run.timer = pool.add(slot.kind.name, due_s, partial(self._step, slot, run))
 
     def _step(self, slot: AgentSlot, run: AgentRun) -> bool:
         """Run a step if one is due; False if its thread was replaced meanwhile."""

@@ -78,6 +78,25 @@ def plain(self: HostedAgent, agent: str) -> str:
     return f"done {agent}"
 
 
+def test_a_step_that_waits_for_a_thread_keeps_its_place():
+    """The watchdog and each message schedule it again, and need no lock for that."""
+    log, release = Log(), threading.Event()
+    driver = ThreadStepDriver(log, 1)
+    agents = [hosted(name, lambda self, agent: release.wait(60)) for name in "abcd"]
+    for each in agents:
+        driver.schedule(*each)
+    eventually(lambda: agents[0][0].stepping, 10, "the only thread is busy")
+    with driver._lock:
+        (again := threading.Thread(target=driver.schedule, args=agents[1])).start()
+        again.join(10)
+        was_blocked = again.is_alive()
+    again.join()
+    release.set()
+    eventually(lambda: len(log.ended) == 4, 10, "all steps")
+    driver.stop()
+    assert ([name for name, *_ in log.ended], was_blocked) == (list("abcd"), False)
+
+
 def test_async_steps_follow_one_another() -> None:
     """The next step begins when one ends."""
     log = Log(steps=3)
