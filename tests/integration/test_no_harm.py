@@ -207,8 +207,8 @@ def test_an_idle_backup_rarely_lists_its_tier(headwater_kafka, tmp_path, monkeyp
         return lambda *args: calls.append(call.__name__) or call(*args)
 
     monkeypatch.setattr(Archive, "all", counted(Archive.all))
-    monkeypatch.setattr(Backup, "_look_at_lag", counted(Backup._look_at_lag))
+    monkeypatch.setattr(Backup, "_note_lags", counted(Backup._note_lags))
     monkeypatch.setattr(Backup, "_wait_s", lambda *_: 0.005)
     with backing_up(fresh_config(headwater_kafka, partitions=1), str(tmp_path)):
-        eventually(lambda: calls.count("_look_at_lag") > 100, 60, "a hundred passes")
-    assert 5 <= calls.count("all") < calls.count("_look_at_lag") / 10
+        eventually(lambda: calls.count("_note_lags") > 100, 60, "a hundred passes")
+    assert 5 <= calls.count("all") < calls.count("_note_lags") / 10
