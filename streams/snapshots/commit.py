@@ -140,8 +140,9 @@ class Commit:
         crash_point("compactor.before_commit")
         store.commit()
         crash_point("compactor.after_commit")
-        for plan in plans:
-            self._adopt(plan)
+        with self._writing.cache.batch():
+            for plan in plans:
+                self._adopt(plan)
         return self._counts
 
     def _plan(self, agents: Iterable[ChangedAgent]) -> list[SnapshotPlan]:

@@ -6,6 +6,7 @@ import re
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from headwater.errors import InvalidState
@@ -37,7 +38,13 @@ class SnapshotCache:
         self._limit_bytes = limit_bytes
         self._size_bytes = 0
         self._snapshots: OrderedDict[tuple[int, int], Snapshot] = OrderedDict()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+
+    def batch(self) -> AbstractContextManager[object]:
+        """Hold the lock for many calls. Threads that contend for it in each call pass the
+        interpreter lock back and forth, which takes far longer than the calls.
+        """
+        return self._lock
 
     def get(self, partition: int, offset: int) -> Snapshot | None:
         """The snapshot, if it is cached."""
