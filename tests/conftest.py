@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import gc
 import logging
 import os
 import signal
+import socket
 import sys
 from collections.abc import Iterator
 
@@ -20,7 +20,12 @@ from headwater.local import kafka_or_existing
 from headwater.local.settings import running_properties
 from headwater.process import startup
 
-pytest_plugins = ["tests.support.scheduling", "tests.support.ci"]
+pytest_plugins = [
+    "tests.suite.plugin",
+    "tests.support.ci",
+    "tests.support.scheduling",
+    "tests.support.stalls",
+]
 
 # Machines are shared: how long an example takes says nothing about the code.
 EXAMPLES = 100 if os.environ.get("HEADWATER_TEST_ALL") else 40
@@ -38,6 +43,9 @@ settings.load_profile("headwater")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     with contextlib.suppress(ValueError):  # not in the main thread
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# An HTTPServer looks its own name up when it binds, which takes 35 s or more on macOS runners.
+socket.getfqdn = lambda name="": name or "localhost"
 
 QUIET_BROKER = running_properties(1) | {
     "log.cleaner.backoff.ms": "500",
@@ -67,9 +75,6 @@ def pytest_runtest_logreport(report):
 
 
 def pytest_runtest_setup(item):
-    limit = item.get_closest_marker("timeout")
-    if limit and limit.args[0] >= float(item.config.getini("faulthandler_timeout")):
-        faulthandler.cancel_dump_traceback_later()  # it would end the run before the test's time
     if sys.version_info >= (3, 15) and item.get_closest_marker("faust"):
         pytest.skip("the extra `streams` has no build for this Python")
 

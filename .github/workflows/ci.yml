@@ -46,7 +46,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        shard: [1, 2, 3, 4, 5, 6, 7, 8] # GitHub ends a job after six hours
+        shard: [1, 2, 3, 4, 5, 6, 7, 8] # of equal length, by tests/suite/durations.json
     runs-on: ubuntu-24.04 # has Docker with Compose, Chromium, Java, PostgreSQL and conda
     timeout-minutes: 350
     steps:
@@ -72,10 +72,27 @@ jobs:
         run: |
           sudo git config --system --add safe.directory '*'
           sudo env PATH="$PATH" PYTHON="$PYTHON" HEADWATER_DATA="$RUNNER_TEMP" \
-            HEADWATER_TEST_SHARD="$SHARD" HEADWATER_TEST_STRICT_SKIPS=1 .ci/run --all
+            HEADWATER_TEST_STRICT_SKIPS=1 .ci/run --all --shard "$SHARD"
         env:
           PYTHON: ${{ steps.python.outputs.python-path }}
           SHARD: ${{ matrix.shard }}/${{ strategy.job-total }}
+
+  soak:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        id: python
+        with:
+          python-version: "3.11"
+      - name: Run the soaks as root, for network namespaces
+        run: sudo env PATH="$PATH" PYTHON="$PYTHON" HEADWATER_TEST_STRICT_SKIPS=1 .ci/run --soak
+        env:
+          PYTHON: ${{ steps.python.outputs.python-path }}
 
   newest-frameworks:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -88,10 +105,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - name: Replace the locked frameworks
+      - name: Replace the locked frameworks and click
         run: >-
-          ./dev run python -m pip install --upgrade anthropic deepagents langchain langchain-core langgraph
+          ./dev run python -m pip install --upgrade anthropic click deepagents langchain langchain-core langgraph
           langgraph-checkpoint langgraph-checkpoint-conformance langgraph-prebuilt openai openai-agents pydantic-ai-slim
-      - run: .ci/run --all tests/unit/ext tests/unit/test_testing_graphs.py tests/integration/ext
+      - run: .ci/run --all tests/unit/cli tests/unit/ext tests/unit/test_testing_graphs.py tests/integration/ext
         env:
           HEADWATER_TEST_STRICT_SKIPS: 1

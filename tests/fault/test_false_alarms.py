@@ -110,6 +110,7 @@ def test_no_false_alarm_for_a_moment(nodes: NodeFleet, brokers: LocalKafka) -> N
     check(nodes, brokers, SHORT_S, failovers=1)
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(1500)
 def test_no_false_alarm_in_ten_minutes(nodes: NodeFleet, brokers: LocalKafka) -> None:
     """The same for ten minutes, with five failovers."""

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.long, pytest.mar
 
 AGENTS = spread(100)
 NODES = ("ash", "beech", "cedar", "fir")
-FAULTS = 50
+FAULTS, FEW_FAULTS = 50, 4
 LONG_S = 600.0
 SHORT_S = 90.0
 # A degradation is over when its actions, each with a check, and three good windows are.
@@ -104,10 +104,17 @@ def run(
 
 @pytest.mark.timeout(600)
 def test_a_short_schedule(nodes: NodeFleet, brokers: LocalKafka, net: Network) -> None:
-    """Faults for two minutes, with the checks after them: no promise is broken."""
-    assert run(nodes, brokers, net, lambda done, s: s >= SHORT_S, long=False) >= 4
+    """Faults for a minute and a half, and four at least: no promise is broken after any of them.
+    One fault can take most of that time, so their number is waited for.
+    """
+
+    def enough(done: int, seconds: float) -> bool:
+        return done >= FEW_FAULTS and seconds >= SHORT_S
+
+    assert run(nodes, brokers, net, enough, long=False) >= FEW_FAULTS
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_a_long_schedule(nodes: NodeFleet, brokers: LocalKafka, net: Network) -> None:
     """Fifty faults over ten minutes at least: no promise is broken after any of them."""

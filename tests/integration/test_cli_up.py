@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +24,7 @@ from headwater.log.chain import partition_of
 from headwater.recovery.layers import BACKUP
 from tests.support.console import fetch
 from tests.support.damage import erase_partition
+from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
 
@@ -78,14 +78,6 @@ def up(tmp_path: Path) -> Iterator[Up]:
     process.wait()
 
 
-def eventually(condition: Callable[[], object], what: str) -> None:
-    """Wait until a condition holds."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
-
-
 def gone(processes: list[psutil.Process]) -> Callable[[], bool]:
     """A condition: none of these processes is running."""
     return lambda: (
@@ -108,21 +100,39 @@ def publish(config: Config) -> None:
 def test_up_restarts_services_and_ctrl_c_stops_them(up: Up) -> None:
     """The compactor writes snapshots, and is restarted when it is killed."""
     publish(up.config)
-    eventually(lambda: snapshots(up.config) > 0, "no snapshot was taken")
-    eventually(lambda: "The console is at" in up.log.read_text(), "the console is not announced")
+    eventually(lambda: snapshots(up.config) > 0, PATIENCE_S, "no snapshot was taken")
+    eventually(
+        lambda: "The console is at" in up.log.read_text(),
+        PATIENCE_S,
+        "the console is not announced",
+    )
     console = re.search(r"The console is at (\S+)/", up.log.read_text())[1]
-    eventually(lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text, "not in the console")
+    eventually(
+        lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text,
+        PATIENCE_S,
+        "not in the console",
+    )
     first = up.compactor()
     assert first is not None
     first.kill()
-    eventually(lambda: "services: killed by SIGKILL" in up.log.read_text(), "not noticed")
-    eventually(lambda: (found := up.compactor()) and found.pid != first.pid, "not started again")
-    eventually(lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text, "no console again")
+    eventually(
+        lambda: "services: killed by SIGKILL" in up.log.read_text(), PATIENCE_S, "not noticed"
+    )
+    eventually(
+        lambda: (found := up.compactor()) and found.pid != first.pid,
+        PATIENCE_S,
+        "not started again",
+    )
+    eventually(
+        lambda: 'href="/agents/a"' in fetch(f"{console}/agents").text,
+        PATIENCE_S,
+        "no console again",
+    )
     children = up.children
     assert len(children) >= 4  # broker, compactor, and a watchdog for each
     up.process.send_signal(signal.SIGINT)
     assert up.process.wait(PATIENCE_S) == Exit.INTERRUPTED
-    eventually(gone(children), "something outlived `up`")
+    eventually(gone(children), PATIENCE_S, "something outlived `up`")
 
 
 @pytest.mark.long
@@ -138,7 +148,7 @@ def test_a_lost_state_is_recovered_from_the_backup_of_up(up: Up) -> None:
     def copied() -> bool:
         return any(pin.snapshots for pin in read_pins(up.config, [partition]))
 
-    eventually(copied, "the agent was not backed up")
+    eventually(copied, PATIENCE_S, "the agent was not backed up")
     erase_partition(up.config, partition)
     environment = os.environ | {"HEADWATER_BOOTSTRAP_SERVERS": up.config.bootstrap_servers}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
@@ -152,7 +162,7 @@ def test_no_process_outlives_a_sigkill(up: Up) -> None:
     children = up.children
     assert up.compactor() is not None
     up.process.kill()
-    eventually(gone(children), "something outlived `up`")
+    eventually(gone(children), PATIENCE_S, "something outlived `up`")
 
 
 @pytest.mark.long
@@ -161,4 +171,4 @@ def test_sigterm_stops_everything_and_exits_with_0(up: Up) -> None:
     children = up.children
     up.process.terminate()
     assert up.process.wait(PATIENCE_S) == Exit.OK
-    eventually(gone(children), "something outlived `up`")
+    eventually(gone(children), PATIENCE_S, "something outlived `up`")

@@ -46,6 +46,14 @@ def fleet(headwater_kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> I
         yield fleet
 
 
+@pytest.fixture(autouse=True)
+def agents_on_the_first_node(fleet: NodeFleet) -> None:
+    """Tests move the agents, and kill their node."""
+    if not fleet.nodes["n-1"].running:
+        fleet.running_node("n-1")
+    fleet.move(AGENTS, "n-1")
+
+
 @pytest.fixture(scope="module")
 def detector(fleet: NodeFleet) -> Iterator[Detector]:
     """Reports failures to the handler."""
@@ -208,7 +216,6 @@ def test_agents_of_a_lasting_minority_continue_on_the_other_side(
 
 def test_the_agents_of_a_killed_node_go_on_elsewhere(fleet: NodeFleet, detector: Detector) -> None:
     """From their last acknowledged changes."""
-    fleet.move(AGENTS[2:], "n-1")
     life = fleet.life("n-1")
     held = set(fleet.on("n-1"))
     assert len(held) >= 3

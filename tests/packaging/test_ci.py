@@ -37,7 +37,8 @@ def test_known(): assert False
 
 
 def run_pytest(folder, *options):
-    command = [sys.executable, "-m", "pytest", "-p", "tests.support.ci", "-q", *options]
+    plugins = ["-p", "tests.support.ci", "-p", "tests.suite.plugin"]
+    command = [sys.executable, "-m", "pytest", *plugins, "-q", *options]
     env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
 

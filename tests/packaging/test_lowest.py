@@ -1,9 +1,11 @@
-"""The lowest versions that pyproject.toml allows, as locked in requirements/lowest.txt."""
+"""The lowest versions that pyproject.toml allows, and the newest click, as locked."""
 
 import re
+import sys
 import tomllib
 from importlib import metadata
 from itertools import chain
+from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
@@ -47,6 +49,18 @@ def test_on_the_lowest_versions(marked, tests):
     python = run(ROOT / "dev", "env", "lowest", cwd=ROOT, timeout_s=400).strip()
     command = (python, "-m", "pytest", "-q", "-m", marked, f"tests/integration/{tests}")
     assert " passed" in run(*command, cwd=ROOT, timeout_s=400)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(800)
+def test_the_command_line_on_the_newest_click():
+    python = run(ROOT / "dev", "env", "click", cwd=ROOT, timeout_s=400).strip()
+    folder = run(python, "-c", "import click; print(click.__path__[0])", cwd=ROOT).strip()
+    newest = ("env", f"PYTHONPATH={Path(folder).parent}", sys.executable)
+    version = "from importlib.metadata import version; print(version('click'))"
+    assert {Version(run(*newest, "-c", version, cwd=ROOT))} == pins("click.txt")["click"]
+    tests = ("-m", "not long", "tests/unit/cli", "tests/integration/test_cli.py")
+    assert " passed" in run(*newest, "-m", "pytest", "-q", *tests, cwd=ROOT, timeout_s=700)
 
 
 def test_all_leaves_out_what_has_no_build_for_python_315():

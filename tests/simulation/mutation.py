@@ -14,6 +14,8 @@ class Mutation:
     module: str
     replace: Mapping[str, str]
     seeds: int = 0
+    found_by: int = 1
+    """The seed that found it last. The others are searched only if this one passes."""
     only: tuple[str, ...] = ()
     """The activities and faults that it takes."""
     focus: str = ""

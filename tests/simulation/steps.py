@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import ast
 import importlib.machinery
+import importlib.util
+import marshal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
 Edit = Callable[[str], str]
+_OWN_SOURCE = Path(__file__).read_text(encoding="utf-8")
 
 
 class _Steps(ast.NodeTransformer):
@@ -73,7 +77,18 @@ class _Loader(SourceFileLoader):
         path = self.get_filename(fullname)
         source = Path(path).read_text(encoding="utf-8")
         if self.edit is not None:
-            source = self.edit(source)
+            return self._compile(self.edit(source), path)
+        # Instrumenting the project takes longer than most runs.
+        cache = importlib.util.cache_from_source(path, optimization="steps")
+        key = importlib.util.source_hash(f"{_OWN_SOURCE}{path}{source}".encode())
+        with suppress(OSError):
+            if (data := self.get_data(cache)).startswith(key):
+                return marshal.loads(data[len(key) :])
+        code = self._compile(source, path)
+        self.set_data(cache, key + marshal.dumps(code))
+        return code
+
+    def _compile(self, source: str, path: str) -> CodeType:
         tree = ast.parse(source, path)
         if self.steps:
             tree = _Steps().visit(tree)

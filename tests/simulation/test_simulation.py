@@ -6,11 +6,13 @@ import os
 import re
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
 
 from tests.simulation.mutations import MUTATIONS, Mutation
+from tests.support.processes import run_while_it_prints
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 100 if os.environ.get("HEADWATER_TEST_ALL") else 3
@@ -23,7 +25,7 @@ pytestmark = pytest.mark.timeout(900)
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run ``./dev simulate``: it replaces clocks and threads, which tests need themselves."""
     command = [sys.executable, "-m", "tests.simulation", *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return run_while_it_prints(command)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,13 @@ def test_a_seed_always_gives_the_same_execution() -> None:
     ],
 )
 def test_a_defect_that_is_put_back_is_found(mutation: Mutation) -> None:
-    run = simulate("1", "--count", str(mutation.seeds), "--mutation", mutation.name, "--jobs", "1")
+    options = ("--mutation", mutation.name, "--jobs", "1")
+    run = simulate(str(mutation.found_by), *options)
+    if run.returncode == 0:
+        run = simulate("1", "--count", str(mutation.seeds), *options)
+        for seed in re.findall(r"Replay it with: ./dev simulate (\d+)", run.stdout):
+            advice = f"set found_by={seed} for the mutation {mutation.name!r}, to save the search"
+            warnings.warn_explicit(advice, UserWarning, "tests/simulation", 0, module="mutations")
     assert run.returncode == 1, run.stdout + run.stderr
     assert "Replay it with: ./dev simulate" in run.stdout
 

@@ -6,7 +6,6 @@ import os
 import secrets
 import shutil
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import cached_property
@@ -18,6 +17,7 @@ from docker.models.containers import Container
 from testcontainers.compose import DockerCompose
 
 from headwater.local.ports import choose_nodes
+from tests.support.processes import eventually
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 _IMAGE = "localhost/headwater:test"
@@ -192,8 +192,5 @@ def fleet() -> Iterator[Fleet]:
 
 
 def until(true: Callable[[], bool], timeout_s: float, what: Callable[[], str]) -> None:
-    """Wait until ``true()``; fails the test after ``timeout_s``."""
-    deadline = time.monotonic() + timeout_s
-    while not true():
-        assert time.monotonic() < deadline, f"not in {timeout_s:g} s: {what()}"
-        time.sleep(0.5)
+    """:func:`eventually`, for a condition that asks the engine."""
+    eventually(true, timeout_s, what, step_s=0.5)

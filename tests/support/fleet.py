@@ -20,7 +20,7 @@ from headwater.log.chain import partition_of
 from headwater.recovery.index import read_index
 from tests.support.history import Record, all_violations
 from tests.support.operations import contradictions
-from tests.support.processes import Program, Programs, eventually, programs
+from tests.support.processes import Program, Programs, count_down, programs
 
 PATIENCE_S = 60.0
 
@@ -67,26 +67,15 @@ class Fleet:
         return self._record.read(self.programs.directory)
 
     def await_acks(self, agents: Iterable[str], count: int = 1) -> float:
-        """Wait until each of the agents has ``count`` acknowledged changes more than now.
-
-        A worker claims its agents in turn, and may wait a lease for each. So the first change of
-        each agent has its own time limit, and all further changes share one.
-        """
+        """Wait until each of the agents has ``count`` acknowledged changes more than now."""
         before, names = self._acked(), list(agents)
 
-        def wait(number: int, changes: int) -> float:
-            def enough() -> bool:
-                now = self._acked()
-                return sum(now.get(a, 0) >= before.get(a, 0) + changes for a in names) >= number
+        def missing() -> int:
+            now = self._acked()
+            return sum(max(0, before.get(a, 0) + count - now.get(a, 0)) for a in names)
 
-            what = f"{changes} acknowledged changes more on {number} of {len(names)} agents"
-            return eventually(enough, PATIENCE_S, what, step_s=0.1)
-
-        try:
-            first_s = sum(wait(number, min(count, 1)) for number in range(1, len(names) + 1))
-            return first_s + wait(len(names), count)
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.tails()}") from None
+        what = f"{count} acknowledged changes more on {len(names)} agents"
+        return count_down(missing, PATIENCE_S, lambda: f"{what}\n{self.tails()}", step_s=0.1)
 
     def _acked(self) -> dict[str, int]:
         total: dict[str, int] = {}
@@ -135,11 +124,11 @@ class Fleet:
         """Wait until every partition of ours has that many replicas in sync."""
         admin = self._admin()
 
-        def in_sync() -> bool:
+        def behind() -> int:
             topics = admin.list_topics(timeout=20).topics.values()
-            return all(len(p.isrs) >= brokers for t in topics for p in t.partitions.values())
+            return sum(len(p.isrs) < brokers for t in topics for p in t.partitions.values())
 
-        eventually(in_sync, PATIENCE_S, "all replicas are in sync", step_s=0.1)
+        count_down(behind, PATIENCE_S, "all replicas are in sync", step_s=0.1)
 
     def _admin(self) -> AdminClient:
         return clients.admin(self.config)
@@ -169,11 +158,11 @@ def await_compacted(config: Config, partitions: int) -> None:
             with pool.lend() as reader:
                 end = reader.range(topic, partition)[1]
 
-            def compacted(partition: int = partition, end: int = end) -> bool:
-                return read_index(pool, partition).next_offset >= end
+            def lag(partition: int = partition, end: int = end) -> int:
+                return max(0, end - read_index(pool, partition).next_offset)
 
             what = f"events[{partition}] is compacted up to {end}"
-            eventually(compacted, PATIENCE_S, what, step_s=0.1)
+            count_down(lag, PATIENCE_S, what, step_s=0.1)
     finally:
         pool.close()
 

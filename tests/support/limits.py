@@ -10,8 +10,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.processes import ROOT
-
 _GROUPS = Path("/sys/fs/cgroup")
 
 
@@ -75,8 +73,4 @@ def _group(name: str) -> Path | None:
 
 def with_clock(file: Path) -> dict[str, str]:
     """The environment of a process whose wall clock is off by the nanoseconds in a file."""
-    paths = [str(ROOT / "tests/support/clockjump"), str(ROOT / "src"), str(ROOT)]
-    return {
-        "HEADWATER_TEST_CLOCK": str(file),
-        "PYTHONPATH": os.pathsep.join([*paths, os.environ.get("PYTHONPATH", "")]),
-    }
+    return {"HEADWATER_TEST_CLOCK": str(file)}

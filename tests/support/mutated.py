@@ -73,7 +73,7 @@ def install(name: str) -> None:
 def mutated(name: str) -> dict[str, str]:
     """The variables that give a process and its children the defect."""
     root = Path(__file__).resolve().parents[2]
-    paths = (root / "tests/support/mutating", root / "src", root)
+    paths = (root / "tests/support/startup", root / "src", root)
     return {"TEST_MUTATION": ALL[name].name, "PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 

@@ -28,7 +28,7 @@ from tests.support import faulty_agents
 from tests.support.fleet import PATIENCE_S, Fleet
 from tests.support.history import Record, all_violations
 from tests.support.network import LOOPBACK, Network
-from tests.support.processes import Program, Programs, eventually, programs
+from tests.support.processes import Program, Programs, count_down, eventually, programs
 from tests.support.sight import Sight, sight_of
 
 COMMAND_TIMEOUT_S = 30.0
@@ -112,7 +112,7 @@ class NodeFleet(Fleet):
     def await_nodes(self, *names: str) -> None:
         """Wait until these nodes send heartbeats."""
         wanted = set(names)
-        self._eventually(lambda: wanted <= self.sight.living().keys(), f"{sorted(wanted)} live")
+        self._count_down(lambda: len(wanted - self.sight.living().keys()), f"{sorted(wanted)} live")
 
     def kill_all_but(self, *names: str) -> None:
         """Kill all other nodes."""
@@ -155,15 +155,15 @@ class NodeFleet(Fleet):
         left = set(agents)
         self.agents.update(each.partition(":")[0] for each in agents)
 
-        def started() -> bool:
+        def not_started() -> int:
             nonlocal left
             command = self.send(node, "START", *left)
             replies = self.control.wait([command], COMMAND_TIMEOUT_S)[command.command_id]
             done = {r.agent_id for reply in replies for r in reply.results if r.ok}
             left = {each for each in left if each.partition(":")[0] not in done}
-            return not left
+            return len(left)
 
-        self._eventually(started, f"{node} starts {sorted(agents)}")
+        self._count_down(not_started, f"{node} starts {sorted(agents)}")
 
     def start_everywhere(self, agents: Iterable[str], nodes: Iterable[str]) -> None:
         """Start agents, spread over nodes and over both kinds of steps."""
@@ -178,7 +178,7 @@ class NodeFleet(Fleet):
         """
         names = list(agents)
 
-        def moved() -> bool:
+        def elsewhere() -> int:
             for agent in set(names) - set(self.on(node)):
                 route = self.sight.routes.get(agent)
                 assert route is not None, f"{agent} has no route"
@@ -186,9 +186,9 @@ class NodeFleet(Fleet):
                     about = f"{agent}:{route.kind}"
                     command = self.send(route.node_id, "MIGRATE", about, target=node)
                     self.control.wait([command], COMMAND_TIMEOUT_S)
-            return set(names) <= set(self.on(node))
+            return len(set(names) - set(self.on(node)))
 
-        self._eventually(moved, f"{names} are on {node}")
+        self._count_down(elsewhere, f"{names} are on {node}")
         self.await_acks(names, 1)
 
     # Faults of agents.
@@ -238,10 +238,11 @@ class NodeFleet(Fleet):
         """Wait until a node reports so many steps more of an agent."""
         target = steps + (self.report(node, agent).version if self.has(node, agent) else 0)
 
-        def done() -> bool:
-            return self.has(node, agent) and self.report(node, agent).version >= target
+        def missing() -> int:
+            version = self.report(node, agent).version if self.has(node, agent) else -1
+            return max(0, target - version)
 
-        self._eventually(done, f"{agent} makes {steps} steps on {node}")
+        self._count_down(missing, f"{agent} makes {steps} steps on {node}")
 
     def await_route(self, agent: str, node: str, status: str = "RUNNING") -> None:
         """Wait until an agent's route leads to a node, with this status."""
@@ -282,15 +283,15 @@ class NodeFleet(Fleet):
         """
         wrong: list[str] = []
 
-        def settled() -> bool:
+        def unsettled() -> int:
             wrong[:] = [*self._misplaced(), *self.sight.unfinished(apart_from, slow=slow)]
-            return not wrong
+            return len(wrong)
 
-        try:
-            eventually(settled, timeout_s, "every agent has one owner, all failures are dealt with",
-                       step_s=0.1)  # fmt: skip
-        except AssertionError as error:
-            raise AssertionError("\n".join([str(error), *wrong[:8], self.tails()])) from None
+        what = "every agent has one owner, all failures are dealt with"
+        count_down(unsettled, timeout_s, lambda: self._explained(what, wrong), step_s=0.1)
+
+    def _explained(self, what: str, wrong: list[str]) -> str:
+        return "\n".join([what, *wrong[:8], self.tails()])
 
     def _misplaced(self) -> list[str]:
         """What is wrong with who has which agent, by routes and by the nodes' own word."""
@@ -321,7 +322,7 @@ class NodeFleet(Fleet):
         """
         wrong: list[str] = []
 
-        def owned() -> bool:
+        def disputed() -> int:
             wrong.clear()
             for found in client.recover_many(sorted(self.agents)):
                 assert isinstance(found, headwater.Recovered), found
@@ -329,12 +330,10 @@ class NodeFleet(Fleet):
                 owner = (found.head.node_id, found.head.epoch)
                 if holders != [owner]:
                     wrong.append(f"{found.agent_id}: {owner} by the log, held by {holders}")
-            return not wrong
+            return len(wrong)
 
-        try:
-            eventually(owned, PATIENCE_S, "log and nodes agree on who owns what", step_s=0.3)
-        except AssertionError as error:
-            raise AssertionError("\n".join([str(error), *wrong[:8], self.tails()])) from None
+        what = "log and nodes agree on who owns what"
+        count_down(disputed, PATIENCE_S, lambda: self._explained(what, wrong), step_s=0.3)
 
     def violations(self, client: Client | None = None) -> list[str]:
         """As for any fleet; while the agents work on, what they were told before counts, and what
@@ -353,10 +352,10 @@ class NodeFleet(Fleet):
     def _eventually(
         self, true: Callable[[], bool], what: str, timeout_s: float = PATIENCE_S
     ) -> None:
-        try:
-            eventually(true, timeout_s, what, step_s=0.05)
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.tails()}") from None
+        eventually(true, timeout_s, lambda: f"{what}\n{self.tails()}", step_s=0.05)
+
+    def _count_down(self, missing: Callable[[], int], what: str) -> None:
+        count_down(missing, PATIENCE_S, lambda: f"{what}\n{self.tails()}", step_s=0.05)
 
     def close(self) -> None:
         """Stop asking."""

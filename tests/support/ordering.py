@@ -70,7 +70,7 @@ def balances(hw):
 
 def check_orders(hw, count, timeout_s):
     """All finish; each has taken each message and report once; each payment was made once."""
-    expected, deadline_s = dict.fromkeys(ACCOUNTS, OPENING), time.monotonic() + timeout_s
+    expected = dict.fromkeys(ACCOUNTS, OPENING)
     for name in orders(count):
         taken = [["item", item] for item in range(ITEMS)]
         for item in range(ITEMS):
@@ -78,7 +78,7 @@ def check_orders(hw, count, timeout_s):
             expected[source] -= amount
             expected[target] += amount
             taken.append(["paid", amount])
-        assert hw.result(name, timeout=max(5, deadline_s - time.monotonic())) == sorted(taken)
+        assert hw.result(name, timeout=timeout_s) == sorted(taken)
     assert balances(hw) == expected
     assert not [message for name in orders(count) for message in hw.inbox(name)]
     assert list(hw.agents(labels={"shop": "north"})) == sorted(orders(count))

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import signal
+import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 import psutil
 
-from benchmarks.child import ROOT, checkout_environment
+from benchmarks.child import ROOT as ROOT
+from benchmarks.child import checkout_environment
 from headwater import Config
 from headwater.local.process import Child
 from headwater.process.supervise import ChildProcesses, child_environment
-
-__all__ = ["ROOT", "Program", "Programs", "await_logged", "environment", "eventually", "programs"]
+from tests.support.progress import note_progress, show_processes
 
 log = logging.getLogger("tests.support")
 
@@ -51,15 +54,16 @@ class Program(Child):
 
     def await_logged(self, text: str, timeout_s: float = 90.0) -> None:
         """Wait until its log has a text. On a busy machine, a start takes tens of seconds."""
-        deadline_s = time.monotonic() + timeout_s
-        while True:
+        problem = f"{self.name} has not logged {text!r}"
+
+        def is_logged() -> bool:
             status = self.exit_status  # first, so that its last lines count
             if text in self.log.read_text(errors="replace"):
-                return
-            problem = f"{self.name} has not logged {text!r}"
+                return True
             assert status is None, f"{problem}, and ended with {status}:\n{self.tail()}"
-            assert time.monotonic() < deadline_s, f"{problem} in {timeout_s:g} s:\n{self.tail()}"
-            time.sleep(0.02)
+            return False
+
+        eventually(is_logged, timeout_s, lambda: f"{problem}:\n{self.tail()}")
 
     def end(self, timeout_s: float = PATIENCE_S) -> None:
         """SIGTERM, and wait; it must end with status 0."""
@@ -78,7 +82,10 @@ class Program(Child):
     def wait(self, timeout_s: float | None = PATIENCE_S) -> int:
         """Its exit status, negative for a signal; fails the test if that takes too long."""
         status = super().wait(timeout_s)
+        if status is None:
+            show_processes()
         assert status is not None, f"{self.name} does not end:\n{self.tail()}"
+        note_progress()
         return status
 
 
@@ -111,21 +118,84 @@ class Programs(ChildProcesses):
 def programs(config: Config, directory: Path) -> Iterator[Programs]:
     """Programs that end with the block, however it ends."""
     with Programs(config, directory) as started:
-        yield started
+        try:
+            yield started
+        except Exception:
+            show_processes()
+            raise
+
+
+def run_while_it_prints(command: Sequence[object]) -> subprocess.CompletedProcess[str]:
+    """Run a command in the checkout, and capture its output. Each output is progress."""
+    with subprocess.Popen(command, cwd=ROOT, stdout=PIPE, stderr=PIPE, text=True) as process:
+        printed = 0
+        try:
+            while True:
+                try:
+                    output = process.communicate(timeout=1)
+                except subprocess.TimeoutExpired as running:
+                    if (size := len(running.stdout or "") + len(running.stderr or "")) > printed:
+                        printed = size
+                        note_progress()
+                else:
+                    return subprocess.CompletedProcess(command, process.returncode, *output)
+        finally:
+            process.kill()
 
 
 def eventually(
-    true: Callable[[], bool], timeout_s: float, what: str, step_s: float = 0.02
+    true: Callable[[], object],
+    timeout_s: float,
+    what: str | Callable[[], str],
+    step_s: float = 0.02,
+    *,
+    progress: Callable[[], Hashable] = lambda: None,
 ) -> float:
-    """Wait until ``true()``; the seconds that it took. Fails the test after ``timeout_s``."""
-    started = time.monotonic()
+    """Wait until ``true()``; the seconds that it took.
+
+    Fails the test after ``timeout_s`` without progress, and prints the stacks and logs of its
+    processes. Each value of ``progress()`` that is new is progress. It must have finitely many
+    values, such as the number of missing results.
+    """
+    __tracebackhide__ = True
+    started = moved = time.monotonic()
+    seen = set()
     while not true():
-        if time.monotonic() - started > timeout_s:
-            raise AssertionError(f"not in {timeout_s:g} s: {what}")
+        if (now := progress()) not in seen:
+            if seen:
+                moved = time.monotonic()
+                note_progress()
+            seen.add(now)
+        if time.monotonic() - moved > timeout_s:
+            show_processes()
+            where = "" if now is None else f" (still {now})"
+            raise AssertionError(
+                f"not in {timeout_s:g} s{where}: {what() if callable(what) else what}"
+            )
         time.sleep(step_s)
+    note_progress()
     seconds = time.monotonic() - started
-    log.info("after %.1f s: %s", seconds, what.partition("\n")[0])
+    if not callable(what):
+        log.info("after %.1f s: %s", seconds, what.partition("\n")[0])
     return seconds
+
+
+def count_down(
+    missing: Callable[[], int],
+    timeout_s: float,
+    what: str | Callable[[], str],
+    step_s: float = 0.02,
+) -> float:
+    """Wait until ``missing()`` is 0, as :func:`eventually` does. Each new minimum is progress."""
+    __tracebackhide__ = True
+    fewest = math.inf
+
+    def is_zero() -> bool:
+        nonlocal fewest
+        fewest = min(fewest, missing())
+        return fewest == 0
+
+    return eventually(is_zero, timeout_s, what, step_s, progress=lambda: f"{fewest} missing")
 
 
 def await_logged(caplog: Any, text: str) -> None:

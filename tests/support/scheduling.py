@@ -2,16 +2,18 @@
 
 import fcntl
 import os
+import random
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
+from tests.suite.levels import MAIN
+from tests.suite.shards import SEARCHES, StagedTest, load_durations
+
 CLUSTERS = ("tests/fault/", "tests/integration/test_local_kafka.py")
 """Tests with three brokers. Side by side, they would cause failovers of their own."""
-SEARCHES = "tests/simulation/test_simulation.py"
-"""Tests that share nothing, and compute for long."""
 MOST_WORKERS = 8
 """Each has a broker, and needs about a gigabyte."""
 
@@ -30,6 +32,10 @@ class Scheduling(LoadFileScheduling):
         if module == SEARCHES:
             return nodeid
         return "three brokers" if module.startswith(CLUSTERS) else module
+
+
+def pytest_addoption(parser):
+    parser.addoption("--order", choices=("reverse", "random"), help="of the tests in each module")
 
 
 def pytest_xdist_make_scheduler(config, log):
@@ -55,18 +61,27 @@ def pytest_make_collect_report(collector):
         return (yield)
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items):
-    """Alternate modules that wait for brokers with modules that compute. The longest group comes
-    first, and tests that run alone come last.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    """Alternate modules that wait for brokers with modules that compute, the longest first. Tests
+    with three brokers are the longest group, and tests that run alone come last.
     """
-    waiting = list(dict.fromkeys(i.path for i in items if i.get_closest_marker("kafka")))
-    computing = [path for path in dict.fromkeys(i.path for i in items) if path not in waiting]
+    yield
+    if config.option.order == "reverse":
+        items.reverse()
+    elif config.option.order == "random":
+        random.Random(os.environ.get("HEADWATER_SEED", "1")).shuffle(items)
+    durations = load_durations()
+    group = {i: StagedTest(MAIN.name, i.nodeid).group for i in items}
+    groups = sorted(set(group.values()), key=lambda each: (-durations.get(each, 0), each))
+    with_broker = {group[i] for i in items if i.get_closest_marker("kafka")}
+    waiting = [each for each in groups if each in with_broker]
+    computing = [each for each in groups if each not in with_broker]
     # Short modules that compute fill the end of the run.
-    place = {path: 0.7 * n / len(waiting) for n, path in enumerate(waiting)}
-    place |= {path: n / len(computing) for n, path in enumerate(computing)}
+    place = {each: 0.7 * n / len(waiting) for n, each in enumerate(waiting)}
+    place |= {each: n / len(computing) for n, each in enumerate(computing)}
     items.sort(
-        key=lambda i: (is_alone(i), not i.nodeid.startswith(CLUSTERS), place[i.path], i.path)
+        key=lambda i: (is_alone(i), not i.nodeid.startswith(CLUSTERS), place[group[i]], group[i])
     )
 
 

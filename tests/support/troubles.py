@@ -89,7 +89,12 @@ class Troubles:
         return deaths
 
     def spread(self) -> None:
-        """Wait until all is well, and give nodes that have no agent some of those of the others."""
+        """Drain the nodes that a test has added, wait until all is well, and give nodes that have
+        no agent some of those of the others.
+        """
+        for name, node in self._fleet.nodes.items():
+            if name not in self._names and node.running:
+                node.end()
         self._fleet.await_settled()
         for name in self._names:
             if not self._fleet.on(name):

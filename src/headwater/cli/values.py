@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
+import sys
 from contextlib import suppress
 from typing import Any
 
@@ -135,7 +136,7 @@ def read_input(max_message_bytes: int) -> str:
     message is not read to its end.
     """
     try:
-        data = read_limited(click.get_binary_stream("stdin"), _JSON_OVERHEAD * max_message_bytes)
+        data = read_limited(sys.stdin.buffer, _JSON_OVERHEAD * max_message_bytes)
         wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE))
         return data.decode(json.detect_encoding(data) if wide else "utf-8-sig")
     except ConfigError as error:

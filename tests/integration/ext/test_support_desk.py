@@ -35,7 +35,8 @@ from tests.support.stored import command
 AGENTS = "examples.support_desk.agents"
 FIRST_RELEASE = [AGENTS]
 SECOND_RELEASE = ["tests.support.desk_in_cents", f"{AGENTS}:Check", f"{AGENTS}:Digest"]
-TICKETS = 2000 if os.environ.get("HEADWATER_TEST_ALL") else 200
+IS_SOAK = bool(os.environ.get("HEADWATER_TEST_SOAK"))
+TICKETS, LEVEL = (2000, pytest.mark.soak) if IS_SOAK else (200, pytest.mark.long)
 PATIENCE_S = 100 + TICKETS
 NUMBERS = range(TICKETS)
 QUARTERS = [NUMBERS[part * TICKETS // 4 : (part + 1) * TICKETS // 4] for part in range(4)]
@@ -151,7 +152,12 @@ class Results:
 
     def wait_for(self, numbers, question=1):
         wanted = {(number, question) for number in numbers}
-        eventually(lambda: wanted <= self.read().keys(), PATIENCE_S, f"{len(wanted)} results")
+        eventually(
+            lambda: wanted <= self.read().keys(),
+            PATIENCE_S,
+            f"{len(wanted)} results",
+            progress=lambda: len(self.found),
+        )
 
     def read_to_the_end(self):
         def is_at_the_end():
@@ -308,7 +314,7 @@ def check_backlog(found, model, interrupted):
 
 @pytest.mark.kafka
 @pytest.mark.fault
-@pytest.mark.long
+@LEVEL
 @pytest.mark.timeout(3 * PATIENCE_S)
 def test_through_a_kill_a_deploy_a_backlog_and_a_restore(headwater_kafka, tmp_path, monkeypatch):
     def have_all_ended():
@@ -378,7 +384,7 @@ def test_through_a_kill_a_deploy_a_backlog_and_a_restore(headwater_kafka, tmp_pa
 
 @pytest.mark.kafka
 @pytest.mark.fault
-@pytest.mark.long
+@LEVEL
 @pytest.mark.timeout(3 * PATIENCE_S)
 def test_through_a_rebuild_after_pruning_that_is_killed_once(tmp_path, monkeypatch):
     def start(name, release):

@@ -6,11 +6,10 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 from headwater.local.process import Identity, began_at, spawn
+from tests.support.local_kafka import soon
 
 OWNER = """
 import os, sys, time
@@ -31,14 +30,6 @@ if sys.argv[2] == "release":
     sys.exit()
 time.sleep(60)
 """
-
-
-def soon(condition: Callable[[], bool], timeout_s: float = 5.0) -> bool:
-    """Whether it comes true in time."""
-    deadline = time.monotonic() + timeout_s
-    while not condition() and time.monotonic() < deadline:
-        time.sleep(0.01)
-    return condition()
 
 
 def owner(scratch: Path, mode: str) -> tuple[subprocess.Popen[str], Identity]:

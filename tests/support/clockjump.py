@@ -1,5 +1,5 @@
 """Puts a process's wall clock off by the nanoseconds in the file ``HEADWATER_TEST_CLOCK``, from
-whenever they are written there. Python takes this module in before anything else.
+whenever they are written there. `startup/sitecustomize.py` imports this module first.
 """
 
 from __future__ import annotations

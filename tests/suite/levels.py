@@ -1,0 +1,54 @@
+"""Which tests each level runs, and in which stages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import pytest
+
+
+class Level(StrEnum):
+    """Each of the first three includes those before it."""
+
+    QUICK = "quick"
+    CI = "ci"
+    ALL = "all"
+    SOAK = "soak"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stage:
+    """One session of pytest."""
+
+    name: str
+    is_parallel: bool = False
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+
+MAIN = Stage(name="main", is_parallel=True)
+ALONE = Stage(name="alone")
+"""Without workers, whose brokers and fleets would keep running while they wait for their turn."""
+KAFKA_3 = Stage(name="Kafka 3.9", environment={"HEADWATER_LOCAL_KAFKA_VERSION": "3.9"})
+STAGES = (MAIN, ALONE, KAFKA_3)
+
+
+def includes(level: Level, test: pytest.Item) -> bool:
+    """Whether a level runs a test."""
+    marks = {mark.name for mark in test.iter_markers()}
+    if level is Level.SOAK or "soak" in marks:
+        return level is Level.SOAK and "soak" in marks
+    if "long" in marks:
+        return level is Level.ALL
+    return level is not Level.QUICK or "kafka" not in marks or "pipeline" in marks
+
+
+def stages_of(level: Level, test: pytest.Item) -> list[Stage]:
+    """The stages in which a whole run of a level has a test."""
+    if test.get_closest_marker("alone") or level is Level.SOAK:
+        return [ALONE]
+    is_repeated = level is Level.ALL and test.nodeid.startswith("tests/fault/")
+    return [MAIN, KAFKA_3] if is_repeated else [MAIN]
