@@ -22,7 +22,7 @@ from headwater.errors import (
 from tests.support.clusters import Kafka, ours
 from tests.support.sessions import append
 
-pytestmark = pytest.mark.kafka
+pytestmark = [pytest.mark.kafka, pytest.mark.quick]
 
 SOON = timedelta(milliseconds=300)
 

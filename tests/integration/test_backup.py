@@ -211,6 +211,7 @@ def test_a_directory_that_vanishes_leaves_no_hole(
         assert verified() == (2, 3)
 
 
+@pytest.mark.quick
 def test_recovery_finds_what_the_cluster_lost(headwater_kafka: Kafka, tmp_path: Path) -> None:
     """An agent whose snapshots are gone, and its events with them, is had from the backup, or
     from the replica; what was tried is listed.

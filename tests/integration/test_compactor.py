@@ -36,6 +36,7 @@ def stage(headwater_kafka: Kafka) -> Iterator[Stage]:
     made.close()
 
 
+@pytest.mark.quick
 def test_everything_written_is_committed_and_proves_right(stage: Stage) -> None:
     """One instance, all partitions: index, snapshots and position are what the log says."""
     with compacting(stage.config) as compactor, writing(stage, random.Random(1)) as count:

@@ -71,6 +71,7 @@ def detector(started: Programs, name: str = "watcher", *options: str, **env: str
     return program
 
 
+@pytest.mark.quick
 def test_a_silent_node_is_reported_once_and_resolved(
     started: Programs, reports: Reports, heart: Heart
 ) -> None:

@@ -287,6 +287,7 @@ def test_a_killed_worker_changes_no_metric(
     assert "\x1b" not in running[0].log.read_text()
 
 
+@pytest.mark.quick
 def test_a_record_is_passed_over_if_it_is_damaged_but_not_for_a_missing_key(
     headwater_kafka: Kafka,
 ) -> None:

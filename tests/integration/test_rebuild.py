@@ -325,6 +325,7 @@ def test_a_checkpoint_outlasts_its_events_before_and_after_its_backup(config, tm
         assert (found.state.data["page"], found.warnings) == ("1" * 5000, ())
 
 
+@pytest.mark.quick
 def test_damaged_tables_are_replaced_and_skips_and_dead_letters_stay(config):
     with headwater.connect(config) as hw:
         say(hw, "chat", "one")

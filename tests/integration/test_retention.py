@@ -306,6 +306,7 @@ def test_a_transaction_can_follow_one_that_was_aborted(stage: Stage) -> None:
     assert [m.key() for m in stage.read("checkpoints", 0)] == [b"!first", b"!next"]
 
 
+@pytest.mark.quick
 def test_prune_shows_and_asks_and_does(stage: Stage, fleet: Fleet) -> None:
     """The command changes nothing in a dry run or where nobody agrees, and then what it said."""
     with compacting(stage.config):

@@ -214,6 +214,7 @@ def test_agents_of_a_lasting_minority_continue_on_the_other_side(
     await_mode(fleet, "n-1", NodeMode.RUNNING)
 
 
+@pytest.mark.quick
 def test_the_agents_of_a_killed_node_go_on_elsewhere(fleet: NodeFleet, detector: Detector) -> None:
     """From their last acknowledged changes."""
     life = fleet.life("n-1")

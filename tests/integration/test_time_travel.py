@@ -59,6 +59,7 @@ def grow(session: Session, count: int, *, pause_s: float = 0.0) -> dict[int, byt
     return hashes
 
 
+@pytest.mark.quick
 def test_every_version_and_time_can_be_looked_at(hw: Client, compactor: Compactor) -> None:
     """While it changes, and once it is compacted, whatever chain the version is in."""
     times = {}

@@ -54,7 +54,13 @@ STALLING = """
 import subprocess, sys, time, pytest
 from tests.support.processes import eventually
 
-CHILD = "import time\\ndef stuck_here():\\n print('last words', flush=True); time.sleep(60)\\nstuck_here()"
+CHILD = '''
+import time
+def stuck_here():
+    print("last words", flush=True)
+    time.sleep(60)
+stuck_here()
+'''
 
 @pytest.fixture
 def child(tmp_path):
@@ -108,10 +114,11 @@ def dev_test(project, *words):
     ("marks", "levels"),
     [
         ("", "quick ci all"),
-        ("kafka pipeline", "quick ci all"),
+        ("kafka quick", "quick ci all"),
         ("kafka", "ci all"),
+        ("simulated_fleet", "ci all"),
         ("long", "all"),
-        ("kafka pipeline long", "all"),
+        ("kafka quick long", "all"),
         ("kafka long soak", "soak"),
     ],
 )

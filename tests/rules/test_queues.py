@@ -17,6 +17,7 @@ def test_on_a_harness(name):
 
 
 @pytest.mark.parametrize("is_quick", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.simulated_fleet
 def test_on_nodes(is_quick):
     names = [name for name in queues.CASES if name.startswith(QUICK) == is_quick]
     assert list(on_nodes("queues", *names)) == names

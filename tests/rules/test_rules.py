@@ -60,6 +60,7 @@ def test_each_cell_holds_on_a_harness(event):
     assert len(on_harness(cells.script(event))) == len(Situation) - len(cells.ONLY_ON_NODES)
 
 
+@pytest.mark.simulated_fleet
 def test_each_cell_holds_on_nodes():
     together = ",".join(each for each in LifeEvent if each is not LifeEvent.NODE_DEATH)
     visited = on_nodes("cells", together, LifeEvent.NODE_DEATH).values()
@@ -71,6 +72,7 @@ def test_a_case_of_the_manual_on_a_harness(name):
     on_harness(cases.script(name))
 
 
+@pytest.mark.simulated_fleet
 def test_the_cases_of_the_manual_on_nodes():
     assert on_nodes("cases", *cases.CASES).keys() == cases.CASES.keys()
 
@@ -83,6 +85,7 @@ def batches():
 
 
 @pytest.mark.parametrize("seeds", list(batches()))
+@pytest.mark.simulated_fleet
 def test_random_events_have_the_same_consequences_on_a_harness_and_on_nodes(seeds):
     differences = []
     for seed, real in on_nodes("sequences", *seeds).items():

@@ -31,6 +31,7 @@ DEAD_CALLERS = (
     [QUEUED_WORK, pytest.param(DEAD_CALLERS, marks=pytest.mark.long)],
     ids=["queued work", "dead callers"],
 )
+@pytest.mark.simulated_fleet
 def test_a_cancellation_holds_all_members_first(cases):
     command, root = (
         [sys.executable, "-m", "tests.simulation.cancel_cases"],

@@ -28,6 +28,7 @@ FURTHER = (
 @pytest.mark.parametrize(
     "case", [*USUAL, *(pytest.param(each, marks=pytest.mark.long) for each in FURTHER)]
 )
+@pytest.mark.simulated_fleet
 def test_the_audit_finds_it_and_every_agent_continues(case):
     command = [sys.executable, "-m", "tests.simulation.damage_cases", *case.split()]
     root = Path(__file__).parents[2]

@@ -13,6 +13,7 @@ from headwater.testing import Harness
 
 
 @pytest.mark.parametrize("count", [700, pytest.param(3000, marks=pytest.mark.long)])
+@pytest.mark.simulated_fleet
 def test_children_start_outside_of_the_deadline_and_a_successor_continues(count):
     command = [sys.executable, "-m", "tests.simulation.fan_out_case", str(count)]
     root = Path(__file__).parents[2]

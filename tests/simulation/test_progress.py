@@ -22,6 +22,7 @@ FURTHER = (
     "cases",
     [f"{USUAL} lost_tails", *(pytest.param(each, marks=pytest.mark.long) for each in FURTHER)],
 )
+@pytest.mark.simulated_fleet
 def test_each_record_is_taken_once(cases):
     command = [sys.executable, "-m", "tests.simulation.progress_cases", *cases.split()]
     root = Path(__file__).parents[2]

@@ -56,6 +56,7 @@ def stored_records(topics):
 
 
 @pytest.mark.parametrize("is_encrypted", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.simulated_fleet
 def test_an_outside_reader_decodes_a_run_with_every_feature(tmp_path, is_encrypted):
     command = [sys.executable, "-m", "tests.simulation.every_feature", tmp_path / "records"]
     command += [b64encode(MASTER_KEY)] * is_encrypted

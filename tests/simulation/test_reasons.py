@@ -21,6 +21,7 @@ os._exit(bool(result.problem))
 @pytest.mark.parametrize(
     "features", [[], pytest.param(["keys"], marks=pytest.mark.long)], ids=["plain", "encrypted"]
 )
+@pytest.mark.simulated_fleet
 def test_built_in_messages_are_ordinary_reasons(features):
     command, root = [sys.executable, "-c", PROGRAM, *features], Path(__file__).parents[2]
     run = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)

@@ -23,6 +23,7 @@ CASES = "node quarantine trial partition timeout timeouts exhaustion degradation
         pytest.param("reported", CASES, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.simulated_fleet
 def test_a_recovery_succeeds_without_touching_agents_that_need_no_node(moment, cases):
     named = [f"{case}:{moment}" for case in cases.split()]
     command = [sys.executable, "-m", "tests.simulation.resting_cases", *named]

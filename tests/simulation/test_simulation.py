@@ -29,7 +29,12 @@ def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    "mode", [(), ("--backlog",), ("--silence",)], ids=["mixed", "backlog", "silence"]
+    "mode",
+    [
+        pytest.param((), id="mixed"),
+        pytest.param(("--backlog",), id="backlog", marks=pytest.mark.simulated_fleet),
+        pytest.param(("--silence",), id="silence", marks=pytest.mark.simulated_fleet),
+    ],
 )
 def test_all_promises_hold_whatever_fails(mode: tuple[str, ...]) -> None:
     run = simulate("1", "--count", str(SEEDS), "--keep-going", *mode)
@@ -52,6 +57,7 @@ def test_all_promises_hold_whatever_fails(mode: tuple[str, ...]) -> None:
         pytest.param("agent_that_is_done_by_its_status_alone", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.simulated_fleet
 def test_a_finished_agent_loses_no_message(cases: str) -> None:
     command = [sys.executable, "-m", "tests.simulation.finished_cases", *cases.split()]
     run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

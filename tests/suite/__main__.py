@@ -159,7 +159,7 @@ class SuiteRun:
         say("the checks run beside the tests, and are shown if they fail")
         began_s = time.monotonic()
         with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor(1) as thread:
-            command = ["nice", "-n", "15", "./dev", "check"]
+            command = ["nice", "-n", "5", "./dev", "check"]
             checks = subprocess.Popen(command, stdout=output, stderr=output, process_group=0)
             self._children.append(checks)
             ended = thread.submit(lambda: (checks.wait(), time.monotonic() - began_s))

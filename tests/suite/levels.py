@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -43,7 +44,14 @@ def includes(level: Level, test: pytest.Item) -> bool:
         return level is Level.SOAK and "soak" in marks
     if "long" in marks:
         return level is Level.ALL
-    return level is not Level.QUICK or "kafka" not in marks or "pipeline" in marks
+    needs_kafka = not marks.isdisjoint({"kafka", "simulated_fleet"})
+    return level is not Level.QUICK or not needs_kafka or "quick" in marks
+
+
+def lacks_quick_tests(source: str) -> bool:
+    """Whether a module's text shows that the first level need not import it."""
+    needs_kafka = re.search(r"^pytestmark = .*\bpytest\.mark\.kafka\b", source, re.MULTILINE)
+    return bool(needs_kafka) and "mark.quick" not in source
 
 
 def stages_of(level: Level, test: pytest.Item) -> list[Stage]:

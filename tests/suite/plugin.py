@@ -8,7 +8,7 @@ import pytest
 
 from tests.suite import shards
 from tests.suite.journal import Journal, RecordedResult
-from tests.suite.levels import MAIN, Level, includes, stages_of
+from tests.suite.levels import MAIN, Level, includes, lacks_quick_tests, stages_of
 from tests.suite.shards import StagedTest
 
 
@@ -27,6 +27,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def _stage(config: pytest.Config) -> str:
     return config.option.stage or MAIN.name
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Importing all tests takes each worker a tenth of the first level's time."""
+    if config.option.level is Level.QUICK and collection_path.match("test_*.py"):
+        return lacks_quick_tests(collection_path.read_text(encoding="utf-8")) or None
+    return None
 
 
 @pytest.hookimpl(trylast=True)

@@ -22,10 +22,9 @@ _is_shown = False
 
 
 def begin_test() -> None:
-    """Forget the previous test."""
+    """Let :func:`show_processes` print again."""
     global _is_shown
     _is_shown = False
-    note_progress()
 
 
 def note_progress() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.progress import STACKS, begin_test, show_processes, stalled_s
+from tests.support.progress import STACKS, begin_test, note_progress, show_processes, stalled_s
 
 STARTUP = Path(__file__).with_name("startup")
 NATIVE_HANG_S = 600
@@ -35,7 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings) -> Generator[None, bool, bool]:
-    begin_test()
+    note_progress()
     is_set = yield
     expire = signal.getsignal(signal.SIGALRM)
 
@@ -56,6 +56,10 @@ def pytest_timeout_set_timer(item: pytest.Item, settings) -> Generator[None, boo
     if settings.method == "signal":
         signal.signal(signal.SIGALRM, on_alarm)
     return is_set
+
+
+def pytest_runtest_logstart() -> None:
+    begin_test()
 
 
 def pytest_timeout_cancel_timer() -> None:
