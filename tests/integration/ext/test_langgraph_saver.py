@@ -1,4 +1,5 @@
 import asyncio
+import itertools
 import os
 import random
 import threading
@@ -19,6 +20,7 @@ from langgraph.types import Command
 
 import headwater
 from headwater.ext.graph_threads.history import ThreadHistory
+from headwater.ext.graph_threads.store import StoredThread
 from headwater.ext.langgraph import HeadwaterSaver, acopy_threads, copy_threads
 from tests.support.clusters import fresh_config
 from tests.support.graphs import (
@@ -244,6 +246,35 @@ def test_writers_that_race_for_pages_lose_nothing(small, name):
     HeadwaterSaver(small).prune(name)
     assert len(list(reading)) <= 35
     assert pages(small) == before
+
+
+def test_the_winner_of_a_race_erases_the_other_page_after_its_write(small, name, monkeypatch):
+    """Erasures are slow. A writer that waits for them, or repeats them, loses until its time is up."""
+    before, stored, values = pages(small), [], (text(n, 3000) for n in itertools.count())
+    write_page, erase = StoredThread._write_page, StoredThread._erase
+    loser, at, written = HeadwaterSaver(small), on(name), 0
+
+    def lose(thread, *page):
+        monkeypatch.setattr(StoredThread, "_write_page", write_page)
+        is_written = write_page(thread, *page)
+        put(HeadwaterSaver(small), at, value="the winner's")
+        return is_written
+
+    def erase_beside_a_writer(thread, page):
+        if not stored:
+            third = HeadwaterSaver(small)
+            stored.extend(each.checkpoint["channel_values"]["value"] for each in third.list(on(name)))
+            put(third, at, value="meanwhile")
+        return erase(thread, page)
+
+    monkeypatch.setattr(StoredThread, "_write_page", lose)
+    monkeypatch.setattr(StoredThread, "_erase", erase_beside_a_writer)
+    while not stored:
+        at, written = put(loser, at, value=next(values)), written + 1
+    assert "the winner's" in stored
+    assert small.recover(f"langgraph/{name}").state.data["loose"] == []
+    assert len(pages(small) - before) == 1
+    assert len(list(loser.list(on(name)))) == written + 2
 
 
 def test_a_page_of_an_interrupted_writer_is_erased_with_its_thread(small, name, monkeypatch):

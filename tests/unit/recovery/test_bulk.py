@@ -28,8 +28,8 @@ def test_a_partition_that_cannot_be_read_fails_only_its_own_agents(
             """None: no agent has one."""
 
     monkeypatch.setattr(bulk, "_indexed", indexed)
-    monkeypatch.setattr(Recovery, "check_position", lambda *_: None)  # it would wait for a broker
     recovery = Recovery(Config(bootstrap_servers="127.0.0.1:1"), 4)
+    monkeypatch.setattr(recovery, "check_position", lambda _: None)  # it would wait for a broker
     try:
         names = [f"agent-{number}" for number in range(20)]
         found = list(bulk.recover_many(recovery, names))

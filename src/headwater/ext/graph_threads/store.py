@@ -215,6 +215,8 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """Set before that checkpoint is queued."""
         self._labels: dict[str, str] = {}
         self._added: list[tuple[CheckpointKey, list[TaskWrite]]] = []
+        self._unused: set[str] = set()
+        """The pages that this process's last new edition has made useless, until they are erased."""
         self._needs_validation = False
         self._is_stale = False
         """Whether the next attempt begins with a refresh."""
@@ -347,11 +349,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """Store as many of the writes as the head has room for; returns the outcome of each."""
         history = self._current()
         if history.is_full:
-            unused = self._replace(history, ())
-            try:
-                self._erase_loose(unused)
-            except HeadwaterError as error:
-                log.warning("thread %r: unused pages stay for now: %s", self.thread_id, error)
+            self._unused = self._replace(history, ())
             history = self._current()
         self._labels, self._added, self._needs_validation = {}, [], False
         stored = len(history.head.blocks)
@@ -367,7 +365,17 @@ class StoredThread(GroupCommit[ThreadWrite]):
             raise _Outdated
         for key, added in self._added:
             self._store.drop_early(self.thread_id, key, added)
+        self._erase_unused()
         return errors
+
+    def _erase_unused(self) -> None:
+        """Last, since erasures take so long that the writes would lose to other writers."""
+        unused, self._unused = self._unused, set()
+        try:
+            self._erase_loose(unused)
+        except HeadwaterError as error:
+            log.warning("thread %r: unused pages stay for now: %s", self.thread_id, error)
+            self._forget()
 
     def _append(self, blocks: list[bytes]) -> None:
         labels = self.labels | self._labels if self._labels else {}
@@ -442,8 +450,10 @@ class StoredThread(GroupCommit[ThreadWrite]):
                 history.add(whole)
             unused = self._change(partial(self._begin_edition, history))
         except (_Outdated, _PageMissing):
+            # The writer of the next edition erases the loose ones.
             in_use = {page.agent_id for page in _pages_of(self._agent.state.data)}
-            self._erase_pages(set(written) - in_use)
+            for each in set(written) - in_use - self._loose():
+                self._erase(each)
             raise
         self._history = history
         return unused
@@ -490,22 +500,21 @@ class StoredThread(GroupCommit[ThreadWrite]):
             return False
         return True
 
-    def _erase_pages(self, page_ids: Iterable[str]) -> None:
-        for each in page_ids:
-            if not self._erase(each):  # its writer may be stalled
-                self._write_page(each, [])
-                self._erase(each)
+    def _loose(self) -> set[str]:
+        return set(self._agent.state.data.get("loose", ()))
 
     def _erase_loose(self, page_ids: set[str]) -> None:
-        def edit(state: Any) -> None:
-            state.data["loose"] = [each for each in state.data["loose"] if each not in page_ids]
-            for each in page_ids:
-                state.detach(each)
-
-        if page_ids:
-            self._erase_pages(page_ids)
-            with suppress(_Outdated):  # the next replacement removes them from the list
-                self._change(edit)
+        """Erase pages that are still listed. Each leaves the list at once, whatever other writers
+        have added meanwhile, or the writer of each new edition would erase it again.
+        """
+        for page_id in page_ids:
+            if page_id in self._loose() and not self._erase(page_id):  # its writer may be stalled
+                self._write_page(page_id, [])
+                self._erase(page_id)
+            while page_id in self._loose():
+                with suppress(Conflict), self._agent.change() as state:
+                    state.data["loose"] = [each for each in state.data["loose"] if each != page_id]
+                    state.detach(page_id)
 
     # Whole threads.
 
