@@ -25,9 +25,11 @@ CALM = {
 }
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalKafka]:
-    """Three brokers that are ours to kill, and that a test leaves as it found them."""
+    """Three brokers that are ours to kill, and that a test leaves as it found them. They end with
+    the module, or they would take a fifth of a core from modules that have their own brokers.
+    """
     with LocalKafka(3, properties=CALM) as kafka:
         yield kafka
 

@@ -25,6 +25,7 @@ from headwater.recovery.layers import BACKUP
 from tests.support.console import fetch
 from tests.support.damage import erase_partition
 from tests.support.processes import eventually
+from tests.support.progress import STARTUP
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
 
@@ -59,7 +60,10 @@ def up(tmp_path: Path) -> Iterator[Up]:
     prepare()
     log = tmp_path / "stderr"
     environment = {name: value for name, value in os.environ.items() if "HEADWATER" not in name}
-    environment |= {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "XDG_DATA_HOME": str(tmp_path)}
+    environment |= {
+        "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}:{STARTUP}",
+        "XDG_DATA_HOME": str(tmp_path),
+    }
     with log.open("wb") as stderr:
         process = subprocess.Popen(
             [sys.executable, "-m", "headwater", "up", "--temporary", "--partitions", "2"],

@@ -4,6 +4,7 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, PointNotFound
+from headwater.agent.lease import Lease
 from headwater.agent.owning import own
 from tests.support.clusters import fresh_config
 
@@ -44,6 +45,18 @@ def test_an_erasure_that_loses_to_a_deletion_erases_the_children_too(hw, monkeyp
     for name in ("user", "note"):
         with pytest.raises(AgentNotFound, match="erased"):
             hw.at(name, 1)
+
+
+def test_a_deletion_continues_although_the_lease_lapses_during_each_claim(hw, monkeypatch):
+    with hw.agent("starved") as agent, agent.change() as state:
+        state.spawn("its-child", kind="Any")
+    start, lapses = Lease.start, [1] * 8
+    monkeypatch.setattr(
+        Lease, "start", lambda lease: start(lease) - (lapses.pop() if lapses else 0)
+    )
+    hw.delete("starved", erase=True)
+    assert not lapses
+    assert {"starved", "its-child"}.isdisjoint(hw.agents())
 
 
 def test_a_stop_that_loses_to_a_deletion_leaves_no_agent(hw, monkeypatch):

@@ -20,6 +20,7 @@ from confluent_kafka.admin import AdminClient
 from headwater import __version__
 from headwater.local import ExistingKafka, LocalKafka
 from tests.support.mutated import mutated
+from tests.support.progress import STARTUP
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(300)]
 
@@ -33,7 +34,7 @@ def demo(
     kafka: Kafka, tmp_path: Path, *options: str, **variables: str
 ) -> Iterator[subprocess.Popen[str]]:
     """A running demo on this Kafka; it is killed if it has not ended by then."""
-    path = os.pathsep.join([str(ROOT / "src"), str(ROOT)])
+    path = os.pathsep.join([str(ROOT / "src"), str(ROOT), str(STARTUP)])
     given = {"HEADWATER_BOOTSTRAP_SERVERS": kafka.bootstrap_servers, "PYTHONPATH": path}
     with subprocess.Popen(
         [sys.executable, "-m", "headwater", "demo", *SMALL, *options],

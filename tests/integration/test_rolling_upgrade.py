@@ -24,6 +24,7 @@ from tests.support import chatting, ordering
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.processes import environment, eventually, programs
+from tests.support.progress import STARTUP
 from tests.support.typed_values import TYPES, VALUES
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(400)]
@@ -71,7 +72,9 @@ def releases(commit, tmp_path, **variables):
     """The variables that select that commit, and those for this tree."""
     common = {"PYTHONSAFEPATH": "1", "XDG_DATA_HOME": str(tmp_path), **variables}
     trees = checkout(commit, tmp_path), ROOT
-    return [common | {"PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}"} for tree in trees]
+    return [
+        common | {"PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}:{STARTUP}"} for tree in trees
+    ]
 
 
 @contextmanager
@@ -124,9 +127,10 @@ def test_a_rolling_upgrade_under_load(headwater_kafka, tmp_path):
         with hw.agent("hosted") as agent, agent.change() as state:
             state.data = VALUES
         running = {n: started.start(n, "headwater", task, **old) for n, task in PROCESSES.items()}
+        eventually(lambda: all(n in refusal(hw) for n in running), 90, "all are named", 1)
+        # Before the load: a node of that release claims nothing until it has seen the index idle.
+        cli(old, "start", "hosted", "--kind", "Counter")
         with load(hw):
-            eventually(lambda: all(n in refusal(hw) for n in running), 90, "all are named", 1)
-            cli(old, "start", "hosted", "--kind", "Counter")
             eventually(lambda: hosted().step > 200, 90, "the older node runs the agent", 1)
             for name, task in PROCESSES.items():
                 assert f"'{name}'" in refusal(hw)

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import psutil
 
+STARTUP = Path(__file__).with_name("startup")
+"""Must be on the PYTHONPATH of a process, or it shows no stacks."""
 STACKS = "TEST_STACKS"
 """Names the file to which the Python processes of a test write their stacks on SIGURG."""
 LOG_LINES, LOG_BYTES = 30, 1 << 15

@@ -14,9 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.progress import STACKS, begin_test, note_progress, show_processes, stalled_s
+from tests.support.progress import (
+    STACKS,
+    STARTUP,
+    begin_test,
+    note_progress,
+    show_processes,
+    stalled_s,
+)
 
-STARTUP = Path(__file__).with_name("startup")
 NATIVE_HANG_S = 600
 """How long after its limit a test that takes no signal ends the whole run."""
 STDERR = pytest.StashKey[int]()

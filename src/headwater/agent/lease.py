@@ -286,7 +286,8 @@ class Heartbeats:
             self._send_beat(self._heartbeat("BEAT", detailed=False), sent_s)
 
     def _send_beat(self, value: bytes, sent_s: float, *headers: tuple[str, bytes]) -> None:
-        sent_wall_s = wall_s()
+        # On a starved node, collecting the content takes up to a second. The lease begins after it.
+        lease_from = self.clock.now(), wall_s()
 
         def delivered(error: KafkaError | None, _: Message) -> None:
             self._waiting.remove(sent_s)
@@ -298,7 +299,7 @@ class Heartbeats:
                     log.warning("heartbeat not acknowledged: %s%s", why, more)
                 return
             self._renewed_after_s = self._age_s()
-            self.clock.acknowledged(sent_s, sent_wall_s)
+            self.clock.acknowledged(*lease_from)
             self._acknowledged_s = max(self._acknowledged_s, sent_s)
             self.round_trip_s = self.clock.now() - sent_s
             self._search.answered(self.round_trip_s)

@@ -251,7 +251,7 @@ class _FamilyDeletion(ExitStack):
         if self._seal is None:
             raise _spared(root.agent_id)
         self._noted = root.agent_id
-        session.ensure_ownership()
+        session._check_not_fenced()
         return self.owned(session, None)
 
     def stop(
@@ -366,7 +366,7 @@ class _FamilyDeletion(ExitStack):
         left = deque([*self._belongings(agent_id, document), *self._inherited(agent_id, document)])
         remove, check = partial(self._remove, session, belonging is not None), session._renew_claim
         if not has_turn:
-            remove, check = partial(session._in_turn, remove), session.ensure_ownership
+            remove, check = partial(session._in_turn, remove), session._check_not_fenced
         return _Stopped(agent_id, document, session.version, left, remove, check)
 
     def _belongings(self, agent_id: str, document: Document) -> Iterator[Belonging]:

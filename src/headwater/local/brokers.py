@@ -91,9 +91,13 @@ class Brokers:
         self.processes[node] = child.identity
         layout.write_running(self.directory, self.processes)
 
-    def await_ready(self, nodes: Iterable[int], everyone: frozenset[int], timeout_s: float) -> None:
-        """Waits until each of these nodes sees all of ``everyone`` alive."""
-        timeout = PolledTimeout(timeout_s)
+    def await_ready(
+        self, nodes: Iterable[int], everyone: frozenset[int], timeout_s: float, most_timeouts: int
+    ) -> None:
+        """Waits until each of these nodes sees all of ``everyone`` alive. After ``timeout_s`` a
+        broker that is still busy is only slow, and gets that time up to ``most_timeouts`` times.
+        """
+        timeout, timeouts = PolledTimeout(timeout_s), 1
         places = {node.id: (node.port, node.host) for node in self.cluster.nodes}
         waiting = wanted = list(nodes)
         while waiting:
@@ -106,9 +110,11 @@ class Brokers:
                 if not everyone <= live_brokers(*places[node], cluster_id=self.cluster.cluster_id)
             ]
             if waiting and timeout.has_expired():
-                raise LocalKafkaError(
-                    self._report(waiting[0], f"did not answer within {timeout_s:.0f} s", None)
-                )
+                brokers = (self.processes[node] for node in waiting)
+                if timeouts == most_timeouts or not any(each.is_busy() for each in brokers):
+                    what = f"did not answer within {timeouts * timeout_s:.0f} s"
+                    raise LocalKafkaError(self._report(waiting[0], what, None))
+                timeout, timeouts = PolledTimeout(timeout_s), timeouts + 1
             if waiting:
                 time.sleep(_POLL_S)
         for node in wanted:

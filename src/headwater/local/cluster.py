@@ -29,6 +29,7 @@ from headwater.local.settings import LOOPBACK, SIZES
 logger = logging.getLogger(__name__)
 
 _DEFAULT_HEAP_MB = 512
+_TIMEOUT_S, _MOST_TIMEOUTS = 60.0, 5
 _ORDERLY_S = 10.0
 _ATTEMPTS = 3
 
@@ -75,6 +76,8 @@ class LocalKafka:
     clients reach through something else, a proxy say, have ``advertised``: for each, host:port.
     ``version`` is Kafka's release, such as ``"3.9"``; by default that of the existing data, else
     that of ``HEADWATER_LOCAL_KAFKA_VERSION``, else the newest. Only its owner can read the data.
+    ``timeout`` limits a start. By default a broker has a minute, and up to five while it is busy,
+    as when it recovers its logs on a loaded machine.
 
     Raises :class:`LocalKafkaError`, with what to do about it, whenever the brokers cannot start.
     Linux and macOS.
@@ -91,7 +94,7 @@ class LocalKafka:
         heap_mb: int | None = None,
         host: str = LOOPBACK,
         advertised: Sequence[str] = (),
-        timeout: timedelta = timedelta(seconds=60),
+        timeout: timedelta | None = None,
         version: str | None = None,
     ) -> None:
         if brokers not in SIZES:
@@ -109,7 +112,8 @@ class LocalKafka:
         self._heap_mb = heap_mb or _configured_heap_mb()
         self._host = host
         self._advertised = tuple(advertised) or ("",) * brokers
-        self._timeout_s = timeout.total_seconds()
+        self._timeout_s = _TIMEOUT_S if timeout is None else timeout.total_seconds()
+        self._most_timeouts = _MOST_TIMEOUTS if timeout is None else 1
         self._brokers: Brokers | None = None
         self._watchdog: Watchdog | None = None
         self._runtime: Runtime | None = None
@@ -250,7 +254,7 @@ class LocalKafka:
                 raise LocalKafkaError(f"there is no broker {number}, only {self.nodes}")
             require_free([wanted.port, wanted.controller_port], wanted.host)
             self._launch(number, fresh_log=False)
-        brokers.await_ready(nodes, frozenset(nodes), self._timeout_s)
+        brokers.await_ready(nodes, frozenset(nodes), self._timeout_s, self._most_timeouts)
         if self._detached:
             brokers.disown()
 
@@ -276,7 +280,9 @@ class LocalKafka:
             try:
                 for node in self.nodes:
                     self._launch(node, fresh_log=True)
-                self._started().await_ready(self.nodes, frozenset(self.nodes), self._timeout_s)
+                self._started().await_ready(
+                    self.nodes, frozenset(self.nodes), self._timeout_s, self._most_timeouts
+                )
             except PortTaken:
                 # Another process bound it meanwhile; choose_nodes looks again.
                 self._started().end(self.nodes)

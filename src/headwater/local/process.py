@@ -16,6 +16,7 @@ from pathlib import Path
 from headwater.clock import PolledTimeout
 
 _POLL_S = 0.02
+_SAMPLES = 10
 _STOP_S, _STOP_POLL_S = 5.0, 0.001
 _FATAL = "Fatal Python error: "
 _CRASHES = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
@@ -41,6 +42,16 @@ class Identity:
             return None
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
+    def is_busy(self) -> bool:
+        """Whether it computes, or waits for a processor or a disk, in half of a few samples. False
+        if this is not Linux.
+        """
+        busy = 0
+        for _ in range(_SAMPLES):
+            busy += any(each in b"RD" for each in _thread_states(self.pid) or ())
+            time.sleep(_POLL_S)
+        return 2 * busy >= _SAMPLES
+
     def signal(self, number: int) -> bool:
         """Sends a signal; False when the process is gone."""
         if not self.alive:
@@ -62,11 +73,17 @@ class Identity:
 
 
 def _has_stopped(pid: int) -> bool:
+    states = _thread_states(pid)
+    return states is not None and all(each in b"TtZX" for each in states)
+
+
+def _thread_states(pid: int) -> list[bytes] | None:
+    """Linux's letter for each thread; none elsewhere. None if a thread has just ended."""
     try:
         stats = [each.read_bytes() for each in Path(f"/proc/{pid}/task").glob("*/stat")]
-    except OSError:  # a thread has just ended
-        return False
-    return all(each.rpartition(b") ")[2][:1] in b"TtZX" for each in stats)
+    except OSError:
+        return None
+    return [each.rpartition(b") ")[2][:1] for each in stats]
 
 
 def began_at(pid: int) -> str | None:

@@ -263,7 +263,9 @@ def test_the_winner_of_a_race_erases_the_other_page_after_its_write(small, name,
     def erase_beside_a_writer(thread, page):
         if not stored:
             third = HeadwaterSaver(small)
-            stored.extend(each.checkpoint["channel_values"]["value"] for each in third.list(on(name)))
+            stored.extend(
+                each.checkpoint["channel_values"]["value"] for each in third.list(on(name))
+            )
             put(third, at, value="meanwhile")
         return erase(thread, page)
 

@@ -197,6 +197,24 @@ def test_an_outage_is_not_logged_for_each_heartbeat(lease, caplog):
     assert caplog.text.count("heartbeat not acknowledged") == 1
 
 
+def test_the_time_to_collect_a_heartbeat_does_not_shorten_its_lease() -> None:
+    clock = FakeClock()
+    lease = Lease(Config(bootstrap_servers="127.0.0.1:1", lease="3s"), clock)
+    producer = lease._producer = FakeProducer()
+
+    def slow_report(_: bool) -> dict[str, Any]:
+        clock.now_s += 1.1
+        return {}
+
+    lease.report = slow_report
+    for _ in range(3):
+        lease._beat()
+        sent_s = clock.now_s
+        clock.now_s += 0.5
+        producer.poll(0)
+    assert lease.clock.term[:2] == (1, sent_s + 3)
+
+
 def test_a_heartbeat_is_late_by_the_delays_of_the_process_and_of_the_broker() -> None:
     clock = FakeClock()
     lease = Lease(Config(bootstrap_servers="127.0.0.1:1", profile="fast"), clock)
