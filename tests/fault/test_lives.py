@@ -12,7 +12,7 @@ from tests.support import ordering
 from tests.support.clusters import fresh_config
 from tests.support.fleet import Fleet
 from tests.support.ordering import ACCOUNTS, OPENING, balances, check_orders, open_accounts
-from tests.support.processes import eventually, programs
+from tests.support.processes import count_down, eventually, programs
 from tests.support.restoring import restored
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.long]
@@ -58,7 +58,7 @@ class Installation:
         return int(self.progress.read_text() or 0) if self.progress.exists() else 0
 
     def check(self, hw):
-        eventually(lambda: self.sent() == ORDERS, PATIENCE_S, "all is sent", step_s=1)
+        count_down(lambda: ORDERS - self.sent(), PATIENCE_S, "all is sent", step_s=1)
         check_orders(hw, ORDERS, PATIENCE_S)
 
 

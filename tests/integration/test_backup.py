@@ -39,7 +39,7 @@ from tests.support.clusters import Kafka, fresh_config
 from tests.support.damage import erase_partition
 from tests.support.fleet import await_compacted
 from tests.support.healing import Detector, healing
-from tests.support.processes import environment, eventually, programs
+from tests.support.processes import count_down, environment, eventually, programs
 from tests.support.pruned import TINY
 from tests.support.restoring import backing_up, command, complete_since, hashes, once, restored
 from tests.support.sessions import append
@@ -75,7 +75,7 @@ def test_killed_again_and_again_it_copies_everything_once(
             last = started.start("b-last", "consumers.backup", [*task, "--json-stats"])
             eventually(lambda: counter[0] > 150, 30, "enough was written")
         await_compacted(config, stage.partitions)
-        eventually(lambda: _behind(config, url) == 0, 60, "all is copied", step_s=0.2)
+        count_down(lambda: _behind(config, url), 60, "all is copied", step_s=0.2)
         last.end()
     _check_exactly_once(stage, url)
     with open_tier(url) as tier:

@@ -23,7 +23,7 @@ from headwater.recovery.index import read_newest
 from tests.support import chatting, ordering
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
-from tests.support.processes import environment, eventually, programs
+from tests.support.processes import count_down, environment, eventually, programs
 from tests.support.progress import STARTUP
 from tests.support.typed_values import TYPES, VALUES
 
@@ -131,7 +131,7 @@ def test_a_rolling_upgrade_under_load(headwater_kafka, tmp_path):
         # Before the load: a node of that release claims nothing until it has seen the index idle.
         cli(old, "start", "hosted", "--kind", "Counter")
         with load(hw):
-            eventually(lambda: hosted().step > 200, 90, "the older node runs the agent", 1)
+            count_down(lambda: max(0, 201 - hosted().step), 90, "the older node runs the agent", 1)
             for name, task in PROCESSES.items():
                 assert f"'{name}'" in refusal(hw)
                 running[name].end()
@@ -212,7 +212,7 @@ def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, t
             running[name].end()
             running[name] = started.start(name, "headwater", task, **new)
         by_format_3("late")
-        eventually(lambda: sent() == count, 120, "all is sent", 1)
+        count_down(lambda: count - sent(), 120, "all is sent", 1)
         ordering.check_orders(hw, count, 180)
 
         def is_in_the_log():

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.manifests import COMPONENT, FOLDER
-from tests.support.processes import eventually
+from tests.support.processes import count_down, eventually
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
 MISSING = [each for each in PROGRAMS if shutil.which(each) is None]
@@ -94,7 +94,7 @@ def test_the_manifests_are_accepted_and_their_pods_are_created(kubectl, folder):
     applied = kubectl("apply", "-k", folder, "--validate=strict", "--warnings-as-errors")
     assert applied.returncode == 0, applied.stderr
     wanted = sum(each["spec"]["replicas"] for each in items("deployment,statefulset").values())
-    eventually(lambda: len(items("pods")) == wanted, 300, "all pods are created", 1)
+    count_down(lambda: abs(wanted - len(items("pods"))), 300, "all pods are created", 1)
 
     pods, sources = items("pods"), items("configmap,secret")
     for pod in pods.values():

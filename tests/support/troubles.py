@@ -22,9 +22,11 @@ from tests.support import limits
 from tests.support.damage import flipped, spoil_snapshots
 from tests.support.network import BROKERS, Network, cut_both
 from tests.support.nodes import NodeFleet
-from tests.support.processes import Program
+from tests.support.processes import Program, eventually
 
 HOUR_NS = 3_600 * 10**9
+_MOST_REVIVALS = 20
+"""Further deaths are no progress."""
 
 
 class Troubles:
@@ -77,15 +79,24 @@ class Troubles:
 
     def revive_until(self, true: Callable[[], bool], timeout_s: float = 90.0) -> int:
         """Start each node again as soon as it is gone, until something is so; how often."""
-        deaths, deadline = 0, time.monotonic() + timeout_s
-        while not true():
-            told = self._fleet.sight.outcomes.values() if time.monotonic() > deadline else ()
-            assert not told, f"not in {timeout_s:g} s; {deaths} nodes died: {list(told)}"
+        deaths = 0
+
+        def revived_until_true() -> bool:
+            nonlocal deaths
+            if true():
+                return True
             for name in self._names:
                 if not self._fleet.nodes[name].running:
                     self.start_node(name)
                     deaths += 1
-            time.sleep(0.02)
+            return False
+
+        eventually(
+            revived_until_true,
+            timeout_s,
+            lambda: f"{deaths} nodes died: {list(self._fleet.sight.outcomes.values())}",
+            progress=lambda: min(deaths, _MOST_REVIVALS),
+        )
         return deaths
 
     def spread(self) -> None:

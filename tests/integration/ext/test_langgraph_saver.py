@@ -249,7 +249,7 @@ def test_writers_that_race_for_pages_lose_nothing(small, name):
 
 
 def test_the_winner_of_a_race_erases_the_other_page_after_its_write(small, name, monkeypatch):
-    """Erasures are slow. A writer that waits for them, or repeats them, loses until its time is up."""
+    """Erasures are slow. A writer that waits for them loses its races until its time is up."""
     before, stored, values = pages(small), [], (text(n, 3000) for n in itertools.count())
     write_page, erase = StoredThread._write_page, StoredThread._erase
     loser, at, written = HeadwaterSaver(small), on(name), 0

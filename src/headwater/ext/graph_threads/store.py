@@ -216,7 +216,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         self._labels: dict[str, str] = {}
         self._added: list[tuple[CheckpointKey, list[TaskWrite]]] = []
         self._unused: set[str] = set()
-        """The pages that this process's last new edition has made useless, until they are erased."""
+        """The pages that this process's last edition has made useless, until they are erased."""
         self._needs_validation = False
         self._is_stale = False
         """Whether the next attempt begins with a refresh."""
