@@ -50,6 +50,17 @@ def test_is_interrupted():
 
 def test_last(): ...
 """
+ORPHANED = """
+import fcntl, glob, os, time, pytest
+
+def test_a():
+    os.kill(parent := os.getppid(), 9)
+    while os.getppid() == parent:
+        time.sleep(0.01)
+    (lock,) = glob.glob("build/tests/*/*.lock")
+    with pytest.raises(BlockingIOError):
+        fcntl.flock(open(lock), fcntl.LOCK_EX | fcntl.LOCK_NB)
+"""
 STALLING = """
 import subprocess, sys, time, pytest
 from tests.support.processes import eventually
@@ -192,6 +203,26 @@ def test_a_run_that_breaks_off_fails(project, source, said):
     done = dev_test(project)
     assert done.returncode != 0
     assert said in done.stdout + done.stderr
+
+
+@pytest.mark.long
+def test_what_a_selection_leaves_out_is_no_failure(project):
+    (project / "tests/test_a.py").write_text(
+        "import os, pytest\ndef test_a(): ...\ndef test_b(): assert os.path.exists('mended')\n"
+        "@pytest.mark.long\ndef test_c(): ..."
+    )
+    assert "left out: 1 of level --all" in dev_test(project, "tests").stdout
+    (project / "mended").touch()
+    again = dev_test(project, "tests/test_a.py", "--lf")
+    assert (again.returncode, [each[0] for each in again.ran]) == (0, ["test_b"])
+    empty = dev_test(project, "tests", "--shard", "2/2")
+    assert (empty.returncode, empty.ran) == (0, [])
+
+
+@pytest.mark.long
+def test_a_pytest_that_outlives_its_run_keeps_the_journal_locked(project):
+    (project / "tests/test_a.py").write_text(ORPHANED)
+    assert "1 passed" in dev_test(project, "tests").stdout
 
 
 def test_the_trees_id_follows_its_files_and_not_their_caches(project):

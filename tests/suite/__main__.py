@@ -40,8 +40,8 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
         prog="./dev test",
         allow_abbrev=False,
         description="Run the checks, the tests without a broker, and the pipeline on a real one.",
-        epilog="Other arguments go to pytest, which then runs in one process, without the checks. "
-        "It runs all tests that they name, except for long ones, which need --all.",
+        epilog="Other arguments go to pytest, with paths relative to the checkout. The checks are "
+        "then left out, and so are long tests unless you add --all.",
     )
     levels = parser.add_mutually_exclusive_group()
     for level, text in {
@@ -57,7 +57,7 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
         type=shards.parse_shard,
         default=os.environ.get("HEADWATER_TEST_SHARD") or None,
         metavar="K/N",
-        help="run the Kth of N parts of equal length",
+        help="run the Kth of N parts that take equally long",
     )
     parser.add_argument(
         "--order",
@@ -99,6 +99,7 @@ class SuiteRun:
         self._journal = Journal(RESULTS.absolute() / self._tree / name)
         self._has_checks = not given.pytest and given.level is not Level.SOAK
         self._is_interrupted = False
+        self._lock = -1
         self._children: list[subprocess.Popen[bytes]] = []
 
     def run(self) -> int:
@@ -117,7 +118,9 @@ class SuiteRun:
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
-        """Two equal runs at once would write to one journal."""
+        """Two equal runs at once would write to one journal. pytest inherits the lock, since it
+        continues if only this process is killed.
+        """
         self._journal.folder.parent.mkdir(parents=True, exist_ok=True)
         with self._journal.folder.with_suffix(".lock").open("w") as lock:
             try:
@@ -125,6 +128,7 @@ class SuiteRun:
             except BlockingIOError:
                 say("waiting for another run with the same arguments")
                 fcntl.flock(lock, fcntl.LOCK_EX)
+            self._lock = lock.fileno()
             yield
 
     def _begin(self) -> None:
@@ -195,11 +199,15 @@ class SuiteRun:
 
     def _pytest(self, arguments: Sequence[str], environment: Mapping[str, str]) -> int:
         command = [sys.executable, "-m", "pytest", *self._options, *arguments]
-        self._children.append(subprocess.Popen(command, env={**os.environ, **environment}))
+        variables = {**os.environ, **environment}
+        self._children.append(subprocess.Popen(command, env=variables, pass_fds=[self._lock]))
         return self._children[-1].wait()
 
     def _end(self, status: int, seconds: float) -> int:
         tests, results = self._journal.plan(), self._journal.results()
+        if tests == [] and self._given.shard and status == NO_TESTS:
+            say(f"shard {self._given.shard} has none of these tests, since modules stay whole")
+            return 0
         if tests is None or not (tests or self._has_checks) or self._only_lists():
             if status and not self._given.pytest:
                 say("the tests could not be collected, see above")

@@ -36,10 +36,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(
-    session: pytest.Session, config: pytest.Config, items: list[pytest.Item]
-) -> None:
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """After every other selection, such as that of ``--lf``."""
+    config, items = session.config, session.items
     journal = Journal(config.option.journal) if config.option.journal else None
     plan = journal.plan() if journal else None
     if plan is None:
@@ -54,6 +54,8 @@ def pytest_collection_modifyitems(
 
 def _plan(config: pytest.Config, items: list[pytest.Item]) -> list[StagedTest]:
     level, shard = config.option.level, config.option.shard
+    if level and not config.option.stage:
+        _name_other_levels(config, level, items)
     plan = [
         StagedTest(stage.name, item.nodeid)
         for item in items
@@ -61,6 +63,14 @@ def _plan(config: pytest.Config, items: list[pytest.Item]) -> list[StagedTest]:
         for stage in (stages_of(level, item) if config.option.stage else [MAIN])
     ]
     return shards.select(shard, plan, shards.load_durations()) if shard else plan
+
+
+def _name_other_levels(config: pytest.Config, level: Level, items: list[pytest.Item]) -> None:
+    """For a run of named tests, which would otherwise leave some out in silence."""
+    others = [item for item in items if not includes(level, item)]
+    for other in (Level.ALL, Level.SOAK):
+        if count := sum(includes(other, item) for item in others):
+            config.get_terminal_writer().line(f"\nleft out: {count} of level --{other}")
 
 
 class Recorder:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -18,6 +19,7 @@ STARTUP = Path(__file__).with_name("startup")
 STACKS = "TEST_STACKS"
 """Names the file to which the Python processes of a test write their stacks on SIGURG."""
 LOG_LINES, LOG_BYTES = 30, 1 << 15
+_RUNNER_FRAME = re.compile(r"/(_pytest|pytest|pluggy|xdist|execnet)/|<frozen runpy>")
 
 _progress_s = 0.0
 _is_shown = False
@@ -49,7 +51,8 @@ def show_processes() -> None:
     with tempfile.TemporaryFile("w+") as own:
         faulthandler.dump_traceback(own)
         own.seek(0)
-        parts = [f"=== the test's own process\n{own.read()}"]
+        frames = (line for line in own if not _RUNNER_FRAME.search(line))
+        parts = [f"=== the test's own process\n{''.join(frames)}"]
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
             parts.append(_describe(process))
