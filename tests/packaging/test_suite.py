@@ -143,14 +143,16 @@ def test_all_has_three_stages_and_one_summary_with_the_checks(project):
         "import pytest\npytestmark = pytest.mark.long\n"
         "@pytest.mark.alone\ndef test_alone(): ...\ndef test_fault(): ..."
     )
+    (project / "tests/test_b.py").write_text("def test_plain(): ...")
     (project / "lint").write_text("an unused import\n")
     done = dev_test(project, "--all")
     assert [each[:3] for each in done.ran] == [
-        ["test_fault", "gw0", "-"],
+        ["test_plain", "gw0", "-"],
+        ["test_fault", "-", "-"],
         ["test_alone", "-", "-"],
         ["test_fault", "-", "3.9"],
     ]
-    assert done.summary.endswith("check\n      an unused import\n3 passed, 1 failed, 0 skipped\n")
+    assert done.summary.endswith("check\n      an unused import\n4 passed, 1 failed, 0 skipped\n")
     assert done.returncode == 1
 
 

@@ -31,6 +31,7 @@ OF_KAFKA = (
         module="headwater.kafka.resent_ends",
         replace={"self.was_unanswered = True": "pass"},
         seeds=20,
+        found_by=3,
         only=("resends", "transactions"),
     ),
     Mutation(
@@ -46,6 +47,7 @@ OF_KAFKA = (
         module="headwater.kafka.errors",
         replace={"        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,\n": ""},
         seeds=30,
+        found_by=12,
         only=("sequences", "unclaimed", "checkpoints"),
     ),
     Mutation(
@@ -78,6 +80,7 @@ OF_KAFKA = (
         module="streams.snapshots.ledger",
         replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
         seeds=30,
+        found_by=15,
         only=("duplicates", "checkpoints", "congestion"),
     ),
 )

@@ -29,6 +29,7 @@ _ALL = (
             )
         },
         seeds=30,
+        found_by=8,
         only=("many", "failovers"),
         focus="heartbeats",
     ),
@@ -46,6 +47,7 @@ _ALL = (
         module="headwater.agent.session",
         replace={"        except NOT_SENT:\n": "        except BaseException:\n"},
         seeds=30,
+        found_by=2,
         only=("signals",),
     ),
     Mutation(
@@ -63,6 +65,7 @@ _ALL = (
         module="headwater.recovery.followed",
         replace={"with suppress(Unprovable):  # the next": "with suppress():  # the next"},
         seeds=10,
+        found_by=3,
         only=("retention",),
     ),
     Mutation(
@@ -79,6 +82,7 @@ _ALL = (
         module="headwater.recovery.log_reader",
         replace={"end = self.undecided.topic(topic).range(partition)[1]\n": "end = None\n"},
         seeds=100,
+        found_by=6,
         only=("checkpoints", "retention", "slow"),
     ),
     Mutation(
@@ -91,6 +95,7 @@ _ALL = (
             )
         },
         seeds=20,
+        found_by=2,
         only=("backup", "kills"),
     ),
     Mutation(
@@ -99,6 +104,7 @@ _ALL = (
         module="headwater.agent.effect_blocks",
         replace={"WEAK if idempotent else EVENTUAL": "WEAK"},
         seeds=90,
+        found_by=31,
         only=("effects", "kills", "crashes"),
     ),
     Mutation(
@@ -111,6 +117,7 @@ _ALL = (
             )
         },
         seeds=10,
+        found_by=2,
         only=("levels", "slow"),
     ),
     Mutation(
@@ -133,6 +140,7 @@ _ALL = (
         module="headwater.kafka.follower",
         replace={"value := headers.get(PAST_HEADER)": "value := None"},
         seeds=60,
+        found_by=25,
         only=("levels", "slow"),
     ),
     Mutation(
@@ -141,6 +149,7 @@ _ALL = (
         module="headwater.agent.publisher",
         replace={"if not self._flush():\n                    return done()\n": "self._flush()\n"},
         seeds=60,
+        found_by=43,
         only=("signals",),
     ),
     Mutation(
@@ -149,6 +158,7 @@ _ALL = (
         module="headwater.agent.transaction",
         replace={"return all(member is None or member._comes_first(p)": "return all(True"},
         seeds=30,
+        found_by=2,
         only=("transactions", "unclaimed"),
     ),
     Mutation(
@@ -190,6 +200,7 @@ _ALL = (
         module="headwater.shared",
         replace={"            writer += _RESOLVED\n": ""},
         seeds=5,
+        found_by=2,
         only=("decisions",),
         machine="shared",
     ),
@@ -228,6 +239,7 @@ _ALL = (
             "self._by_place(found)\n": "dict.fromkeys(self.offsets, 0)\n",
         },
         seeds=5,
+        found_by=2,
         only=("inputs",),
         machine="input",
     ),
@@ -249,6 +261,7 @@ _ALL = (
         module="headwater.agent.session",
         replace={"report.settled) if lost else None": "report.settled) if False else None"},
         seeds=60,
+        found_by=6,
         only=("crowds", "cuts", "failovers", "outages"),
     ),
     Mutation(
@@ -257,6 +270,7 @@ _ALL = (
         module="headwater.agent.doubt",
         replace={"number < applied, number >= applied": "False, True"},
         seeds=20,
+        found_by=6,
         only=("crowds", "pauses"),
         machine="owned",
     ),
@@ -301,6 +315,7 @@ _ALL = (
         module="headwater.agent.effect_blocks",
         replace={"note.inputs is not None and": "False and"},
         seeds=10,
+        found_by=2,
         only=("effects",),
         machine="effects",
     ),
@@ -350,6 +365,7 @@ _ALL = (
         module="headwater.agent.inbox_writer",
         replace={"        return is_admitted\n": "        return True\n"},
         seeds=40,
+        found_by=3,
         only=("messages", "slow"),
     ),
     Mutation(
@@ -391,6 +407,7 @@ _ALL = (
         module="headwater.life.reporting",
         replace={"key=report_key(self.child, round_),": ""},
         seeds=60,
+        found_by=12,
         only=("children", "crashes", "pauses", "slow"),
     ),
 )
@@ -411,6 +428,7 @@ _OF_LIVES = (
             "while stopped.belongings or parent_of(session._document) is not None:": "while False:"
         },
         seeds=100,
+        found_by=12,
         only=("lives", "erasures", "crashes"),
         focus="delete.",
     ),
@@ -419,6 +437,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
+        found_by=9,
         only=("lives", "erasures", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -465,6 +484,7 @@ _OF_LIVES = (
         module="headwater.node.host",
         replace={"not (again or explicit)\n": "False\n"},
         seeds=100,
+        found_by=37,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
@@ -472,6 +492,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
+        found_by=17,
         only=("lives", "erasures", "pauses"),
         focus="report.",
     ),
@@ -493,6 +514,7 @@ _OF_LIVES = (
         module="headwater.fleet.deriving",
         replace={"self._shadowed.add(key)": "pass"},
         seeds=100,
+        found_by=32,
         only=("lives", "stops", "pauses"),
     ),
     # A backup is several moments.
@@ -501,6 +523,7 @@ _OF_LIVES = (
         module="headwater.backup.view",
         replace={"view.names, view.is_limited = within, True": "pass"},
         seeds=100,
+        found_by=3,
         only=("lives", "transactions", "backup"),
     ),
     # A restore rewinds part of a life.
@@ -509,6 +532,7 @@ _OF_LIVES = (
         module="headwater.life.restoring",
         replace={"if not (children := children_of(document) | children_of(past)):": "if True:"},
         seeds=100,
+        found_by=2,
         only=("lives", "restores"),
     ),
     Mutation(
@@ -550,6 +574,7 @@ _OF_SCALE = (
         module="headwater.log.life_table",
         replace={"if inbox.version != sleep.inbox_version or self": "if self"},
         seeds=100,
+        found_by=4,
         only=("lives", "sleep", "slow"),
     ),
     Mutation(
@@ -558,6 +583,7 @@ _OF_SCALE = (
         module="headwater.log.lives",
         replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
         seeds=40,
+        found_by=7,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(

@@ -58,5 +58,6 @@ def stages_of(level: Level, test: pytest.Item) -> list[Stage]:
     """The stages in which a whole run of a level has a test."""
     if test.get_closest_marker("alone") or level is Level.SOAK:
         return [ALONE]
-    is_repeated = level is Level.ALL and test.nodeid.startswith("tests/fault/")
-    return [MAIN, KAFKA_3] if is_repeated else [MAIN]
+    if level is Level.ALL and test.nodeid.startswith("tests/fault/"):
+        return [ALONE, KAFKA_3]  # three brokers and a fleet need two cores
+    return [MAIN]

@@ -9,6 +9,7 @@ import faulthandler
 import os
 import signal
 import tempfile
+import threading
 from collections.abc import Generator
 from pathlib import Path
 
@@ -59,7 +60,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings) -> Generator[None, boo
             expire(number, frame)
 
     guard_native_code(settings.timeout)
-    if settings.method == "signal":
+    if settings.method == "signal" and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGALRM, on_alarm)
     return is_set
 
