@@ -17,6 +17,7 @@ import pytest
 
 from headwater.fleet.records import FailureType
 from headwater.local import LocalKafka
+from headwater.node.returning import SETTLED_S
 from tests.fault.conftest import CALM
 from tests.support import limits
 from tests.support.clusters import fresh_config
@@ -88,6 +89,16 @@ def places(fleet: NodeFleet) -> dict[str, list[str]]:
     return {agent: [node for node, _ in fleet.sight.holders(agent)] for agent in fleet.agents}
 
 
+def lasting_places(fleet: NodeFleet) -> dict[str, list[str]]:
+    """The same, once the agents that earlier faults have moved are back on their assigned nodes."""
+    found, since_s = places(fleet), time.monotonic()
+    while time.monotonic() - since_s < SETTLED_S + 5:
+        time.sleep(0.5)
+        if found != (found := places(fleet)):
+            since_s = time.monotonic()
+    return found
+
+
 @pytest.mark.long
 def test_a_node_is_killed(nodes: NodeFleet, troubles: Troubles) -> None:
     """SIGKILL: its agents go on elsewhere, from their last acknowledged changes."""
@@ -106,7 +117,7 @@ def test_a_node_is_frozen_past_its_lease(nodes: NodeFleet, troubles: Troubles) -
 @pytest.mark.long
 def test_a_node_is_frozen_within_its_lease(nodes: NodeFleet, troubles: Troubles) -> None:
     """SIGSTOP for less than a lease: it keeps its agents."""
-    before = places(nodes)
+    before = lasting_places(nodes)
     troubles.freeze_node_briefly("cedar")
     time.sleep(nodes.config.timing.lease_ms / 1000)
     nodes.check_all()
@@ -152,7 +163,7 @@ def test_a_step_goes_wrong(nodes: NodeFleet, troubles: Troubles, how: str) -> No
 @pytest.mark.long
 def test_a_wall_clock_jumps(nodes: NodeFleet, troubles: Troubles) -> None:
     """An hour on, an hour back: no lease runs out, nothing fails, nobody takes anything over."""
-    before = places(nodes)
+    before = lasting_places(nodes)
     began_s = time.monotonic()
     troubles.jump_clock()
     nodes.check_all()

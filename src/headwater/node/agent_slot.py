@@ -469,8 +469,15 @@ class AgentSlot:
 
     @property
     def deadline_from(self) -> int:
-        """The time from which the deadline counts, in ms since 1970; 0 while none does."""
-        return 0 if self._awaits_permit else self.step_started_at
+        """The time from which the deadline counts, in ms since 1970; 0 while none does.
+
+        It follows a jump of the wall clock, or detectors would take the jump for a late step. It
+        does so in whole seconds, since they recognise a step by this time.
+        """
+        if self._awaits_permit or not (started_at := self.step_started_at):
+            return 0
+        jump_s = (wall_ms() - started_at) / 1000 - (self._clock() - self.step_started_s)
+        return started_at + 1000 * round(jump_s)
 
     def _leave_place(self) -> None:
         if self.run is not None and self.run.place is not None:

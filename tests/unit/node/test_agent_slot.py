@@ -226,6 +226,16 @@ def test_suspension_of_the_process_extends_deadlines(slot: AgentSlot, clock: Man
     assert slot.end_step(run, 0.0) == 4
 
 
+@pytest.mark.parametrize("jump_ms", [0, 3_600_000, -3_600_000])
+def test_a_jump_of_the_wall_clock_does_not_age_a_step(slot, clock, monkeypatch, jump_ms):
+    now_ms = 1_800_000_000_000
+    monkeypatch.setattr("headwater.node.agent_slot.wall_ms", lambda: now_ms)
+    slot.begin_step(start_run(slot))
+    clock.now_s += 2
+    now_ms += 2_003 + jump_ms
+    assert now_ms - slot.deadline_from == 2_003
+
+
 def test_no_step_begins_between_the_end_of_the_lease_and_the_fencing(slot):
     slot.start_run(run := AgentRun(FakeSession(), Worker, None))
     slot.lease_holds = lambda: False

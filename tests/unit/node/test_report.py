@@ -130,7 +130,7 @@ def test_frequent_heartbeats_share_the_listing_of_each_second():
         assert {agent.agent_id for each in beats for agent in each.agents} == host.slots.keys()
     assert process.all_listed
     assert len(process.agents) == 1000
-    host.slots["a999"].step_started_at = 1
+    host.slots["a999"].step_started_at, host.slots["a999"].step_started_s = 1, -1e6
     assert "a999" in {agent.agent_id for agent in beat(reporter).agents}
 
 
