@@ -150,16 +150,9 @@ class Session(WritingSession):
 
     def ensure_ownership(self) -> None:
         """:meth:`check_ownership`, but claim the agent again if the lease has lapsed."""
-        self._check_not_fenced()
-        self.check_ownership()
-
-    def _check_not_fenced(self) -> None:
-        """Raise if another claim came before this call. The lease shows that none did, and so does
-        a new claim, even if the lease lapses again meanwhile.
-        """
         if not self._context.lease.holds(self._claim.generation):
             self._in_turn(self._renew_claim)
-        self._check_blocked()
+        self.check_ownership()
 
     async def _ensure_ownership_async(self) -> None:
         if not self._context.lease.holds(self._claim.generation):

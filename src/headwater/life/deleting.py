@@ -251,7 +251,7 @@ class _FamilyDeletion(ExitStack):
         if self._seal is None:
             raise _spared(root.agent_id)
         self._noted = root.agent_id
-        session._check_not_fenced()
+        _check_not_fenced(session)
         return self.owned(session, None)
 
     def stop(
@@ -366,7 +366,7 @@ class _FamilyDeletion(ExitStack):
         left = deque([*self._belongings(agent_id, document), *self._inherited(agent_id, document)])
         remove, check = partial(self._remove, session, belonging is not None), session._renew_claim
         if not has_turn:
-            remove, check = partial(session._in_turn, remove), session._check_not_fenced
+            remove, check = partial(session._in_turn, remove), partial(_check_not_fenced, session)
         return _Stopped(agent_id, document, session.version, left, remove, check)
 
     def _belongings(self, agent_id: str, document: Document) -> Iterator[Belonging]:
@@ -457,6 +457,15 @@ class _FamilyDeletion(ExitStack):
         if not found.agent.document["session_id"]:
             found = last_state(self._context.recovery, found.agent_id, found.version) or found
         return found.agent.document
+
+
+def _check_not_fenced(session: Session) -> None:
+    """Raise if another claim came before this call. The lease shows that none did, and so does a
+    new claim, even if the lease lapses again meanwhile.
+    """
+    if not session._context.lease.holds(session._claim.generation):
+        session._in_turn(session._renew_claim)
+    session._check_blocked()
 
 
 def _check_owner(document: Document, belonging: Belonging | None) -> None:
