@@ -39,6 +39,7 @@ from headwater.log.snapshots import (
     encode_entry,
     full_snapshot,
 )
+from headwater.log.waits import wait_names
 from headwater.state.life import START, StartRecord
 from headwater.state.model import new_document
 from headwater.state.runtime import NEXT, RUNTIME
@@ -189,7 +190,14 @@ def _old_agent(number: int, at: int, asleep: bool) -> tuple[Agent, LifeEntry]:
         after_ms = _AGE_MS + _WAIT_MS + number
         following |= {"topics": ["answer"], "after_ms": after_ms, "since": 1, "woken": 0}
         note = SleepNote(version=_VERSION, epoch=1, inbox_version=0, due_at=at + after_ms)
-        life = LifeEntry(kind=kind, status="RUNNING", has_start=True, labels=labels, sleep=note)
+        life = LifeEntry(
+            kind=kind,
+            status="RUNNING",
+            has_start=True,
+            labels=labels,
+            sleep=note,
+            waits_for=wait_names(["answer"]),
+        )
         document["status"] = "asked"
     else:
         following["value"] = "ok"
