@@ -3,9 +3,11 @@
 import pytest
 
 import headwater
-from headwater import AgentNotFound, PointNotFound
+from headwater import AgentNotFound, PointNotFound, Unavailable
+from headwater.agent import doubt
 from headwater.agent.lease import Lease
 from headwater.agent.owning import own
+from headwater.life import deleting
 from tests.support.clusters import fresh_config
 
 pytestmark = pytest.mark.kafka
@@ -57,6 +59,24 @@ def test_a_deletion_continues_although_the_lease_lapses_during_each_claim(hw, mo
     hw.delete("starved", erase=True)
     assert not lapses
     assert {"starved", "its-child"}.isdisjoint(hw.agents())
+
+
+@pytest.mark.parametrize("what", ["the note of its deletion", "its DELETE"])
+def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
+    name = what.replace(" ", "-")
+    with hw.agent(name) as agent, agent.change() as state:
+        state.task = "any"
+        if "note" in what:
+            state.spawn("kept-child", kind="Any")
+    start, attempts = Lease.start, doubt.attempts_within_lease
+    with monkeypatch.context() as patch:
+        patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
+        for module in (doubt, deleting):
+            patch.setattr(module, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
+        with pytest.raises(Unavailable, match=f"each attempt to write {what}"):
+            hw.delete(name, erase=True)
+    hw.delete(name, erase=True)
+    assert {name, "kept-child"}.isdisjoint(hw.agents())
 
 
 def test_a_stop_that_loses_to_a_deletion_leaves_no_agent(hw, monkeypatch):

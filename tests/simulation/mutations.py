@@ -424,9 +424,7 @@ _OF_LIVES = (
     Mutation(
         name="deletion-left-to-caller",
         module="headwater.life.deleting",
-        replace={
-            "while stopped.belongings or parent_of(session._document) is not None:": "while False:"
-        },
+        replace={"not stopped.belongings and parent_of(session._document) is None:": "True:"},
         seeds=100,
         found_by=12,
         only=("lives", "erasures", "crashes"),

@@ -5,13 +5,17 @@ Why that is final, and reading alone is not: docs/decisions/0001.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 
 from headwater.agent.claim import Claim, Claimant, ClaimAttempt, Claimer
 from headwater.agent.pending import Pending, Settled
-from headwater.errors import ChangesDropped, InDoubt
+from headwater.errors import ChangesDropped, InDoubt, Unavailable
 from headwater.kafka.errors import to_headwater
 from headwater.log.chain import hash_after_claim
+
+CLAIMS_IN_A_ROW = 3
+"""Under load, the lease can lapse again during a claim."""
 
 
 def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAttempt]) -> Claim:
@@ -28,6 +32,20 @@ def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAt
         if claim.admitted or not (head.owned and ours):
             return claim
         epoch = head.epoch
+
+
+def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterator[None]:
+    """Yields for each attempt at a write that has to be repeated if the lease lapses meanwhile.
+    One long pause of the process does not use up the attempts.
+    """
+    deadline_s = time.monotonic() + patience_s
+    yield from [None] * CLAIMS_IN_A_ROW
+    while time.monotonic() < deadline_s:
+        yield None
+    raise Unavailable(
+        f"agent {agent_id!r}: this process's lease expired during each attempt to write {what}. "
+        "Kafka or this process is too slow for the setting `lease`; try again"
+    )
 
 
 def count_applied(left: Sequence[Pending], tried: Sequence[ClaimAttempt], head_hash: bytes) -> int:

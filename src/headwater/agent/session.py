@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -11,13 +10,9 @@ from typing import Any
 from weakref import ref
 
 from headwater._compat import former_keywords, former_members, former_patch
-from headwater.agent.claim import (
-    Claim,
-    Claimant,
-    ClaimAttempt,
-)
+from headwater.agent import doubt
+from headwater.agent.claim import Claim, Claimant, ClaimAttempt
 from headwater.agent.context import Context
-from headwater.agent.doubt import claim_again, count_applied, dropped_error, in_doubt_error, settled
 from headwater.agent.effects import EffectLedger
 from headwater.agent.large import in_one_record
 from headwater.agent.ledger_writer import LedgerWriter, SessionEffects
@@ -58,10 +53,6 @@ from headwater.state.model import AgentState, Document, state_hash
 from headwater.state.patch import whole_patch
 from headwater.state.runtime import restore_runtime
 from headwater.threads import Caller, current_caller, in_session_thread
-
-log = logging.getLogger("headwater.session")
-
-_CLAIMS_IN_A_ROW = 3
 
 
 @former_members
@@ -150,9 +141,16 @@ class Session(WritingSession):
 
     def ensure_ownership(self) -> None:
         """:meth:`check_ownership`, but claim the agent again if the lease has lapsed."""
+        self._check_not_fenced()
+        self.check_ownership()
+
+    def _check_not_fenced(self) -> None:
+        """Raise if another claim came before this call. The lease shows that none did, and so does
+        a new claim, even if the lease lapses again meanwhile.
+        """
         if not self._context.lease.holds(self._claim.generation):
             self._in_turn(self._renew_claim)
-        self.check_ownership()
+        self._check_blocked()
 
     async def _ensure_ownership_async(self) -> None:
         if not self._context.lease.holds(self._claim.generation):
@@ -161,7 +159,7 @@ class Session(WritingSession):
 
     def _renew_claim(self) -> None:
         self._settle_all()
-        for _ in range(_CLAIMS_IN_A_ROW):  # under load, the lease can lapse again during a claim
+        for _ in range(doubt.CLAIMS_IN_A_ROW):
             if not self._context.lease.holds(self._claim.generation):
                 self._resolve()
 
@@ -271,7 +269,7 @@ class Session(WritingSession):
         if self._needs_settling:
             caller, unreported = current_caller(), self._unreported
             if own := unreported.undecided(caller) or self._flight.failed_for(caller):
-                raise in_doubt_error(self.agent_id, own)
+                raise doubt.in_doubt_error(self.agent_id, own)
             if self._is_stopped():
                 self._settle_all()
             self._deliver(unreported.for_change(caller))
@@ -407,7 +405,7 @@ class Session(WritingSession):
             self._unreported.abandon(pending)
             pending.flight.suspect(pending)
         if isinstance(error, Unavailable | ChangeRejected | Conflict):  # they mean "not sent"
-            raise in_doubt_error(self.agent_id, pending) from error
+            raise doubt.in_doubt_error(self.agent_id, pending) from error
 
     def _confirmed(self, pending: Pending) -> None:
         if self._invalidated is not None:
@@ -421,7 +419,7 @@ class Session(WritingSession):
         if not (pending.settled or pending.dropped):
             self._check_blocked()
             if pending.has_failed or not pending.wait_is_over():
-                raise in_doubt_error(self.agent_id, pending)
+                raise doubt.in_doubt_error(self.agent_id, pending)
             # Its report has no offset, the lease lapsed before it (a broker's failover can do
             # that), or the doubt is about another record: the log knows whether this one counts.
             self._settle_all()
@@ -447,7 +445,7 @@ class Session(WritingSession):
 
     def _error_of(self, report: OutcomeReport) -> HeadwaterError | None:
         lost = report.settled.dropped or report.settled.dropped_checkpoints
-        return dropped_error(self.agent_id, self._version, report.settled) if lost else None
+        return doubt.dropped_error(self.agent_id, self._version, report.settled) if lost else None
 
     def _resolve(self) -> None:
         """Claim the agent again, at the next epoch, and read which records stand before that.
@@ -460,17 +458,19 @@ class Session(WritingSession):
         self._flight.interrupted = True
         left = self._flight.freeze()
         try:
-            claim = claim_again(self._context.claimer, self._who, self._claim.epoch, self._tried)
+            claim = doubt.claim_again(
+                self._context.claimer, self._who, self._claim.epoch, self._tried
+            )
             if not claim.admitted:
                 raise self._fence(claim.recovered.head)
-            applied = count_applied(left, self._tried, claim.recovered.head.hash)
+            applied = doubt.count_applied(left, self._tried, claim.recovered.head.hash)
             claims.discard(*(nonce for nonce in self._nonces() if nonce != claim.nonce))
             self._adopt(claim)
             self.recovered = claim.recovered
             self._causality.recovered(self._partition, claim.recovered.next_offset)
             self._install(claim.recovered.agent.document)
             self._unreported.add(*self._flight.unknown_to_callers())
-            settled(left, applied)
+            doubt.settled(left, applied)
             self._tried, self._flight = [], self._new_flight(claim)
         finally:
             if self._invalidated is not None:  # by another thread, which did not know these claims
@@ -640,7 +640,9 @@ class Session(WritingSession):
     def _finish(self, kind: str, patch: bytes = b"", sent: Pending | None = None) -> bool:
         """Write the session's last record, again after a new claim; whether it was written."""
         try:
-            while sent is not None or not self._is_stopped():
+            for _ in doubt.attempts_within_lease(self.agent_id, f"its {kind}", self._patience_s):
+                if sent is None and self._is_stopped():
+                    break
                 claim, pending, sent = self._claim, sent, None
                 with contextlib.suppress(ChangesDropped):  # the record itself
                     self._settle(pending or self._dispatch(kind, patch, block=True), EVENTUAL)

@@ -19,6 +19,7 @@ from headwater.agent.append import Appender
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import same_session
 from headwater.agent.context import Context
+from headwater.agent.doubt import attempts_within_lease
 from headwater.agent.owning import own, releasing
 from headwater.agent.restored import Restored
 from headwater.agent.session import Session
@@ -224,16 +225,16 @@ class _FamilyDeletion(ExitStack):
         """Make the deletion one act, if it takes more than the agent's DELETE. A note is void if
         the session was fenced before it, or has claimed the agent again.
         """
-        noted = None
-        while stopped.belongings or parent_of(session._document) is not None:
-            deletion = DeletionNote(version=session.version, epoch=session.epoch, how=self._how)
-            if deletion == noted:
+        agent_id, patience_s = session.agent_id, self._timeout.total_seconds()
+        for _ in attempts_within_lease(agent_id, "the note of its deletion", patience_s):
+            if not stopped.belongings and parent_of(session._document) is None:
                 return
-            self._context.directory.write(
-                session.agent_id, {}, LifeNote(at=wall_ms(), deletion=deletion)
-            )
-            noted, self._noted = deletion, session.agent_id
+            deletion = DeletionNote(version=session.version, epoch=session.epoch, how=self._how)
+            self._context.directory.write(agent_id, {}, LifeNote(at=wall_ms(), deletion=deletion))
+            self._noted = agent_id
             stopped.check()
+            if (session.version, session.epoch) == (deletion.version, deletion.epoch):
+                return
 
     def seal(self, family: Sequence[FamilyMember]) -> _Stopped:
         """:meth:`stop` for the root of an expiry, which stops nothing before it is final."""
@@ -251,7 +252,7 @@ class _FamilyDeletion(ExitStack):
         if self._seal is None:
             raise _spared(root.agent_id)
         self._noted = root.agent_id
-        _check_not_fenced(session)
+        session._check_not_fenced()
         return self.owned(session, None)
 
     def stop(
@@ -366,7 +367,7 @@ class _FamilyDeletion(ExitStack):
         left = deque([*self._belongings(agent_id, document), *self._inherited(agent_id, document)])
         remove, check = partial(self._remove, session, belonging is not None), session._renew_claim
         if not has_turn:
-            remove, check = partial(session._in_turn, remove), partial(_check_not_fenced, session)
+            remove, check = partial(session._in_turn, remove), session._check_not_fenced
         return _Stopped(agent_id, document, session.version, left, remove, check)
 
     def _belongings(self, agent_id: str, document: Document) -> Iterator[Belonging]:
@@ -457,15 +458,6 @@ class _FamilyDeletion(ExitStack):
         if not found.agent.document["session_id"]:
             found = last_state(self._context.recovery, found.agent_id, found.version) or found
         return found.agent.document
-
-
-def _check_not_fenced(session: Session) -> None:
-    """Raise if another claim came before this call. The lease shows that none did, and so does a
-    new claim, even if the lease lapses again meanwhile.
-    """
-    if not session._context.lease.holds(session._claim.generation):
-        session._in_turn(session._renew_claim)
-    session._check_blocked()
 
 
 def _check_owner(document: Document, belonging: Belonging | None) -> None:

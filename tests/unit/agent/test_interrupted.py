@@ -253,7 +253,7 @@ def test_replace_does_not_overwrite_an_interrupted_change(process, monkeypatch, 
     await_reports(process, session)
     if flush_fails:
         with monkeypatch.context() as patch, pytest.raises(Unavailable):
-            patch.setattr("headwater.agent.session.claim_again", partial(fail, Unavailable("down")))
+            patch.setattr("headwater.agent.doubt.claim_again", partial(fail, Unavailable("down")))
             session.flush()
     with pytest.raises(InDoubt):
         replace(session)
