@@ -338,7 +338,8 @@ class NodeFailureStrategy:
         errors = mover.errors()
         left = {agent: error for agent, error in errors.items() if agent not in quarantined}
         kept = quarantined & set(errors)
-        said = f"{len(mover.moved)} of {len(mover.origins)} agents of {node_id} resumed"
+        agents = mover.moved.union(mover.origins)  # an earlier attempt may have moved some
+        said = f"{len(mover.moved)} of {len(agents)} agents of {node_id} resumed"
         if kept:
             said += f"; quarantined: {clean_text(', '.join(sorted(kept)))}"
         if not left and (not kept or context.after_person):

@@ -221,6 +221,7 @@ def test_another_instance_continues_a_recovery(
             result = detector.ended(dead)
         assert result.status is RecoveryStatus.SUCCEEDED, result
         assert result.attempt == 1 and result.handled_by == "second"
+        assert result.message.startswith("20 of 20 agents")
         assert starts(b) == {f"{place}-{n}": 1 for n in range(20)}
         told = actions(config, dead, "recovery.finished")
         assert told[-1] == "recovery.finished"
