@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import IO
 
 from tests.suite import shards
 from tests.suite.journal import Journal, RecordedResult, tree_id
@@ -161,25 +162,29 @@ class SuiteRun:
     @contextmanager
     def _checks(self) -> Iterator[None]:
         say("the checks run beside the tests, and are shown if they fail")
-        began_s = time.monotonic()
         with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor(1) as thread:
             command = ["nice", "-n", "5", "./dev", "check"]
             checks = subprocess.Popen(command, stdout=output, stderr=output, process_group=0)
             self._children.append(checks)
-            ended = thread.submit(lambda: (checks.wait(), time.monotonic() - began_s))
+            report = thread.submit(self._record_checks, checks, output)
             yield
-            status, seconds = ended.result()
-            output.seek(0)
-            report = output.read() if status else ""
-        if status >= 0:
-            print(report, end="", file=sys.stderr)
-            result = RecordedResult(
-                **CHECKS._asdict(),
-                outcome="failed" if status else "passed",
-                seconds=round(seconds, 3),
-                reason=report.rstrip().rpartition("\n")[2],
-            )
-            self._journal.record(result, report)
+            print(report.result(), end="", file=sys.stderr)
+
+    def _record_checks(self, checks: subprocess.Popen[bytes], output: IO[str]) -> str:
+        """Wait for the checks. Returns their output if they have failed."""
+        began_s = time.monotonic()
+        if (status := checks.wait()) < 0:
+            return ""
+        output.seek(0)
+        report = output.read() if status else ""
+        result = RecordedResult(
+            **CHECKS._asdict(),
+            outcome="failed" if status else "passed",
+            seconds=round(time.monotonic() - began_s, 3),
+            reason=report.rstrip().rpartition("\n")[2],
+        )
+        self._journal.record(result, report)
+        return report
 
     def _run_stage(self, stage: Stage) -> int:
         """Pytest's exit status; 0 if the stage has nothing left to run."""

@@ -87,7 +87,7 @@ class Journal:
 
 
 def tree_id(root: Path) -> str:
-    """A digest of the project's files as they are now, committed or not."""
+    """A digest of the project's files, committed or not."""
     project = tomllib.loads((root / "pyproject.toml").read_text())
     digest = hashlib.sha256()
     for name in project["tool"]["hatch"]["build"]["targets"]["sdist"]["only-include"]:

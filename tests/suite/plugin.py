@@ -30,7 +30,7 @@ def _stage(config: pytest.Config) -> str:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Importing all tests takes each worker a tenth of the first level's time."""
+    """Saves each worker of the first level the import of modules that it does not run."""
     if config.option.level is Level.QUICK and collection_path.match("test_*.py"):
         return lacks_quick_tests(collection_path.read_text(encoding="utf-8")) or None
     return None
