@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -27,6 +26,7 @@ from headwater.recovery.bulk import agent_heads
 from headwater.state.patch import encode_patch
 from headwater.state.tagged import from_tagged
 from streams.snapshots import Compactor
+from tests.support.processes import eventually
 from tests.support.rivals import encoder, inject
 
 pytestmark = pytest.mark.kafka
@@ -77,10 +77,11 @@ def compact(config: Config) -> None:
     compactor, stop = Compactor(config.with_(node_id="compactor")), threading.Event()
     thread = threading.Thread(target=compactor.run, args=(stop,))
     thread.start()
-    deadline = time.monotonic() + 60
-    while not (len(compactor.stats().partitions) == 4 and compactor.stats().lag == 0):
-        assert time.monotonic() < deadline, compactor.stats()
-        time.sleep(0.05)
+    eventually(
+        lambda: len(compactor.stats().partitions) == 4 and compactor.stats().lag == 0,
+        60,
+        lambda: str(compactor.stats()),
+    )
     stop.set()
     thread.join()
 

@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +19,7 @@ from confluent_kafka.admin import AdminClient
 from headwater import __version__
 from headwater.local import ExistingKafka, LocalKafka
 from tests.support.mutated import mutated
+from tests.support.processes import count_down
 from tests.support.progress import STARTUP
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(300)]
@@ -167,10 +167,7 @@ def test_no_process_outlives_the_demo(
         os.kill(process.pid, number)
         _, said = process.communicate(timeout=120)
         assert process.returncode == status, said
-        deadline = time.monotonic() + 15
-        while not all(map(gone, pids)):
-            assert time.monotonic() < deadline, f"still there: {[p for p in pids if not gone(p)]}"
-            time.sleep(0.05)
+        count_down(lambda: sum(not gone(pid) for pid in pids), 15, f"the processes {pids} end")
     assert number == signal.SIGKILL or demo_topics(headwater_kafka) == before
 
 

@@ -41,7 +41,7 @@ from streams.insights.board import Board, Windows
 from streams.insights.cells import metric_key
 from streams.insights.samples import sample_beat, sample_commit, sample_outcome
 from tests.support.clusters import Kafka, fresh_config
-from tests.support.processes import Program, Programs, environment, eventually, programs
+from tests.support.processes import Program, Programs, count_down, environment, eventually, programs
 
 pytestmark = [pytest.mark.kafka, pytest.mark.faust]
 
@@ -238,10 +238,12 @@ def differing(config: Config, expected: dict[str, Metric]) -> list[str]:
 
 def await_metrics(config: Config, expected: dict[str, Metric], program: Program) -> None:
     """Input partitions are read in any order, so no single metric shows that all are there."""
-    deadline_s = time.monotonic() + PATIENCE_S
-    while keys := differing(config, expected):
-        assert time.monotonic() < deadline_s, f"{len(keys)} differ: {keys[:20]}\n{program.tail()}"
-        time.sleep(0.25)
+    count_down(
+        lambda: len(differing(config, expected)),
+        PATIENCE_S,
+        lambda: f"these differ: {differing(config, expected)[:20]}\n{program.tail()}",
+        step_s=0.25,
+    )
 
 
 @pytest.mark.long

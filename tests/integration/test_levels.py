@@ -35,11 +35,14 @@ def reader(config: Config) -> Iterator[Client]:
 
 def await_replica(reader: Client, agent_id: str) -> None:
     """Wait until the connection follows an agent, so that reads need no recovery."""
-    deadline = time.monotonic() + 10
-    while agent_id not in reader._reads.replica.agent_ids():
+
+    def is_followed() -> bool:
+        if agent_id in reader._reads.replica.agent_ids():
+            return True
         reader.get(agent_id, level=WEAK)
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+        return False
+
+    eventually(is_followed, 10, f"{agent_id} has a replica")
 
 
 def test_a_strong_read_includes_every_acknowledged_change(hw: Client, reader: Client) -> None:

@@ -23,7 +23,8 @@ from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offset
 from headwater.local import LocalKafka, brokers, layout, prepare
 from headwater.local.ports import choose_nodes
 from headwater.local.probe import live_brokers
-from tests.support.local_kafka import create, read, runs, soon, write
+from tests.support.local_kafka import create, read, runs, write
+from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
 
@@ -173,8 +174,8 @@ def test_brokers_die_with_their_owner(how: signal.Signals) -> None:
     assert all(runs(int(pid)) for pid in pids)
     os.killpg(owner.pid, how)  # as a terminal does it: to the whole foreground group
     owner.wait(20)
-    assert soon(lambda: not any(runs(int(pid)) for pid in pids))
-    assert soon(lambda: not Path(directory).exists())
+    eventually(lambda: not any(runs(int(pid)) for pid in pids), 10, "the brokers end")
+    eventually(lambda: not Path(directory).exists(), 10, "the folder is removed")
 
 
 # -- three brokers
@@ -221,7 +222,7 @@ def test_the_death_of_one_of_three_loses_nothing(trio: LocalKafka) -> None:
     def in_sync() -> int:
         return len(admin.list_topics("replicated", 10).topics["replicated"].partitions[0].isrs)
 
-    assert soon(lambda: in_sync() == 3, timeout_s=20)
+    eventually(lambda: in_sync() == 3, 20, "all replicas are in sync")
 
 
 @pytest.mark.long
@@ -269,9 +270,9 @@ def test_a_paused_broker_is_replaced_and_comes_back(trio: LocalKafka) -> None:
     address = trio.bootstrap_servers.split(",")
     ports = {number: int(part.rpartition(":")[2]) for number, part in enumerate(address, start=1)}
     trio.pause(3)
-    assert soon(lambda: live_brokers(ports[1]) == {1, 2})
+    eventually(lambda: live_brokers(ports[1]) == {1, 2}, 10, "broker 3 has left")
     trio.resume(3)
-    assert soon(lambda: live_brokers(ports[1]) == {1, 2, 3})
+    eventually(lambda: live_brokers(ports[1]) == {1, 2, 3}, 10, "broker 3 is back")
 
 
 @pytest.mark.long

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -25,6 +24,7 @@ from headwater.node import replicas
 from headwater.node.replicas import WarmReplicas
 from headwater.recovery import Recovered
 from headwater.recovery.recover import Tail
+from tests.support.processes import eventually
 from tests.support.sessions import append
 
 pytestmark = pytest.mark.kafka
@@ -93,13 +93,11 @@ def make(hw: Client) -> Iterator[Callable[..., WarmReplicas]]:
 def await_current(kept: WarmReplicas, owned: dict[str, Session]) -> None:
     """Wait until the replicas are these agents, as their owner has them."""
     versions = {name: session.version for name, session in owned.items()}
-    deadline = time.monotonic() + 10
-    while True:
-        found = {name: kept.get(name) for name in kept.agent_ids()}
-        if {name: each.version for name, each in found.items() if each} == versions:
-            return
-        assert time.monotonic() < deadline, (found, versions)
-        time.sleep(0.02)
+
+    def found() -> dict[str, int]:
+        return {name: each.version for name in kept.agent_ids() if (each := kept.get(name))}
+
+    eventually(lambda: found() == versions, 10, lambda: f"{found()} is {versions}")
 
 
 @pytest.mark.long
@@ -174,9 +172,7 @@ def test_there_is_room_for_so_many(
     """Memory is bounded, and what does not fit is not read again and again."""
     kept = make(limit_bytes=3500)
     kept._choose()
-    deadline = time.monotonic() + 10
-    while len(kept) < 3 and time.monotonic() < deadline:
-        time.sleep(0.02)
+    eventually(lambda: len(kept) >= 3, 10, "three replicas are kept")
     asked: list[list[str]] = []
 
     def load(_: Any, names: list[str]) -> list[Recovered]:

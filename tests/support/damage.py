@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 
 from confluent_kafka.admin import (
@@ -73,11 +72,8 @@ def flipped(value: bytes) -> bytes:
 def delete_events(config: Config, partition: int, before: int) -> None:
     """Delete the records of events below an offset, as retention does."""
     delete_before(clients.admin(config), config.topic("events"), {partition: before}, 30)
-    deadline = time.monotonic() + 10
-    reader = Reader(config, clients.SCANS)
-    while reader.range(config.topic("events"), partition)[0] < before:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    reader, events = Reader(config, clients.SCANS), config.topic("events")
+    eventually(lambda: reader.range(events, partition)[0] >= before, 10, "the records are gone")
     reader.close()
 
 

@@ -1,9 +1,8 @@
-"""Using a local Kafka in tests: topics, values, and waiting."""
+"""Using a local Kafka in tests: topics, values and processes."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
@@ -44,14 +43,6 @@ def read(kafka: LocalKafka, topic: str, count: int) -> list[bytes | None]:
         return [message.value() for message in consumer.consume(count, 20)]
     finally:
         consumer.close()
-
-
-def soon(condition: Callable[[], bool], timeout_s: float = 10.0) -> bool:
-    """Whether it comes true in time."""
-    deadline = time.monotonic() + timeout_s
-    while not condition() and time.monotonic() < deadline:
-        time.sleep(0.02)
-    return condition()
 
 
 def runs(pid: int) -> bool:

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from headwater.local.process import Identity, began_at, spawn
-from tests.support.local_kafka import soon
+from tests.support.processes import eventually
 
 OWNER = """
 import os, sys, time
@@ -64,7 +64,7 @@ def test_a_reused_id_is_never_signalled() -> None:
 def test_a_zombie_counts_as_gone(tmp_path: Path) -> None:
     """A process that has ended but was not reaped does not run."""
     child = spawn(["true"], tmp_path / "log", environment=os.environ, group=None)
-    assert soon(lambda: not child.identity.alive)
+    eventually(lambda: not child.identity.alive, 10, "the child ends")
     assert child.exit_status == 0
 
 
@@ -73,7 +73,7 @@ def test_output_is_appended_to_the_log(tmp_path: Path) -> None:
     child = spawn(
         ["sh", "-c", "echo out; echo err >&2"], tmp_path / "log", environment=os.environ, group=None
     )
-    assert soon(lambda: child.exit_status == 0)
+    eventually(lambda: child.exit_status == 0, 10, "the child ends")
     assert (tmp_path / "log").read_text() == "out\nerr\n"
 
 
@@ -92,15 +92,15 @@ def test_children_die_with_a_killed_owner(tmp_path: Path) -> None:
     assert child.alive
     popen.kill()
     popen.wait()
-    assert soon(lambda: not child.alive)
-    assert soon(lambda: not (tmp_path / "scratch").exists())
+    eventually(lambda: not child.alive, 10, "the child ends")
+    eventually(lambda: not (tmp_path / "scratch").exists(), 10, "the folder is removed")
 
 
 def test_children_die_with_an_owner_that_forgets_them(tmp_path: Path) -> None:
     """An owner that simply ends takes them along too."""
     popen, child = owner(tmp_path / "scratch", "return")
     popen.wait()
-    assert soon(lambda: not child.alive)
+    eventually(lambda: not child.alive, 10, "the child ends")
 
 
 def test_a_forked_child_of_the_owner_does_not_keep_them_alive(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_a_forked_child_of_the_owner_does_not_keep_them_alive(tmp_path: Path) ->
     popen, child = owner(tmp_path / "scratch", "fork")
     popen.kill()
     popen.wait()
-    assert soon(lambda: not child.alive, timeout_s=3)
+    eventually(lambda: not child.alive, 3, "the child ends")
 
 
 def test_a_released_watchdog_sweeps_nothing(tmp_path: Path) -> None:

@@ -37,6 +37,7 @@ from headwater.fleet.records import (
     Severity,
 )
 from headwater.log.chain import partition_of
+from tests.support.processes import eventually
 
 NODE = "node:x"
 NUMBER = partition_of(NODE.encode(), partitions_of("recovery"))
@@ -159,11 +160,7 @@ def stage() -> Stage:
 
 def until(partition: RecoveryPartition, true: Callable[[], bool]) -> None:
     """Tend the partition until something is true."""
-    end_s = time.monotonic() + 10
-    while not true():
-        assert time.monotonic() < end_s
-        partition.tend([])
-        time.sleep(0.005)
+    eventually(lambda: true() or partition.tend([]), 10, "the expected state", step_s=0.005)
 
 
 def test_the_failure_of_a_node_comes_before_others_that_wait(stage: Stage) -> None:
