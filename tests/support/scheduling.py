@@ -43,13 +43,11 @@ def pytest_xdist_make_scheduler(config, log):
 
 
 def pytest_xdist_auto_num_workers():
-    """Three for two usable cores, since tests with brokers wait for part of their time. Long tests
-    have clusters and fleets of their own, and get a whole core.
-    """
+    """Three for two usable cores, since tests with brokers wait for part of their time."""
     if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
         return None
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return min(MOST_WORKERS, cores if os.environ.get("HEADWATER_TEST_ALL") else cores * 3 // 2)
+    return min(MOST_WORKERS, cores * 3 // 2)
 
 
 @pytest.hookimpl(wrapper=True)
