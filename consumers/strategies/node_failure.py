@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -24,7 +24,14 @@ from headwater.clock import back_off
 from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.components import SERVICES, role_of
 from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.records import LEAVING, FailureEvent, FailureType, ProcessRole, RouteStatus
+from headwater.fleet.records import (
+    LEAVING,
+    FailureEvent,
+    FailureType,
+    ProcessRole,
+    RouteStatus,
+    StepState,
+)
 from headwater.fleet.sizes import fitting, pieces
 from headwater.log.causes import CRASHES
 from headwater.recovery import Recovery
@@ -334,7 +341,7 @@ class NodeFailureStrategy:
     def _result(
         self, context: RecoveryContext, node_id: str, mover: AgentMover, quarantined: set[str]
     ) -> StrategyResult:
-        mover.find_moved(mover.origins)
+        mover.find_moved([*mover.origins, *_in_interrupted_steps(context)])
         errors = mover.errors()
         left = {agent: error for agent, error in errors.items() if agent not in quarantined}
         kept = quarantined & set(errors)
@@ -352,6 +359,14 @@ class NodeFailureStrategy:
             items=tuple(mover.items),
             again=bool(left),
         )
+
+
+def _in_interrupted_steps(context: RecoveryContext) -> Iterator[str]:
+    """The agents that another instance was moving when it ended. Their routes may have changed."""
+    for step in context.journal.result.steps:
+        name = step.name.partition(".")[2]
+        if step.state is StepState.BEGUN and name.startswith(("move.", "trial")):
+            yield from itertools.chain.from_iterable(step.detail.get("targets", {}).values())
 
 
 def steps_of(process: NodeProcess | None) -> dict[str, int]:
