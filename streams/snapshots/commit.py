@@ -174,6 +174,7 @@ class Commit:
         """Write all snapshots. Those that refer to the offsets of others are written after them."""
         endings: list[tuple[Sealed, SnapshotPlan, bool]] = []
         later: list[tuple[Sealed, SnapshotPlan, bool]] = []
+        plans = [*filter(None, (self._planner.before_deletion(p.dirty) for p in plans)), *plans]
         for plan in plans:
             for number, snapshot in enumerate((*plan.ending, *plan.new)):
                 ends = number < len(plan.ending)

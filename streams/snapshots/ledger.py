@@ -23,7 +23,7 @@ from headwater.kafka.outcomes import header_pairs
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, mark, noted
 from headwater.log.deadletters import DeadLetter, Header, dead_letter
-from headwater.log.deletions import deletion_mark
+from headwater.log.deletions import ERASES, deletion_mark
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
@@ -512,7 +512,7 @@ class Ledger:
         if large is not None and before.owned and may_hide_wait(large.summary):
             self.lives.set_wait(agent.key, None)
         if change.kind in RESETTING:
-            agent.begin_anew(offset, patch)
+            agent.begin_anew(offset, patch, erases=change.patch == ERASES)
             self._pending.is_awaited = True
             if (deletion := deletion_mark(agent.head, change)) is not None:
                 agent.mark(deletion)

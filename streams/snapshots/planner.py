@@ -190,6 +190,15 @@ class Planner:
         plan.full_failed = failed
         return plan
 
+    def before_deletion(self, dirty: ChangedAgent) -> SnapshotPlan | None:
+        """The snapshots of the versions before a deletion, unless the batch's events prove them.
+        Nothing refers to these snapshots: readers find those of a deleted agent by their keys.
+        """
+        reset = dirty.reset
+        if reset is None or reset.restored or dirty.in_parts or not dirty.needs_older_events:
+            return None
+        return SnapshotPlan(dirty=dirty, kept=(), new=self._ending(dirty))
+
     def gap(self, dirty: ChangedAgent, reason: str) -> SnapshotPlan:
         """Plan an agent with a change that cannot be read: an increment that extends no head. So
         nothing proves the agent's state until it is replaced.
@@ -257,8 +266,8 @@ class Planner:
         )
 
     def _ending(self, dirty: ChangedAgent) -> list[Snapshot]:
-        """The last increments of the chain before the agent's state was replaced. Without any, a
-        snapshot of the first of several restores, if the events after it extend no other.
+        """The last increments of the chain before the agent's state was reset. Without any, a
+        snapshot of the first of several resets, if the events after it extend no other.
         """
         chain, reset = dirty.chain, dirty.reset
         segments = _with_changes(reset.before if reset else (), chain.version)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -97,19 +97,18 @@ class Tracked(MovingHead):
         self.patches = []
         self.pending_bytes = 0
 
-    def begin_anew(self, offset: int, restored: bytes) -> None:
+    def begin_anew(self, offset: int, restored: bytes, *, erases: bool) -> None:
         """The record at ``offset`` deleted the agent, or replaced its state by the patch
-        ``restored``. Earlier pending patches end the old chain.
+        ``restored``. Earlier pending patches end the old chain, unless it ``erases`` them.
         """
         # Only those before the first such record: events have the states between two of them.
         earlier, in_parts = self.reset, self.in_parts
         before = self.sealed if earlier is None else earlier.before
-        first = (earlier.first or earlier) if earlier is not None and earlier.restored else None
+        first = earlier and (earlier.first or earlier)
         self._empty()
         self.in_parts = in_parts
-        self.reset = Reset(
-            head=self.head, events_offset=offset + 1, restored=restored, before=before, first=first
-        )
+        reset = Reset(head=self.head, events_offset=offset + 1, restored=restored, erases=erases)
+        self.reset = reset if erases else replace(reset, before=before, first=first)
 
     def mark(self, checkpoint: Checkpoint) -> None:
         """Add a checkpoint to the next commit."""
@@ -155,12 +154,13 @@ class ChainSegment:
 class Reset:
     """A deletion or replacement of an agent's state: the head and offset after it, the patch that
     makes the new state from the empty one, and the patches that were pending ``before``. ``first``
-    is the earliest restore of the batch, if this record follows it without a deletion in between.
+    is the earliest other one of the batch. Neither goes back beyond an erasure.
     """
 
     head: Head
     events_offset: int
     restored: bytes = b""
+    erases: bool = False
     before: list[ChainSegment] = field(default_factory=list)
     first: Reset | None = None
 
@@ -187,10 +187,13 @@ class ChangedAgent:
 
     @property
     def needs_older_events(self) -> bool:
-        """Whether records that no snapshot includes, such as a claim, precede the batch. Retention
-        may delete them, and then the batch's events alone prove no state.
+        """Whether records that no snapshot includes, such as a claim, precede the batch, or the
+        batch erases the snapshots. Retention may delete them, and then the batch's events alone
+        prove no state.
         """
-        base = self.chain.base
+        base, reset = self.chain.base, self.reset
+        if reset is not None and (reset.first or reset).erases:
+            return True
         return self.start_hash != self.chain.hash or (base is not None and base.sequence > 0)
 
     @property

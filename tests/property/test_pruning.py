@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from consumers.retention import RetentionPolicy, make_plan
@@ -31,6 +31,7 @@ STEPS = st.lists(
         st.tuples(st.just("say"), NAMES, st.integers(1, 60)),
         st.tuples(st.just("mark"), NAMES, st.sampled_from(["automatic", "manual", "milestone"])),
         st.tuples(st.just("delete"), NAMES, st.just(0)),
+        st.tuples(st.just("reopen"), NAMES, st.just(0)),
         st.tuples(st.just("fork"), NAMES, st.integers(1, 20)),
         st.tuples(st.just("wait"), NOBODY, st.integers(1, 40)),
         st.tuples(st.just("prune"), NOBODY, st.just(0)),
@@ -82,6 +83,10 @@ def play(shelf: Shelf, policy: RetentionPolicy, steps: list[tuple[str, str, Any]
             shelf.mark(name, value)
         elif kind == "delete":
             shelf.write(name, "DELETE")
+        elif kind == "reopen":
+            shelf.commit()
+            shelf.write(name, "RELEASE")  # no snapshot includes it
+            shelf.commit()
         elif kind == "fork":
             # One that is put away again within the same commit leaves nothing but its event.
             shelf.fork(name, "fork", value)
@@ -98,6 +103,15 @@ def play(shelf: Shelf, policy: RetentionPolicy, steps: list[tuple[str, str, Any]
     return promised
 
 
+def deleted_after_pruning(*before):
+    """A checkpoint and a deletion in one commit, after the earlier events have been pruned."""
+    after = ("wait", "", 7), PRUNE, ("mark", "ben", "manual"), ("delete", "ben", 0)
+    policy = RetentionPolicy(history=timedelta(0), grace=timedelta(0))
+    return example(policy=policy, steps=[*before, *after])
+
+
+@deleted_after_pruning(("delete", "ben", 0))
+@deleted_after_pruning(("work", "ben", 1), ("reopen", "ben", 0))
 @settings(max_examples=examples(150))
 @given(policy=POLICIES, steps=STEPS)
 def test_what_is_promised_is_there_after_pruning(

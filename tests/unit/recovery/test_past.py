@@ -9,6 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from headwater.errors import InvalidState
+from headwater.log.deletions import ERASES
 from headwater.log.sealing import decode_snapshot, seal
 from headwater.recovery.listing import last_of_each, newest_first
 from headwater.recovery.past import Missing
@@ -83,7 +84,9 @@ def test_every_version_of_any_history_is_what_the_log_says(
     check_all(rig, author, first)
 
 
-SOUND_DEEDS = st.sampled_from(["say", "long", "claim", "checkpoint", "restore", "large"])
+SOUND_DEEDS = st.sampled_from(["say", "long", "claim", "checkpoint", "restore", "large", "delete"])
+REOPENED = [[("say", 1)], [("claim", 0)]]
+DELETE = ("delete", 0)
 
 
 @given(
@@ -96,6 +99,11 @@ SOUND_DEEDS = st.sampled_from(["say", "long", "claim", "checkpoint", "restore", 
     [[("say", 1)], [("claim", 0)], [("restore", 1), ("say", 2), ("restore", 3)]], STRATEGIES[0]
 )
 @example([[("say", 1)], [("claim", 0)], [("large", 1), ("say", 2), ("large", 3)]], STRATEGIES[0])
+@example([*REOPENED, [("say", 2), DELETE]], STRATEGIES[0])
+@example([*REOPENED, [("large", 2), DELETE, ("claim", 0), ("say", 3)]], STRATEGIES[0])
+@example([*REOPENED, [("restore", 1), ("say", 2), DELETE]], STRATEGIES[0])
+@example([*REOPENED, [DELETE, ("claim", 0), ("say", 2), ("restore", 3)]], STRATEGIES[0])
+@example([[DELETE], [("claim", 0), ("say", 1), DELETE]], STRATEGIES[0])
 @settings(max_examples=examples(60))
 def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
     """Retention deletes those, also claims that no snapshot includes."""
@@ -109,7 +117,32 @@ def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
     for first in firsts:
         past = MemoryLog(rig, author.key, first).past()
         for version in range(truth.offsets[first - 1][0] + 1, truth.agent.head.version + 1):
-            check_point(truth, past.at_version(version), version)
+            try:
+                point = past.at_version(version)
+            except Missing:
+                assert any(DELETE[0] == deed for deeds in commits for deed, _ in deeds)
+                past.search()  # nothing refers to the snapshots of a deleted agent
+                point = past.at_version(version)
+            check_point(truth, point, version)
+
+
+@pytest.mark.parametrize("last", [[], [DELETE], [("restore", 0)], [("long", 4), ("long", 5)]])
+def test_a_commit_with_an_erasure_has_snapshots_only_for_the_successor(last):
+    rig, author = Rig(STRATEGIES[0]), Author("a")
+    rig.add(author, author.claim(), author.say("first"))
+    older, first = set(rig.store.snapshots), len(rig.store.events)
+    erasure = author.say("secret"), author.raw("DELETE", ERASES)
+    rig.take(*((author.key, value) for value in erasure))
+    perform(rig, author, [("claim", 0), ("long", 1), ("long", 2), *last, ("commit", 0)])
+    truth = Truth.of(rig, author.key)
+    for offset in older:  # as retention does
+        del rig.store.snapshots[offset]
+    past = MemoryLog(rig, author.key, first + len(erasure)).past()
+    past.search()
+    assert min(chain.first for chain in past.chains()) == 3
+    assert len(rig.store.snapshots) == sum(len(chain.pointers) for chain in past.chains())
+    for version in range(4, truth.agent.head.version + 1):
+        check_point(truth, past.at_version(version), version)
 
 
 def _damaged(rig: Rig, places: list[int]) -> dict[int, bytes | None]:
