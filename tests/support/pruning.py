@@ -298,6 +298,9 @@ class Shelf:
             bases.append(Agent(self.rig.store.entry(name).head, new_document()))
         for chain in chains_of(self._records(name)):
             bases += [self._walk(path, end) for end, path in chain.steps().items() if end < version]
+            if entry is not None and entry.version < version and entry.version in chain.steps():
+                document = self._walk(chain.path(entry.version), entry.version).document
+                bases.append(Agent(self.rig.store.entry(name).head, document))  # with later claims
         for base in sorted(bases, key=lambda agent: -agent.head.version):
             try:
                 found = self._replayed(base, name, version)

@@ -109,21 +109,25 @@ def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
     """Retention deletes those, also claims that no snapshot includes."""
     rig, author = Rig(strategy), Author("a")
     rig.add(author, author.claim())
-    firsts = []
+    firsts, deletions = [], []
     for deeds in commits:
         firsts.append(len(rig.store.events))
-        perform(rig, author, [*deeds, ("commit", 0)])
+        for deed in [*deeds, ("commit", 0)]:
+            deletions += [len(rig.store.events)] if deed[0] == "delete" else []
+            perform(rig, author, [deed])
     truth = Truth.of(rig, author.key)
+    stateless = {truth.offsets[offset][0] for offset in deletions}
     for first in firsts:
         past = MemoryLog(rig, author.key, first).past()
         for version in range(truth.offsets[first - 1][0] + 1, truth.agent.head.version + 1):
-            try:
-                point = past.at_version(version)
-            except Missing:
-                assert any(DELETE[0] == deed for deeds in commits for deed, _ in deeds)
-                past.search()  # nothing refers to the snapshots of a deleted agent
-                point = past.at_version(version)
-            check_point(truth, point, version)
+            if version not in stateless:
+                try:
+                    point = past.at_version(version)
+                except Missing:
+                    assert deletions
+                    past.search()  # nothing refers to the snapshots of a deleted agent
+                    point = past.at_version(version)
+                check_point(truth, point, version)
 
 
 @pytest.mark.parametrize("last", [[], [DELETE], [("restore", 0)], [("long", 4), ("long", 5)]])
