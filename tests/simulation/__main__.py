@@ -55,7 +55,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--focus",
         metavar="TOPIC",
-        help="the topic that loses its leaders; or a crash point of lives",
+        help="the topic that loses its leaders, a crash point of lives, or a fault of requests",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="runs at a time")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a failure")

@@ -79,8 +79,9 @@ OF_KAFKA = (
         # A note that is stored twice moves its checkpoint to a later version.
         module="streams.snapshots.ledger",
         replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
-        seeds=30,
-        found_by=15,
+        seeds=60,
+        found_by=3,
         only=("duplicates", "checkpoints", "congestion"),
+        focus="duplicates",
     ),
 )

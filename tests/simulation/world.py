@@ -67,6 +67,7 @@ RISKS = {
     "sequences": 0.005,
 }
 """Faults of single requests, and the share of requests that each strikes."""
+FOCUSED_RISK = 0.3
 BROKER_THREADS = 16
 """At 100 ms a request, a broker serves 160 a second."""
 RESTORED = "restored-"
@@ -105,7 +106,11 @@ class World:
             brokers.Cluster(
                 latency_s=scenario.latency_s,
                 lost=0.02 if scenario.has("lost") else 0.0,
-                risks={name: risk for name, risk in RISKS.items() if scenario.has(name)},
+                risks={
+                    name: FOCUSED_RISK if name == scenario.focus else risk
+                    for name, risk in RISKS.items()
+                    if scenario.has(name)
+                },
                 threads=BROKER_THREADS * (scenario.has("congestion") or scenario.has("steady")),
                 slow_p=0.02 if scenario.has("slow") else 0.001,
                 slow_s=scenario.slow_s if scenario.has("slow") else 0.02,
