@@ -31,7 +31,7 @@ STEPS = st.lists(
         st.tuples(st.just("say"), NAMES, st.integers(1, 60)),
         st.tuples(st.just("mark"), NAMES, st.sampled_from(["automatic", "manual", "milestone"])),
         st.tuples(st.just("delete"), NAMES, st.just(0)),
-        st.tuples(st.just("reopen"), NAMES, st.just(0)),
+        st.tuples(st.just("release"), NAMES, st.just(0)),
         st.tuples(st.just("fork"), NAMES, st.integers(1, 20)),
         st.tuples(st.just("wait"), NOBODY, st.integers(1, 40)),
         st.tuples(st.just("prune"), NOBODY, st.just(0)),
@@ -81,12 +81,8 @@ def play(shelf: Shelf, policy: RetentionPolicy, steps: list[tuple[str, str, Any]
         elif kind == "mark":
             shelf.say(name, "to be marked")
             shelf.mark(name, value)
-        elif kind == "delete":
-            shelf.write(name, "DELETE")
-        elif kind == "reopen":
-            shelf.commit()
-            shelf.write(name, "RELEASE")  # no snapshot includes it
-            shelf.commit()
+        elif kind in ("delete", "release"):
+            shelf.write(name, kind.upper())
         elif kind == "fork":
             # One that is put away again within the same commit leaves nothing but its event.
             shelf.fork(name, "fork", value)
@@ -111,7 +107,7 @@ def deleted_after_pruning(*before):
 
 
 @deleted_after_pruning(("delete", "ben", 0))
-@deleted_after_pruning(("work", "ben", 1), ("reopen", "ben", 0))
+@deleted_after_pruning(("work", "ben", 1), ("release", "ben", 0))
 @settings(max_examples=examples(150))
 @given(policy=POLICIES, steps=STEPS)
 def test_what_is_promised_is_there_after_pruning(
