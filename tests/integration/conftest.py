@@ -11,6 +11,7 @@ from headwater import Client, Config
 from headwater.kafka import clients
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.healing import Detector
+from tests.support.living import steps
 from tests.support.one_thread import OneThreadConsumer, overlaps
 
 
@@ -28,6 +29,12 @@ def one_thread_for_each_consumer() -> Iterator[None]:
     overlaps.clear()
     yield
     assert not overlaps
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_steps():
+    """Other tests of this process may have had agents with the same ids."""
+    steps.clear()
 
 
 @pytest.fixture(scope="module")

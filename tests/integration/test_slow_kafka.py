@@ -1,5 +1,6 @@
 """Requests, connections and `doctor` behind a relay that delays each request."""
 
+import secrets
 from contextlib import closing
 
 import pytest
@@ -27,7 +28,8 @@ def relay():
 
 @pytest.fixture
 def config(relay):
-    config = headwater.Config(bootstrap_servers=relay.address, partitions=1)
+    prefix = f"test-{secrets.token_hex(4)}."
+    config = headwater.Config(bootstrap_servers=relay.address, prefix=prefix, partitions=1)
     connect_fleet(config)
     yield config
     relay.delay()
