@@ -11,7 +11,6 @@ import tempfile
 import threading
 from collections.abc import Mapping
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 
 import headwater
@@ -21,6 +20,7 @@ from headwater.fleet.records import ProcessRole
 from headwater.kafka.topics import connect_fleet
 from headwater.process.endpoint import Monitor
 from headwater.process.program import heartbeats_of, outlast, stop_on_signal
+from headwater.process.services import is_installed
 from headwater.process.supervise import Patience, Supervisor
 from headwater.text import install_hint
 
@@ -42,7 +42,7 @@ def run(
     Raises Headwater's errors for missing or misconfigured topics, and :class:`ConfigError` if Faust
     is not installed.
     """
-    if find_spec("faust") is None:
+    if not is_installed("faust"):
         raise ConfigError(f"insights needs Faust: {install_hint('streams')}")
     environment = _environment(config, environ or os.environ)
     monitor = Monitor(config, ProcessRole.INSIGHTS)

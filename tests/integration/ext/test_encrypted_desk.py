@@ -5,7 +5,6 @@ no file has any of its content; without, the same search finds it.
 import json
 from contextlib import closing, suppress
 from importlib import import_module
-from importlib.util import find_spec
 
 import pytest
 
@@ -15,6 +14,7 @@ from examples.support_desk import topics
 from headwater.encryption import new_key
 from headwater.fleet.feed import Feed
 from headwater.local import LocalKafka
+from headwater.process.services import is_installed
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually, programs
 
@@ -100,7 +100,7 @@ def run_desk(desk, kafka, keys):
     old_key, new = keys.read_text(), new_key()
     with headwater.connect(desk.config) as hw:
         running = [desk.start("services", "services", *SERVICES)]
-        if has_insights := find_spec("faust") is not None:
+        if has_insights := is_installed("faust"):
             running.append(desk.start("insights", "insights"))
         doomed = desk.start_node("a")
         desk.submit_work(hw)
