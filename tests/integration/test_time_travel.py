@@ -26,6 +26,7 @@ from headwater.recovery import Recovered, bulk, recover
 from headwater.state.model import state_hash
 from headwater.state.patch import SET, encode_patch
 from streams.snapshots import Compactor
+from tests.support import damage
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.rivals import encoder, inject
@@ -334,3 +335,26 @@ def test_the_commands_travel(hw: Client, config: Config, compactor: Compactor) -
     assert hw.checkpoints("cli")[0].details == {"restores": 3, "reason": "too far"}
     assert "the agent is at version 6" in invoke(config, "restore", "cli", "--undo", "--yes")
     assert hw.recover("cli").state.status == "done"
+
+
+def test_a_deletion_is_undone_after_the_older_events_were_pruned(headwater_kafka):
+    """No snapshot includes the empty session, and the last change shares a commit with DELETE."""
+    config = fresh_config(headwater_kafka, profile="default", partitions=1)
+    with headwater.connect(config) as hw:
+        for texts in (["old"], []):
+            with hw.agent("a") as agent:
+                for text in texts:
+                    append(agent, text)
+            with compacting(config):
+                caught_up(hw)
+        pruned = hw._recovery.events_range(0)[1]
+        with hw.agent("a") as agent:
+            append(agent, "last")
+            version = agent.version
+        hw.delete("a")
+        with compacting(config):
+            caught_up(hw)
+        damage.delete_events(config, 0, pruned)
+    with headwater.connect(config) as hw:
+        hw.restore("a", version)
+        assert list(hw.get("a").state.messages) == ["old", "last"]
