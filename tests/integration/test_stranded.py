@@ -1,8 +1,7 @@
 """Clients that never reconnect by themselves, although brokers answer."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -21,11 +20,18 @@ pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
 
 def again(call):
-    until_s = time.monotonic() + PATIENCE_S
-    while time.monotonic() < until_s:
-        with suppress(RetryableError, InDoubt):
-            return call()
-    return call()
+    """Each new kind of error is progress: the first change alone takes all of `send_timeout`."""
+    results, errors = [], set()
+
+    def has_returned():
+        try:
+            results.append(call())
+        except (RetryableError, InDoubt) as error:
+            errors.add(type(error).__name__)
+        return results
+
+    eventually(has_returned, PATIENCE_S, "the call returns", progress=lambda: frozenset(errors))
+    return results[0]
 
 
 def keys_until(feed, last):
