@@ -19,6 +19,7 @@ OF_BACKLOGS = (
         module="headwater.kafka.source_consumer",
         replace={"if not committed.metadata:": "if True:"},
         seeds=10,
+        found_by=2,
         only=("backlog", "deploys"),
     ),
     # A full inbox keeps no room for other senders.

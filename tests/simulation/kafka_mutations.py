@@ -16,6 +16,7 @@ OF_KAFKA = (
             ),
         },
         seeds=30,
+        found_by=3,
         only=("newcomers", "unclaimed", "crowds", "kills"),
     ),
     Mutation(
@@ -31,7 +32,7 @@ OF_KAFKA = (
         module="headwater.kafka.resent_ends",
         replace={"self.was_unanswered = True": "pass"},
         seeds=20,
-        found_by=3,
+        found_by=2,
         only=("resends", "transactions"),
     ),
     Mutation(

@@ -82,7 +82,7 @@ _ALL = (
         module="headwater.recovery.log_reader",
         replace={"end = self.undecided.topic(topic).range(partition)[1]\n": "end = None\n"},
         seeds=100,
-        found_by=6,
+        found_by=1,
         only=("checkpoints", "retention", "slow"),
     ),
     Mutation(
@@ -95,7 +95,7 @@ _ALL = (
             )
         },
         seeds=20,
-        found_by=2,
+        found_by=3,
         only=("backup", "kills"),
     ),
     Mutation(
@@ -140,7 +140,7 @@ _ALL = (
         module="headwater.kafka.follower",
         replace={"value := headers.get(PAST_HEADER)": "value := None"},
         seeds=60,
-        found_by=25,
+        found_by=15,
         only=("levels", "slow"),
     ),
     Mutation(
@@ -158,7 +158,7 @@ _ALL = (
         module="headwater.agent.transaction",
         replace={"return all(member is None or member._comes_first(p)": "return all(True"},
         seeds=30,
-        found_by=2,
+        found_by=8,
         only=("transactions", "unclaimed"),
     ),
     Mutation(
@@ -191,6 +191,7 @@ _ALL = (
         module="headwater.agent.transaction",
         replace={"for member in self._unchanged:": "for member in ():"},
         seeds=5,
+        found_by=2,
         only=("decisions",),
         machine="unowned",
     ),
@@ -419,6 +420,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
+        found_by=5,
         only=("lives", "transactions", "crashes"),
     ),
     Mutation(
@@ -426,7 +428,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"not stopped.belongings and parent_of(session._document) is None:": "True:"},
         seeds=100,
-        found_by=12,
+        found_by=1,
         only=("lives", "erasures", "crashes"),
         focus="delete.",
     ),
@@ -435,7 +437,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
-        found_by=9,
+        found_by=17,
         only=("lives", "erasures", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -503,6 +505,7 @@ _OF_LIVES = (
             )
         },
         seeds=100,
+        found_by=11,
         only=("lives", "erasures", "labels", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -581,7 +584,7 @@ _OF_SCALE = (
         module="headwater.log.lives",
         replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
         seeds=40,
-        found_by=7,
+        found_by=8,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(
