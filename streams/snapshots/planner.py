@@ -36,7 +36,7 @@ from headwater.text import Content, suggested
 
 from .proof import StateReader
 from .strategy import FULL, INCREMENT, RECORD_BYTES, Decision, SnapshotStrategy, newest
-from .tracked import Batch, Chain, ChainSegment, ChangedAgent
+from .tracked import Batch, Chain, ChainSegment, ChangedAgent, Reset
 
 log = logging.getLogger("headwater.compactor")
 
@@ -195,9 +195,25 @@ class Planner:
         Nothing refers to these snapshots: readers find those of a deleted agent by their keys.
         """
         reset = dirty.reset
-        if reset is None or reset.restored or dirty.in_parts or not dirty.needs_older_events:
+        if reset is None or dirty.in_parts:
             return None
-        return SnapshotPlan(dirty=dirty, kept=(), new=self._ending(dirty))
+        ending = self._ending(dirty) if dirty.needs_older_events and not reset.restored else []
+        empty = map(self._snapshot_of, self._repeated_deletions(dirty.chain, reset))
+        return SnapshotPlan(dirty=dirty, kept=(), new=[*ending, *empty])
+
+    def _repeated_deletions(self, chain: Chain, reset: Reset) -> list[Reset]:
+        """Deletions that the batch repeats. A reader who looks for the last state must pass their
+        versions, and cannot tell an empty one from a pruned one without a snapshot.
+        """
+        first = reset.first or reset
+        if chain.pointers or chain.base is None or not chain.version or first.erases:
+            return reset.repeated
+        base = Reset(head=chain.base, events_offset=self._batch.start, restored=chain.restored)
+        return [base, *reset.repeated] if first.repeats(base) else reset.repeated
+
+    def _snapshot_of(self, reset: Reset) -> Snapshot:
+        agent = restored_agent(reset.head, reset.restored)
+        return full_snapshot(agent, events_offset=reset.events_offset, **self._stamp)
 
     def gap(self, dirty: ChangedAgent, reason: str) -> SnapshotPlan:
         """Plan an agent with a change that cannot be read: an increment that extends no head. So
@@ -274,8 +290,7 @@ class Planner:
         if not segments:
             if reset is None or reset.first is None or not dirty.needs_older_events:
                 return []
-            agent = restored_agent(reset.first.head, reset.first.restored)
-            return [full_snapshot(agent, events_offset=reset.first.events_offset, **self._stamp)]
+            return [] if reset.first in reset.repeated else [self._snapshot_of(reset.first)]
         draft = Draft(
             dirty=dirty,
             chain=chain,

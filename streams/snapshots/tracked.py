@@ -105,10 +105,15 @@ class Tracked(MovingHead):
         earlier, in_parts = self.reset, self.in_parts
         before = self.sealed if earlier is None else earlier.before
         first = earlier and (earlier.first or earlier)
+        repeated = [] if earlier is None else earlier.repeated
         self._empty()
         self.in_parts = in_parts
         reset = Reset(head=self.head, events_offset=offset + 1, restored=restored, erases=erases)
-        self.reset = reset if erases else replace(reset, before=before, first=first)
+        if earlier is not None and reset.repeats(earlier):
+            repeated.append(earlier)
+        self.reset = (
+            reset if erases else replace(reset, before=before, first=first, repeated=repeated)
+        )
 
     def mark(self, checkpoint: Checkpoint) -> None:
         """Add a checkpoint to the next commit."""
@@ -154,7 +159,8 @@ class ChainSegment:
 class Reset:
     """A deletion or replacement of an agent's state: the head and offset after it, the patch that
     makes the new state from the empty one, and the patches that were pending ``before``. ``first``
-    is the earliest other one of the batch. Neither goes back beyond an erasure.
+    is the earliest other one of the batch, and ``repeated`` are the batch's deletions whose next
+    version is a deletion, too. None of these goes back beyond an erasure.
     """
 
     head: Head
@@ -163,6 +169,12 @@ class Reset:
     erases: bool = False
     before: list[ChainSegment] = field(default_factory=list)
     first: Reset | None = None
+    repeated: list[Reset] = field(default_factory=list, repr=False, compare=False)
+
+    def repeats(self, earlier: Reset) -> bool:
+        """Whether both are deletions, without a version in between."""
+        is_next = self.head.version == earlier.head.version + 1
+        return is_next and not (self.restored or earlier.restored)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,6 +23,7 @@ from headwater.errors import AgentExists, AgentNotFound, InvalidState, PointNotF
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.recovery import Recovered, bulk, recover
+from headwater.recovery.travel import last_state
 from headwater.state.model import state_hash
 from headwater.state.patch import SET, encode_patch
 from streams.snapshots import Compactor
@@ -358,3 +359,25 @@ def test_a_deletion_is_undone_after_the_older_events_were_pruned(headwater_kafka
     with headwater.connect(config) as hw:
         hw.restore("a", version)
         assert list(hw.get("a").state.messages) == ["old", "last"]
+
+
+def test_a_restore_knows_the_last_state_behind_two_deletions_after_pruning(headwater_kafka):
+    """Without that state, effects after the restored version would be made again."""
+    config = fresh_config(headwater_kafka, profile="default", partitions=1)
+    with headwater.connect(config) as hw:
+        with hw.agent("a") as agent:
+            append(agent, "last")
+            version = agent.version
+        for _ in range(2):
+            with compacting(config):
+                caught_up(hw)
+            pruned = hw._recovery.events_range(0)[1]
+            with hw.agent("a") as agent:
+                agent.delete()
+        with compacting(config):
+            caught_up(hw)
+        damage.delete_events(config, 0, pruned)
+    with headwater.connect(config) as hw:
+        last = last_state(hw._recovery, "a", version + 2)
+        assert last is not None
+        assert (last.version, last.agent.document["messages"]) == (version, ["last"])

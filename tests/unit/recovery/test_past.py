@@ -130,6 +130,31 @@ def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
                 check_point(truth, point, version)
 
 
+AGAIN = [("claim", 0), DELETE]
+
+
+@given(
+    st.lists(st.sampled_from([AGAIN, [("claim", 0)], [("commit", 0)], [("restart", 0)]])),
+    st.sampled_from([[], [("say", 2)], [("restore", 2)], [("large", 3)]]),
+)
+@example([AGAIN], [])
+@example([[("commit", 0)], AGAIN], [])
+@example([[("restart", 0)], AGAIN, AGAIN], [("restore", 2)])
+@settings(max_examples=examples(60))
+def test_the_last_state_is_found_behind_repeated_deletions_without_events(between, successor):
+    rig, author = Rig(STRATEGIES[0]), Author("a")
+    rig.add(author, author.claim(), author.say("last"))
+    deeds = [deed for each in between for deed in each]
+    perform(rig, author, [DELETE, *deeds, ("claim", 0), *successor, ("commit", 0)])
+    truth = Truth.of(rig, author.key)
+    past = MemoryLog(rig, author.key, len(rig.store.events)).past()
+    past.search()
+    for version in range(1, 2 + deeds.count(DELETE)):
+        check_point(truth, past.at_version(version), version)
+    keys = [key for key, _ in rig.store.snapshots.values()]
+    assert len(keys) == len(set(keys))
+
+
 @pytest.mark.parametrize("last", [[], [DELETE], [("restore", 0)], [("long", 4), ("long", 5)]])
 def test_a_commit_with_an_erasure_has_snapshots_only_for_the_successor(last):
     rig, author = Rig(STRATEGIES[0]), Author("a")
