@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from typing import Any
 
 import msgspec
@@ -31,6 +31,7 @@ from headwater.fleet.records import (
     RecoveryItem,
     Route,
     RouteStatus,
+    StepState,
 )
 from headwater.fleet.sizes import fitting, pieces
 from headwater.log.causes import ERROR, NO_ROOM, QUEUED, is_cause, parse_refusal
@@ -232,6 +233,17 @@ class AgentMover:
             if place := self.elsewhere(agent) or self._deleted(agent):
                 self._items[agent] = RecoveryItem(agent_id=agent, ok=True, node_id=place)
         self._context.journal.update(items=self.items)
+
+    def find_all_moved(self) -> None:
+        """:meth:`find_moved` for all agents, and for those that another instance was moving when
+        it ended: their routes may have changed.
+        """
+        agents = list(self.origins)
+        for step in self._context.journal.result.steps:
+            name = step.name.partition(".")[2]
+            if step.state is StepState.BEGUN and name.startswith(("move.", "trial")):
+                agents += chain.from_iterable(step.detail.get("targets", {}).values())
+        self.find_moved(agents)
 
     def fail(self, agent: str, error: str) -> None:
         """Record an agent that does not run."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -30,7 +30,6 @@ from headwater.fleet.records import (
     FailureType,
     ProcessRole,
     RouteStatus,
-    StepState,
 )
 from headwater.fleet.sizes import fitting, pieces
 from headwater.log.causes import CRASHES
@@ -341,7 +340,7 @@ class NodeFailureStrategy:
     def _result(
         self, context: RecoveryContext, node_id: str, mover: AgentMover, quarantined: set[str]
     ) -> StrategyResult:
-        mover.find_moved([*mover.origins, *_in_interrupted_steps(context)])
+        mover.find_all_moved()
         errors = mover.errors()
         left = {agent: error for agent, error in errors.items() if agent not in quarantined}
         kept = quarantined & set(errors)
@@ -359,14 +358,6 @@ class NodeFailureStrategy:
             items=tuple(mover.items),
             again=bool(left),
         )
-
-
-def _in_interrupted_steps(context: RecoveryContext) -> Iterator[str]:
-    """The agents that another instance was moving when it ended. Their routes may have changed."""
-    for step in context.journal.result.steps:
-        name = step.name.partition(".")[2]
-        if step.state is StepState.BEGUN and name.startswith(("move.", "trial")):
-            yield from itertools.chain.from_iterable(step.detail.get("targets", {}).values())
 
 
 def steps_of(process: NodeProcess | None) -> dict[str, int]:
