@@ -50,8 +50,7 @@ def test_snapshots_flow_again(fast: Fleet) -> None:
     assert seconds <= BUSY_S, f"{seconds:.2f} s\n{fast.tails()}"
 
 
-@pytest.mark.alone
-@pytest.mark.long
+@pytest.mark.soak
 def test_snapshots_flow_again_within_the_bar(fast: Fleet) -> None:
     """The same on a machine that does nothing else: within 1.5 s."""
     seconds = flow_again_s(fast)

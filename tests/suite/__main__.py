@@ -48,7 +48,7 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     for level, text in {
         Level.CI: "add each feature on a real broker, as .ci/run does",
         Level.ALL: "add those and the long tests: faults, mutations, Compose, other versions",
-        Level.SOAK: "run only the soaks, which take ten minutes or more each",
+        Level.SOAK: "run only the tests that take ten minutes or more each, or need a fast machine",
     }.items():
         levels.add_argument(
             f"--{level}", dest="level", action="store_const", const=level, help=text
