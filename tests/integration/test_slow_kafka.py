@@ -1,6 +1,5 @@
 """Requests, connections and `doctor` behind a relay that delays each request."""
 
-import secrets
 from contextlib import closing
 
 import pytest
@@ -15,6 +14,7 @@ from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet
 from headwater.local import LocalKafka
 from tests.support.at_once import at_once
+from tests.support.clusters import fresh_prefix
 from tests.support.relay import Relay
 
 pytestmark = pytest.mark.kafka
@@ -28,8 +28,7 @@ def relay():
 
 @pytest.fixture
 def config(relay):
-    prefix = f"test-{secrets.token_hex(4)}."
-    config = headwater.Config(bootstrap_servers=relay.address, prefix=prefix, partitions=1)
+    config = headwater.Config(bootstrap_servers=relay.address, prefix=fresh_prefix(), partitions=1)
     connect_fleet(config)
     yield config
     relay.delay()

@@ -54,7 +54,7 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--silence", action="store_true", help="only runs with lasting losses")
     parser.add_argument(
         "--focus",
-        metavar="TOPIC",
+        metavar="TARGET",
         help="the topic that loses its leaders, a crash point of lives, or a fault of requests",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="runs at a time")

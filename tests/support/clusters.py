@@ -13,12 +13,16 @@ from headwater.local import ExistingKafka, LocalKafka
 Kafka = LocalKafka | ExistingKafka
 
 
+def fresh_prefix() -> str:
+    return f"test-{secrets.token_hex(4)}."
+
+
 def fresh_config(kafka: Kafka, node_id: str = "here", **settings: Any) -> Config:
     """Settings for topics that nobody else uses, with the fast profile and 4 partitions."""
     defaults: dict[str, Any] = {"profile": "fast", "partitions": 4}
     return Config(
         bootstrap_servers=kafka.bootstrap_servers,
-        prefix=f"test-{secrets.token_hex(4)}.",
+        prefix=fresh_prefix(),
         node_id=node_id,
         **(defaults | settings),
     )
