@@ -79,6 +79,20 @@ def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
     assert {name, "kept-child"}.isdisjoint(hw.agents())
 
 
+def test_a_release_gives_up_if_the_lease_never_holds(hw, monkeypatch):
+    start, attempts = Lease.start, doubt.attempts_within_lease
+    agent = hw.agent("unreleased").__enter__()
+    with agent.change() as state:
+        state.task = "kept"
+    with monkeypatch.context() as patch:
+        patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
+        patch.setattr(doubt, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
+        with pytest.raises(Unavailable, match="each attempt to write its RELEASE"):
+            agent.release()
+    with hw.agent("unreleased") as agent:
+        assert agent.state.task == "kept"
+
+
 def test_a_stop_that_loses_to_a_deletion_leaves_no_agent(hw, monkeypatch):
     hw.start("stopped", kind="Any")
     before_the_next_claim(monkeypatch, lambda: hw.delete("stopped"))
