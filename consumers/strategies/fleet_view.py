@@ -4,6 +4,7 @@ metrics.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
@@ -316,7 +317,7 @@ class FleetView:
             }
 
     def failed_since(self, node_id: str, since_s: float) -> bool:
-        """Whether a recovery of a failure of this node has started since then."""
+        """Whether a recovery has started for a process that this node had then, or later."""
         return self._failed_s.get(node_id, 0.0) >= since_s
 
     def replies(self, command_id: str) -> list[CommandReply]:
@@ -402,7 +403,7 @@ class FleetView:
                 times = [at for at in self._failures[node_id] if at >= since]
                 self._failures[node_id] = [*times, result.started_at]
                 if result.type is FailureType.NODE_FAILURE:
-                    self._failed_s[node_id] = suspended_clock()
+                    self._note_failure(node_id)
         if result.type is FailureType.RESOURCE_EXHAUSTION:
             under_way = result.status in UNDER_WAY
             (self._exhausting.add if under_way else self._exhausting.discard)(result.failure_id)
@@ -417,6 +418,17 @@ class FleetView:
             result = msgspec.structs.replace(result, steps=[], items=[])
         self._outcomes[result.failure_id] = result
         self.on_outcome(partition, result)
+
+    def _note_failure(self, node_id: str) -> None:
+        """If the node has restarted and is sending heartbeats, an earlier process has failed. The
+        present one still executes its commands, so their agents must not go elsewhere, too.
+        """
+        table, at_s = self._heartbeats, suspended_clock()
+        if node_id in table.previous:
+            process = table.latest[node_id]
+            if process.read_s > max(table.live_since_s, at_s - _OVERDUE_LEASES * process.lease_s):
+                at_s = math.nextafter(process.first_s, -math.inf)
+        self._failed_s[node_id] = max(at_s, self._failed_s.get(node_id, at_s))
 
     def _take_escalation(self, update: TableUpdate) -> None:
         if update.record is None:

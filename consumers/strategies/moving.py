@@ -178,12 +178,13 @@ class AgentMover:
     def _until_placed(
         self, name: str, agents: list[str], act: Callable[[str, Mapping[str, Any]], dict[str, Any]]
     ) -> dict[str, Any]:
-        """A step, and further ones while agents that were refused have nodes left to try."""
+        """A step, and further ones while agents that were refused or left out have nodes to try."""
         done: dict[str, Any] = {}
         for step in _step_names(name):
             done = self._context.step(step, partial(act, step), partial(self.plan, agents))
             self._recall(done)
             refused = {a for a, item in self._items.items() if is_cause(item.cause, NO_ROOM)}
+            refused.update(done.get("unplaced", ()))
             targets = self.plan(a for a in agents if a in refused)["targets"]
             if not (agents := [agent for some in targets.values() for agent in some]):
                 break
@@ -204,13 +205,25 @@ class AgentMover:
         if self._claim == "steal" and route.node_id in self._excluded:
             return ""  # it is asked to release the agent, also if the failure clears meanwhile
         process = self._context.fleet.process(route.node_id)
-        if process is None or (route.incarnation and route.incarnation != process.incarnation):
+        if process is None:
             return ""
+        if route.incarnation and route.incarnation != process.incarnation:
+            return route.node_id if self._has_failed_again(route, before) else ""
         back = suspended_clock() - process.read_s <= process.lease_s
         if before is not None and route.epoch <= before.epoch:
             return route.node_id if self._context.cleared and back else ""
         # The failed node's own route may have been read only now.
         return route.node_id if back or route.node_id not in self._excluded else ""
+
+    def _has_failed_again(self, route: Route, before: Origin | None) -> bool:
+        """Whether the process of a route, which has been replaced, got the agent after this
+        failure. The recovery of that process moves the agent, after it has counted the strike.
+        """
+        failure = self._context.failure
+        if failure.type is not FailureType.NODE_FAILURE or self.owner or before is None:
+            return False
+        is_another = route.incarnation.hex() != failure.context.get("incarnation")
+        return is_another and route.epoch > before.epoch
 
     def _left_nodes(self, agent: str) -> str:
         if self.owner:
@@ -258,10 +271,11 @@ class AgentMover:
     def _in_turns(self, name: str, plan: Mapping[str, Any]) -> dict[str, Any]:
         targets: dict[str, list[str]] = plan["targets"]
         # An agent that completes a step did not crash its node.
-        summed: dict[str, Any] = {"started": 0, "in_vain": {}, "strikes": {}}
-        for turn in range(max(map(len, targets.values()), default=0)):
+        summed: dict[str, Any] = {"started": 0, "in_vain": {}, "strikes": {}, "unplaced": []}
+        left = {node: list(agents) for node, agents in targets.items() if agents}
+        while left:
             began_s = suspended_clock()
-            now = {node: [all_[turn]] for node, all_ in targets.items() if turn < len(all_)}
+            now = {node: [agents.pop(0)] for node, agents in left.items()}
             result = self._started(self._commands(name, now), {})
             summed["started"] += result["started"]
             for node, agents in result["in_vain"].items():
@@ -269,12 +283,16 @@ class AgentMover:
             alone = {agents[0]: node for node, agents in now.items()}
             proved = self._await_proof(alone, began_s)
             summed["strikes"].update(dict.fromkeys(proved, 0))
+            for agent, node in alone.items():
+                # That node may still start this turn's agent, or get it again from its recovery.
+                if not left[node] or self._is_lost(agent, node, began_s):
+                    summed["unplaced"] += left.pop(node)
         for why, agents in plan["refused"].items():
             self._refuse(agents, why)
         return summed
 
     def _commands(self, name: str, targets: Mapping[str, Sequence[str]]) -> list[Command]:
-        commands = []
+        commands, suspects = [], self._context.fleet.strikes().keys() | self._tried.keys()
         for node_id in sorted(targets):
             # A claim would wake a sleeping agent, and take a queued one out of its queue.
             if gone := set(filter(self._left_nodes, targets[node_id])):
@@ -292,6 +310,8 @@ class AgentMover:
                     "claim": self._claim,
                     "owner": self.owner.hex(),
                     "movable": self._context.failure.type is FailureType.NODE_FAILURE,
+                    # If one crashes the node, its route lets that node's recovery take it over.
+                    "routed_first": any(agent in suspects for agent, _ in agents),
                 },
                 epochs={a: self.origins[a].epoch for a, _ in agents if a in self.origins},
             )
@@ -375,6 +395,13 @@ class AgentMover:
         self._context.wait_for(lambda: len(handled()) == len(failed), _HANDLED_S)
         return handled()
 
+    def _is_lost(self, agent: str, node_id: str, began_s: float) -> bool:
+        """Whether a node has not started an agent, or has failed or restarted since ``began_s``."""
+        fleet = self._context.fleet
+        process = fleet.process(node_id)
+        has_restarted = process is not None and process.first_s > began_s
+        return has_restarted or fleet.failed_since(node_id, began_s) or not self.has_moved(agent)
+
     def _await_proof(self, agents: Mapping[str, str], began_s: float) -> list[str]:
         """Wait until each agent has completed a step, or its node failed after ``began_s``. Returns
         the agents that completed one.
@@ -392,7 +419,7 @@ class AgentMover:
             return report is not None and not is_cause(report.cause, QUEUED)
 
         def over(agent: str, node_id: str) -> bool:
-            failed = not self.has_moved(agent) or fleet.failed_since(node_id, began_s)
+            failed = self._is_lost(agent, node_id, began_s)
             return failed or bool(excused(agent, node_id)) or self.elsewhere(agent) in WITHOUT_NODE
 
         self._context.wait_for(lambda: all(over(*each) for each in agents.items()), _TRIAL_S)

@@ -81,10 +81,9 @@ def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
 
 def test_a_release_gives_up_if_the_lease_never_holds(hw, monkeypatch):
     start, attempts = Lease.start, doubt.attempts_within_lease
-    agent = hw.agent("unreleased").__enter__()
-    with agent.change() as state:
-        state.task = "kept"
-    with monkeypatch.context() as patch:
+    with hw.agent("unreleased") as agent, monkeypatch.context() as patch:
+        with agent.change() as state:
+            state.task = "kept"
         patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
         patch.setattr(doubt, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
         with pytest.raises(Unavailable, match="each attempt to write its RELEASE"):

@@ -184,6 +184,7 @@ class CommandExecutor:
             owner=incarnation(command.arguments, "owner"),
             explicit=explicit,
             epochs=known,
+            routed_first=bool(command.arguments.get("routed_first")),
         )
         for result in results:
             reply.add(claimed(result))

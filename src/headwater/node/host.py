@@ -44,6 +44,7 @@ from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
 from headwater.node.limited import deferral_s
 from headwater.node.outbox import Outbox
 from headwater.node.places import Places
+from headwater.node.route_hold import RouteHold
 from headwater.node.routing import RouteChecks
 from headwater.node.schedules import BlockedSchedules, built_in_kinds
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
@@ -207,8 +208,10 @@ class AgentHost:
                 slot.set_mode(read_only=self.read_only)
                 if (why := paused.get(agent_id)) is not None:
                     slot.set_mode(paused=True, reason=why[0], cause=why[1] or PERSON)
+        held = new if routed_first else {}
+        hold = RouteHold(held, timeout_s, self.outbox, self._tasks, self._unhold)
         try:
-            yield from self._claim(
+            for result in self._claim(
                 new,
                 timeout_s,
                 again=False,
@@ -217,11 +220,11 @@ class AgentHost:
                 explicit=explicit,
                 epochs=epochs,
                 young=young,
-            )
+            ):
+                hold.claimed(result.agent_id)
+                yield result
         finally:
-            if routed_first:
-                self.outbox.flush()
-                self._unhold(new.values())
+            hold.close()
         for slot in known:
             if slot.await_claim(timeout_s):
                 yield ClaimResult(agent_id=slot.agent_id, slot=slot)
@@ -250,10 +253,10 @@ class AgentHost:
         left, heads, checks = dict(slots), dict[str, Head](), self.routes
 
         def objection(head: Head) -> str:
-            heads[head.agent_id] = head
+            seen, heads[head.agent_id] = heads.get(head.agent_id, head), head
             if explicit:
                 return "was deleted" if head.deleted and head.agent_id in epochs else ""
-            return checks.objection(head)
+            return checks.objection(head, seen)
 
         try:
             opened = claim_many(

@@ -374,8 +374,11 @@ class Node:
             self._store.close()
 
     def _preceded_crash(self, command: Command) -> bool:
-        """Whether the previous process may have crashed while it executed a command."""
-        return self.fleet.follows_crash and command.issued_at < self._started_ms
+        """Whether the previous process may have crashed while it executed a command. A recovery's
+        command may be older than the heartbeats that show a crash.
+        """
+        may_have_crashed = self.fleet.follows_crash or bool(command.failure_id)
+        return may_have_crashed and command.issued_at < self._started_ms
 
     def _drained(self, reason: str) -> None:
         log.info("drained: %s", reason)

@@ -218,7 +218,9 @@ class OrphanClaimer:
                 "or name it in the former_kinds of another",
                 len(agent_ids), name, ", ".join(agent_ids[:5]),
             )  # fmt: skip
-        for each in self._host.claim(wanted, timeout_s, paused=not_running, reason=reason):
+        for each in self._host.claim(
+            wanted, timeout_s, paused=not_running, reason=reason, routed_first=True
+        ):
             if each.error:
                 log.info("agent %s was not claimed: %s", each.agent_id, Content(each.error))
             if each.owned:

@@ -32,13 +32,16 @@ class RouteChecks:
         self.known: Callable[[str], Route | None] = lambda _: None
         self._tasks = tasks
 
-    def objection(self, head: Head) -> str:
-        """Why not to claim an agent. A program that stops an agent claims it, and writes the route
-        before it releases it.
+    def objection(self, head: Head, seen: Head) -> str:
+        """Why not to claim an agent, whose head this claim has last ``seen``. A program that stops
+        an agent claims it, and writes the route before it releases it.
         """
         if head.deleted:
             self.remove_if_void(head.agent_id)
             return "was deleted"
+        has_moved = head.owned and head.epoch > seen.epoch and head.incarnation != seen.incarnation
+        if has_moved and head.node_id != self._life.recovery.config.node_id:
+            return "has a new owner"  # if the agent crashes that one, it must not come here next
         if head.owned or not head.epoch:
             return ""
         route = self.known(head.agent_id)
