@@ -81,13 +81,13 @@ def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
 
 def test_a_release_gives_up_if_the_lease_never_holds(hw, monkeypatch):
     start, attempts = Lease.start, doubt.attempts_within_lease
-    with hw.agent("unreleased") as agent, monkeypatch.context() as patch:
-        with agent.change() as state:
-            state.task = "kept"
+    with hw.agent("unreleased") as agent, agent.change() as state:
+        state.task = "kept"
+    with monkeypatch.context() as patch:
         patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
         patch.setattr(doubt, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
-        with pytest.raises(Unavailable, match="each attempt to write its RELEASE"):
-            agent.release()
+        with pytest.raises(Unavailable, match="to write its RELEASE"), hw.agent("unreleased"):
+            pass
     with hw.agent("unreleased") as agent:
         assert agent.state.task == "kept"
 

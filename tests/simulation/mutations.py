@@ -632,8 +632,9 @@ _OF_SCALE = (
         name="takeover-forgets-woken-agents",
         module="streams.snapshots.reconciler",
         replace={"for prefix in (stage_prefix(LifeStage.ROUTED), OWING):": "for prefix in ():"},
-        seeds=300,
-        only=("lives", "sleep", "routes"),
+        seeds=60,
+        found_by=16,
+        only=("lives", "sleep", "routes", "kills", "crashes"),
     ),
 )
 

@@ -162,7 +162,7 @@ def test_an_agent_whose_new_node_failed_is_left_to_a_recovery_that_knows_it(know
     node = FleetNode(node_id="b", mode=NodeMode.RUNNING, lease_s=3.0, kinds=frozenset({"K"}))
     shared = shared_with(
         route=lambda _: route, process=lambda _: None, nodes=lambda: [node], exhausted=frozenset,
-        failed_since=lambda *_: True, replies=lambda _: [], lease_s=3.0,
+        failed_since=lambda *_: True, replies=lambda _: [], lease_s=3.0, strikes=dict,
         outcomes=lambda: [msgspec.structs.replace(other, steps=[step])],
     )  # fmt: skip
     journal = RecoveryJournal(shared.sender, first_result(FAILURE, 1), node_id="h")
@@ -216,6 +216,7 @@ def test_an_agent_is_offered_to_each_node_until_one_has_room(how, error, tried, 
     shared = shared_with(
         route=lambda _: route, routes=lambda _: [route], process=lambda _: None, lease_s=3.0,
         nodes=lambda: nodes, exhausted=frozenset, failed_since=lambda *_: False, replies=replies,
+        strikes=dict,
     )  # fmt: skip
     journal = RecoveryJournal(shared.sender, first_result(FAILURE, 1), node_id="h")
     context = RecoveryContext(shared, FAILURE, journal, 1, lambda _: None)
