@@ -141,6 +141,29 @@ def test_an_undone_deletion_brings_back_the_children_and_their_reports(hw, famil
     assert family.take() == ["B"]
 
 
+def test_an_undone_deletion_returns_no_child_of_a_predecessor(hw, monkeypatch):
+    """The successor is deleted while its child of the same id is still in its outbox."""
+    family = Family(hw)
+    family.finish(family.a, "the predecessor's")
+    hw.delete(family.id)
+    hw.start(family.id, kind="Parent")
+
+    def start(_self, _parent, _version, spawns):
+        if spawns:
+            raise Unavailable("not now")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("headwater.life.children.Children.start", start)
+        with suppress(Unavailable), hw.agent(family.id) as agent, agent.change() as state:
+            state.spawn(family.a, kind="Child")
+        last = family.version()
+        hw.delete(family.id)
+    hw.restore(family.id, last)
+    with pytest.raises(AgentNotFound):
+        hw.recover(family.a)
+    assert family.take() == ["it was deleted"]
+
+
 def test_a_child_that_was_deleted_by_itself_stays_deleted_and_reports_once(hw):
     family = Family(hw)
     hw.delete(family.a)

@@ -41,6 +41,7 @@ from headwater.state.ledger import restore_ledger
 from headwater.state.life import (
     CHILDREN,
     REPORTED,
+    SPAWNED,
     Failed,
     children_of,
     outcome_of,
@@ -57,7 +58,7 @@ from headwater.state.reports import (
     round_of,
 )
 from headwater.state.runtime import CANCELLED, NEXT, RUNTIME, restore_runtime, runtime_of
-from headwater.state.spawns import OUTBOX, VERSIONS, report_key
+from headwater.state.spawns import OUTBOX, VERSIONS, report_key, spawns_of
 from headwater.state.values import copy_value, pack
 
 
@@ -126,12 +127,13 @@ def _restored_state(session: Session, target: Recovered) -> Document:
         last = last_state(context.recovery, agent_id, session.version)
         is_same_life = last is not None and start_of(last.agent.document) == start_of(past)
         present = last.agent.document if last and is_same_life else past
+        version = last.version if last and is_same_life else target.version
         if any(belongings_of(agent_id, present)):
             if last is not None and any(belongings_of(agent_id, last.agent.document)):
                 _check_same_life(agent_id, target.version, past, last.agent.document)
             undo = UndoNote(version=session.version, target=target.version)
             context.directory.write(agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
-        _restore_belongings(session, present)
+        _restore_belongings(session, present, version)
         if labels := thread_labels(agent_id, past):
             context.directory.set_labels(agent_id, labels)
     _check_same_life(agent_id, target.version, past, present)
@@ -147,11 +149,14 @@ def _restored_state(session: Session, target: Recovered) -> Document:
     return document
 
 
-def _restore_belongings(owner: Session, document: Document) -> None:
-    """Undo the deletion of what was deleted with an agent, from the leaves up."""
+def _restore_belongings(owner: Session, document: Document, version: int) -> None:
+    """Undo the deletion of what was deleted with an agent, from the leaves up. ``document`` is its
+    state at ``version``.
+    """
     context = owner._context
     found: list[tuple[Recovered, Recovered]] = []
-    left, seen = list(belongings_of(owner.agent_id, document)), {owner.agent_id}
+    left = list(belongings_of(owner.agent_id, document))
+    seen = {owner.agent_id: (document, version)}
     while left:
         belonging = left.pop()
         deleted = context.recovery.look(name := belonging.agent_id)
@@ -160,8 +165,10 @@ def _restore_belongings(owner: Session, document: Document) -> None:
         # If it is not deleted, an interrupted call has claimed it.
         if deleted.head.request_id == WITH_OWNER:
             last = last_state(context.recovery, name, deleted.version)
-            if last is not None and belonging.includes(last.agent.document):
-                seen.add(name)
+            if last is None or not belonging.includes(last.agent.document):
+                continue
+            if not _is_of_earlier_life(context, last, belonging.owner, *seen[belonging.owner]):
+                seen[name] = last.agent.document, last.version
                 found.append((deleted, last))
                 left += belongings_of(name, last.agent.document)
     for deleted, last in reversed(found):
@@ -171,6 +178,21 @@ def _restore_belongings(owner: Session, document: Document) -> None:
             if session.version == deleted.version:
                 session._restore_to(PastState(recovered=last), reason="with its owner")
         crash_point("undelete.after_belonging")
+
+
+def _is_of_earlier_life(
+    context: Context, child: Recovered, parent: str, document: Document, version: int
+) -> bool:
+    """Whether a parent, with ``document`` at ``version``, had not started a child in its outbox
+    yet, so that the agent of that id is the child of a predecessor.
+    """
+    name, spawned = child.agent_id, runtime_of(child.agent.document).get(SPAWNED)
+    if not spawned or (spawn := spawns_of(document).get(name)) is None or spawn.retry:
+        return False
+    with suppress(PointNotFound):
+        states = (at(context.recovery, parent, v) for v in range(version - 1, spawned - 1, -1))
+        return any(name not in spawns_of(each.agent.document) for each in states)
+    return False
 
 
 def _keep_own_report(
