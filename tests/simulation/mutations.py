@@ -56,6 +56,7 @@ _ALL = (
         module="headwater.agent.releasing",
         replace={"        self._given_up.put((agent_id, unused))\n": ""},
         seeds=60,
+        found_by=3,
         only=("signals", "cuts", "failovers"),
     ),
     Mutation(
@@ -408,7 +409,7 @@ _ALL = (
         module="headwater.life.reporting",
         replace={"key=report_key(self.child, round_),": ""},
         seeds=60,
-        found_by=12,
+        found_by=39,
         only=("children", "crashes", "pauses", "slow"),
     ),
 )
@@ -420,7 +421,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
-        found_by=5,
+        found_by=7,
         only=("lives", "transactions", "crashes"),
     ),
     Mutation(
@@ -428,7 +429,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"not stopped.belongings and parent_of(session._document) is None:": "True:"},
         seeds=100,
-        found_by=1,
+        found_by=9,
         only=("lives", "erasures", "crashes"),
         focus="delete.",
     ),
@@ -437,7 +438,6 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
-        found_by=17,
         only=("lives", "erasures", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -460,6 +460,7 @@ _OF_LIVES = (
         module="headwater.node.routing",
         replace={"return is_halted and max(": "return False and max("},
         seeds=100,
+        found_by=34,
         only=("lives", "stops", "routes", "pauses"),
     ),
     # Several callers complete it, unfenced.
@@ -468,6 +469,7 @@ _OF_LIVES = (
         module="headwater.life.children",
         replace={"if not child.head.sequence:": "if True:"},
         seeds=100,
+        found_by=3,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
@@ -475,6 +477,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
+        found_by=9,
         only=("lives", "transactions", "erasures", "pauses"),
         focus="spawn.before",
     ),
@@ -492,7 +495,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
-        found_by=17,
+        found_by=8,
         only=("lives", "erasures", "pauses"),
         focus="report.",
     ),
@@ -515,7 +518,7 @@ _OF_LIVES = (
         module="headwater.fleet.deriving",
         replace={"self._shadowed.add(key)": "pass"},
         seeds=100,
-        found_by=32,
+        found_by=2,
         only=("lives", "stops", "pauses"),
     ),
     # A backup is several moments.
@@ -548,13 +551,16 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.UNDO in life.owed and": "if False and"},
         seeds=100,
+        found_by=8,
         only=("lives", "restores", "deletions", "attachments", "crashes"),
+        focus="undelete.",
     ),
     Mutation(
         name="seal-ignored",
         module="headwater.agent.inbox_writer",
         replace={"if not self._may_unseal():": "if False:"},
         seeds=30,
+        found_by=15,
         only=("lives", "expiries", "pauses"),
     ),
     Mutation(
@@ -584,7 +590,6 @@ _OF_SCALE = (
         module="headwater.log.lives",
         replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
         seeds=40,
-        found_by=8,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(
@@ -619,6 +624,7 @@ _OF_SCALE = (
             "head.sequence:": "head.exists:",
         },
         seeds=30,
+        found_by=2,
         only=("children", "schedules", "crashes"),
     ),
     Mutation(
