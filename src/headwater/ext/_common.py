@@ -18,8 +18,8 @@ from headwater.text import install_hint
 _TESTED = {
     "langgraph": {"langgraph": "1.3.6", "langgraph-checkpoint": "4.4.2"},
     "langchain": {"langchain": "1.7.1", "langgraph": "1.3.6"},
-    "openai-agents": {"openai-agents": "0.28.0"},
-    "pydantic-ai": {"pydantic-ai-slim": "2.82.0"},
+    "openai-agents": {"openai-agents": "0.30.0"},
+    "pydantic-ai": {"pydantic-ai-slim": "2.85.0"},
 }
 """By extra: the versions that have every name that its adapter uses."""
 
