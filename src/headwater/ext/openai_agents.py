@@ -31,6 +31,13 @@ from headwater.errors import describe
 from headwater.ext._bounded import bounded, bounded_result
 from headwater.ext._common import agent_id, client_of, incompatible, needs_extra, upstream
 from headwater.ext._numbered import enclosing, make
+from headwater.ext._openai_responses import (
+    dump_response,
+    dump_stream,
+    is_final,
+    load_response,
+    load_stream,
+)
 from headwater.ext._unclaimed import read, update
 from headwater.state.types import NO_TYPES
 
@@ -39,7 +46,6 @@ with needs_extra("openai-agents"):
         AgentsException,
         FunctionTool,
         Model,
-        ModelBehaviorError,
         ModelResponse,
         OpenAIResponsesCompactionSession,
         SessionSettings,
@@ -54,8 +60,6 @@ with needs_extra("openai-agents"):
     from agents.memory.session_settings import coerce_session_settings, resolve_session_limit
     from agents.tool import get_function_tool_origin
     from agents.tool_context import ToolContext
-    from agents.usage import deserialize_usage, serialize_usage
-    from openai.types.responses import Response, ResponseCompletedEvent
     from pydantic_core import to_jsonable_python
 
 __all__ = ["DurableModel", "HeadwaterSession", "durable_tool"]
@@ -69,6 +73,9 @@ _evaluate_approval = upstream(
 )
 
 _PAYLOAD = "openai-agents.json"
+_FAILED, _FAILURE = "_function_tool_default_failure_handled", "openai-agents.failure"
+"""Marks an output as the SDK's error message, which need not fit the tool's schema: in the tool's
+context, and in the recorded result."""
 _WRITES, _WRITES_KEPT = "durable_writes", 100
 """In the session's ``state.data``: the token and the result of its last durable writes."""
 
@@ -283,41 +290,42 @@ class DurableModel(Model):
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_model"), name)
 
+    def _reports_dispatch(self, *, stream: bool) -> bool:
+        """The runner has to count the turn: it takes no report from a wrapped model."""
+        return False
+
     async def get_response(self, *args: Any, **options: Any) -> ModelResponse:
         """The recorded response, or a new one."""
 
         async def ask() -> dict[str, Any]:
-            response = await self._model.get_response(*args, **options)
-            output = [_dumped(item) for item in response.output]
-            return vars(response) | {"output": output, "usage": serialize_usage(response.usage)}
+            return dump_response(await self._model.get_response(*args, **options))
 
         if current_agent() is None:
             return await self._model.get_response(*args, **options)
         found = await _recorded(f"model/{_request(args, options)}", ask, idempotent=True)
-        output = Response.construct(output=found["output"]).output
-        return ModelResponse(
-            **found | {"output": output, "usage": deserialize_usage(found["usage"])}
-        )
+        return load_response(found)
 
     def stream_response(self, *args: Any, **options: Any) -> AsyncIterator[Any]:
-        """The events of a new response as they come; of a recorded one, only the last."""
+        """The events of a new response as they come; of a recorded one, only its outcome."""
         if current_agent() is None:
             return self._model.stream_response(*args, **options)
         return self._stream(args, options)
 
     async def _stream(self, args: Sequence[Any], options: dict[str, Any]) -> AsyncIterator[Any]:
         events: asyncio.Queue[Any] = asyncio.Queue()
-        completed = []
+        final = None
 
         async def ask() -> Any:
+            nonlocal final
+            done = []
             async for event in self._model.stream_response(*args, **options):
-                if event.type == "response.completed":
-                    completed.append(event)  # the runner acts on it, so it is recorded first
-                else:
-                    events.put_nowait(event)
-            if not completed:
-                raise ModelBehaviorError("Model did not produce a final response")
-            return _dumped(completed[-1])
+                if is_final(event):
+                    final = event  # the runner acts on it, so it is recorded first
+                    continue
+                if event.type == "response.output_item.done":
+                    done.append(event)
+                events.put_nowait(event)
+            return dump_stream(final, done)
 
         call = f"stream/{_request(args, options)}"
         asking = asyncio.create_task(_recorded(call, ask, idempotent=True))
@@ -326,7 +334,8 @@ class DurableModel(Model):
             while (event := await events.get()) is not None:
                 yield event
             found = await asking
-            yield completed[-1] if completed else ResponseCompletedEvent.construct(**found)
+            for event in load_stream(found) if final is None else [final]:
+                yield event
         finally:
             asking.cancel()
 
@@ -354,12 +363,18 @@ def durable_tool(tool: FunctionTool, *, idempotent: bool = False) -> FunctionToo
             return output
 
         async def stored() -> Any:
-            return _as_plain(await call(), has_schema=tool.output_json_schema is not None)
+            has_schema = tool.output_json_schema is not None
+            output = _as_plain(await call(), has_schema=has_schema)
+            return {_FAILURE: output} if has_schema and getattr(context, _FAILED, False) else output
 
         if is_agent or current_agent() is None:
             return await call()
         name = f"{tool.name}/{context.tool_call_id}/{_digest([enclosing(), arguments])}"
-        return await _recorded(name, stored, idempotent=idempotent)
+        output = await _recorded(name, stored, idempotent=idempotent)
+        if isinstance(output, dict) and output.keys() == {_FAILURE}:
+            setattr(context, _FAILED, True)
+            return output[_FAILURE]
+        return output
 
     async def needs_approval(context: Any, parameters: dict[str, Any], call_id: str) -> bool:
         # For its own invoker, the SDK also asks if validation changes the arguments.
@@ -414,10 +429,6 @@ def _digest(value: Any) -> str:
     bounded(value)
     text = json.dumps(value, sort_keys=True, default=lambda v: to_jsonable_python(v, fallback=str))
     return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-
-def _dumped(value: Any) -> Any:
-    return value.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
 
 
 def _as_plain(output: Any, *, has_schema: bool) -> Any:
