@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from headwater.log.checkpoints import Checkpoint, CheckpointState
     from headwater.recovery import Recovered, Recovery
     from headwater.state.compare import Difference
+    from headwater.state.model import Document
 
 
 @click.command(cls=MomentCommand)
@@ -211,14 +213,21 @@ def fork(
     """Create an agent from another one's state.
 
     The state is copied: neither agent affects the other. MOMENT is a version (42), a time
-    (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or snapshot.
+    (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or snapshot. First lists the
+    effects since that moment that the fork may repeat.
     """
+    from headwater.cli.repeated_effects import RepeatedEffects, repeated_effects
+
     with connected() as client:
-        now = client.recover(agent_id, upgrade=False) if moment is None else None
-        version = now.version if now else client.at(agent_id, moment).version
+        if now := client.recover(agent_id, upgrade=False) if moment is None else None:
+            repeated = RepeatedEffects(agent_id=agent_id, version=now.version)
+        else:
+            repeated = repeated_effects(client, client.at(agent_id, moment))
+        version = repeated.version
         what = f"create agent {new_id!r} with the state of {agent_id!r} at version {version}"
+        warning = repeated.warning("--later-effects", is_used=later_effects)
         made = None
-        if confirm(what, yes=yes, dry_run=dry_run):
+        if confirm("\n".join([what, *warning]), yes=yes, dry_run=dry_run):
             made = client.fork(
                 agent_id,
                 version if now else moment,
@@ -235,6 +244,7 @@ def fork(
                 "version": made.version if made else None,
                 "state_hash": made.state_hash.hex() if made else None,
                 "invalid": _failed_check(made),
+                **repeated.as_json(),
                 "dry_run": dry_run,
             }
         )
@@ -487,8 +497,10 @@ def _write_atomically(file: Path, data: bytes) -> None:
 def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
     """Create an agent from an exported checkpoint.
 
-    Verifies the file first; if it is damaged, nothing is written.
+    Verifies the file first; if it is damaged, nothing is written. Lists the effects since the
+    checkpoint that the new agent may repeat, if this cluster has the original.
     """
+    from headwater.cli.repeated_effects import RepeatedEffects, repeated_effects
     from headwater.encryption import keyring_of
     from headwater.encryption.exports import decrypt_export
     from headwater.state.model import state_hash
@@ -505,13 +517,18 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
     found, document = read_export(decrypt_export(keyring_of(config_without_kafka()), data))
     version, digest = 0, state_hash(_checked(new_id), document)
     recovered: Recovered | None = None
+    gap = "a dry run reads only the file" if dry_run else "this cluster cannot read the original"
+    repeated = RepeatedEffects(agent_id=found.agent_id, version=found.version, gap=gap)
     if not dry_run:
         with connected() as client:
+            if origin := _original(client, found, document):
+                repeated = repeated_effects(client, origin)
             recovered = client.import_checkpoint(data, new_id)
         version, digest = recovered.version, recovered.state_hash
     if as_json:
         imported = {"agent_id": new_id, "version": version, "state": digest.hex()}
         imported |= {"dry_run": dry_run, "invalid": _failed_check(recovered)}
+        imported |= repeated.as_json()
         emit_json({**imported, "checkpoint": _checkpoint_json(found)})
     else:
         say(
@@ -519,6 +536,17 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
             f"{found.checkpoint_id!r} of agent {found.agent_id!r}, version {found.version}"
         )
         say_invalid(recovered.invalid if recovered else None)
+    if warning := repeated.warning("`headwater fork --later-effects`"):
+        say("\n".join(warning))
+
+
+def _original(client: Client, found: Checkpoint, document: Document) -> Recovered | None:
+    """The exported state in this cluster's log, where another agent may have the same id."""
+    with suppress(HeadwaterError):
+        past = client.at(found.agent_id, found.version)
+        if past.agent.document == document:
+            return past
+    return None
 
 
 def _checked(agent_id: str) -> str:
