@@ -6,7 +6,7 @@ A record extends one head, so it counts once at most, and never after a later on
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -48,6 +48,7 @@ from headwater.log.lives import ExpirySeal, LifeNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
 from headwater.recovery.checkpoints import head_of
+from headwater.state.calls import HeldKeys
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import Document
 from headwater.state.patch import encode_patch
@@ -56,6 +57,8 @@ from headwater.waves import Staged, in_wave
 
 _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
 """Each time an inbox has grown by so much, its sender reads which messages were taken."""
+_HELD_MS, _HELD_BYTES = 60_000, 100
+"""While old keys are held, a sender reads the agent so often; and its memory for each held key."""
 _BATCH_BYTES = 512 << 10
 
 
@@ -66,6 +69,7 @@ class _Parcel(NamedTuple):
     limits: InboxLimits | None
     life: int | None
     asks_run: bool = False
+    released: Collection[int] = ()
 
 
 _Outgoing = QueuedWrite[_Parcel]
@@ -131,7 +135,8 @@ class InboxWriter(GroupCommit[_Parcel]):
         name = inbox_id(agent_id, context.recovery.partitions)
         who = Claimant(agent_id=name, session_id="inbox", request_id=None)
         self._inbox = _InboxAppender(context, who, self._timeout_s)
-        self._cursor = InboxCursor.of(None)
+        self._cursor, self._held, self._read_ms = InboxCursor.of(None), HeldKeys(), 0
+        """Of the agent's last state that was read, and when that was."""
         self._outcomes: _Outcomes = {}
         """Those that hold if the record that was sent is admitted."""
         self._born: tuple[int, int] = -1, 0
@@ -144,17 +149,27 @@ class InboxWriter(GroupCommit[_Parcel]):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the payloads that it keeps in memory."""
-        return sum(len(each.payload) for each in self.messages)
+        """The size of the payloads and held keys that it keeps in memory."""
+        held_bytes = _HELD_BYTES * len(self._held.ids)
+        return held_bytes + sum(len(each.payload) for each in self.messages)
 
     def sending(
         self, message: StoredMessage, limits: InboxLimits | None, life: int | None = None
     ) -> Staged[int]:
         """Store a message, and return its id; see ``InboxStore.send``."""
         receipt = yield from self._storing(_Parcel([(message, None)], limits, life))
-        if receipt.full is not None:
-            raise receipt.full
-        return receipt.ids[0]
+        return receipt.only_id() + receipt.shift
+
+    def calling(
+        self,
+        message: StoredMessage,
+        limits: InboxLimits | None,
+        life: int | None,
+        released: Collection[int],
+    ) -> Staged[int]:
+        """See ``InboxStore.calling``."""
+        parcel = _Parcel([(message, None)], limits, life, released=released)
+        return (yield from self._storing(parcel)).only_id()
 
     def delivering(
         self, letters: Sequence[Letter], limits: InboxLimits, life: int | None, *, is_new: bool
@@ -304,18 +319,22 @@ class InboxWriter(GroupCommit[_Parcel]):
     def _plan(
         self, batch: Sequence[_Outgoing], needs: AgentNeeds | None = None
     ) -> tuple[InboxChange, _Outcomes, bool]:
-        """The change, its outcomes, and whether taken messages should be removed first."""
-        change = InboxChange(self._agent_id, self._inbox.agent, self._cursor, needs)
+        """The change, its outcomes, and whether the agent should be read first, to remove more."""
+        change = InboxChange(self._agent_id, self._inbox.agent, self._cursor, needs, self._held)
         before = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
         outcomes: _Outcomes = {each: self._add(change, each.write) for each in batch}
         after = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
         is_full = any(isinstance(each, InboxReceipt) and each.full for each in outcomes.values())
-        return change, outcomes, is_full or after != before
+        is_due = self._context.now_ms() >= self._read_ms + _HELD_MS
+        is_held = is_due and any(change.old_keys().values())
+        return change, outcomes, is_full or is_held or after != before
 
     def _add(self, change: InboxChange, parcel: _Parcel) -> InboxReceipt | HeadwaterError:
         if parcel.life is not None and parcel.life < self._born_version():
             return AgentNotFound(f"agent {self._agent_id!r} was deleted")
-        return change.add_all(parcel.letters, parcel.limits, asks_run=parcel.asks_run)
+        return change.add_all(
+            parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released
+        )
 
     def _born_version(self) -> int:
         """Read after the inbox, whose head a later life moves before it begins."""
@@ -329,7 +348,8 @@ class InboxWriter(GroupCommit[_Parcel]):
         return self._born[1]
 
     def _read_agent(self) -> Document | None:
-        """The agent's state, whose cursor is used from now on."""
+        """The agent's state, whose cursor and held keys are used from now on."""
+        self._read_ms = self._context.now_ms()
         replica = self._context.replica  # has the agents that are called, with all their replies
         try:
             found = replica.newest(self._agent_id) if self._agent_id in replica else None
@@ -337,7 +357,8 @@ class InboxWriter(GroupCommit[_Parcel]):
                 found = self._context.recovery.recover(self._agent_id)
         except Unprovable:  # the agent gets its messages after its repair
             return None
-        self._cursor = InboxCursor.of(runtime_of(found.agent.document))
+        runtime = runtime_of(found.agent.document)
+        self._held, self._cursor = HeldKeys.of(runtime, self._read_ms), InboxCursor.of(runtime)
         return found.agent.document
 
     def _append(self, kind: str, patch: bytes) -> None:

@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from types import MappingProxyType
@@ -40,7 +40,7 @@ from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
 from headwater.state.ids import check_id_of_record
 from headwater.state.inbox import StoredMessage, WakeRequest
-from headwater.state.replies import ReplyTerms
+from headwater.state.replies import CALLER, ReplyTerms
 from headwater.state.types import Types
 from headwater.tracing import current_traceparent
 from headwater.waves import Staged, alone
@@ -159,6 +159,10 @@ class Inboxes:
         """Shared by all inboxes."""
         return Barriers(self.context)
 
+    def true_end(self, partition: int, deadline_s: float) -> int:
+        """See :class:`InboxStore`."""
+        return self.barriers.append(partition, deadline_s).offset + 1
+
     def reply_terms(self) -> ReplyTerms:
         """See :class:`InboxStore`."""
         config = self.context.config
@@ -211,12 +215,30 @@ class Inboxes:
         life: int | None = None,
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
+        message, limits = self._prepare(agent_id, payload, topic, key, sender, unlimited)
+        return self._writer(agent_id).sending(message, limits, life)
+
+    def calling(
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: str | None,
+        life: int | None,
+        released: Collection[int],
+    ) -> Staged[int]:
+        """See :class:`InboxStore`."""
+        message, limits = self._prepare(agent_id, payload, topic, key, CALLER, False)
+        return self._writer(agent_id).calling(message, limits, life, released)
+
+    def _prepare(
+        self, agent_id: str, payload: Any, topic: str, key: object, sender: object, unlimited: bool
+    ) -> tuple[StoredMessage, InboxLimits | None]:
         types, now_ms = self.context.recovery.types, self.context.now_ms()
         if not unlimited:
             types = message_types(self.context.config, types, agent_id)
         message = new_message(types, payload, topic, key, sender, now_ms)
-        limits = None if unlimited else limits_for(self.context.config, agent_id, message)
-        return self._writer(agent_id).sending(message, limits, life)
+        return message, None if unlimited else limits_for(self.context.config, agent_id, message)
 
     def delivering(
         self,
@@ -262,9 +284,7 @@ class Inboxes:
             self._writers.pop(agent_id, None)
 
     def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:
-        """The offset after the messages that this connection has recently sent to an agent, and
-        the inbox as of then or later.
-        """
+        """See :class:`InboxStore`."""
         writer = self._writers.get(agent_id)
         return (0, ()) if writer is None else (writer.next_offset, writer.messages)
 
@@ -459,7 +479,7 @@ class FollowedInbox:
     def sync(self) -> None:
         """See :class:`InboxFeed`."""
         deadline_s = time.monotonic() + self._inboxes.context.config.read_timeout.total_seconds()
-        self._read(self._inboxes.barriers.append(self.copy.partition, deadline_s).offset + 1)
+        self._read(self._inboxes.true_end(self.copy.partition, deadline_s))
 
     def adopt(self, found: Recovered) -> None:
         """Take a recovery of the inbox, unless it was read further meanwhile."""

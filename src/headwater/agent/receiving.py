@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -66,6 +66,9 @@ class InboxStore(Protocol):
     def reply_terms(self) -> ReplyTerms:
         """The time and the limits for a reply that is made now."""
 
+    def true_end(self, partition: int, deadline_s: float) -> int:
+        """The offset after a barrier, which concurrent callers share."""
+
     def open(self, agent_id: str, offset: int, notify: Notify) -> InboxFeed:
         """Follow an inbox, with at least the records below ``offset``. Does no I/O."""
 
@@ -81,6 +84,24 @@ class InboxStore(Protocol):
         life: int | None = None,
     ) -> Staged[int]:
         """:meth:`send` as a call of a wave."""
+
+    def calling(
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: str | None,
+        life: int | None,
+        released: Collection[int],
+    ) -> Staged[int]:
+        """:meth:`sending` for a call, which gets the stored id. The keys of the ``released``
+        messages count as unused.
+        """
+
+    def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:
+        """The offset after the messages that this connection has recently sent to an agent, and
+        the inbox as of then or later.
+        """
 
     def send(
         self,
@@ -132,12 +153,12 @@ class SessionInbox:
     """The source of ``state.inbox``. It follows the inbox from its first use on."""
 
     __slots__ = (
-        "_feed", "_listeners", "_lock", "_offset", "_open", "_store", "is_expected", "is_void",
-        "max_attempts",
+        "_feed", "_listeners", "_lock", "_offset", "_open", "_store", "agent_id", "is_expected",
+        "is_void", "max_attempts",
     )  # fmt: skip
 
     def __init__(self, store: InboxStore, agent_id: str, offset: int, max_attempts: int) -> None:
-        self.max_attempts = max_attempts
+        self.agent_id, self.max_attempts = agent_id, max_attempts
         self.is_expected = False
         """Whether the next change probably takes messages, which are not loaded yet."""
         self.is_void = False

@@ -219,7 +219,7 @@ class Session(WritingSession):
         """Replace the whole state, but for the ledger of effects, by ``document``: one RESTORE,
         which depends on nothing before it. Returns the bytes of its patch.
         """
-        return self._in_turn(self._put_in_turn, document)
+        return self._in_turn(self._replacing, self._put_in_turn, document)
 
     def _put_repaired(self, document: Document) -> int:
         """:meth:`_put` for a session without a proved state: runtime entries are the document's."""
@@ -229,7 +229,7 @@ class Session(WritingSession):
         self._prepare()
         restore_ledger(document, self._document)
         if not repaired:
-            restore_runtime(document, self._document)
+            self._take_runtime(document, restore_runtime)
         return self._write_restore(document)
 
     def _write_restore(self, document: Document) -> int:

@@ -31,15 +31,18 @@ from headwater.config.levels import EVENTUAL, WEAK, Level
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.log.checkpoints import Checkpoint
+from headwater.log.inboxes import InboxRequest
 from headwater.log.limits import Allowance, QueueAddress
 from headwater.recovery import Recovered
+from headwater.state.calls import keep_calls
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
 from headwater.state.inbox import WakeRequest, as_topics, has_set_aside, note_failure
 from headwater.state.ledger import replace_ledger
 from headwater.state.model import AgentState, Document, document_of
 from headwater.state.patch import encode_patch
-from headwater.state.runtime import keep_runtime
+from headwater.state.replies import SHIFT
+from headwater.state.runtime import keep_runtime, runtime_of
 from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
 from headwater.state.values import pack
 from headwater.threads import Caller, current_caller, in_session_thread
@@ -90,14 +93,43 @@ class WritingSession(SessionBase, ABC):
     ) -> None:
         """Make the state equal to ``state`` in one change: for callers who have whole states."""
         with span("change", agent_id=self.agent_id):
-            self._in_turn(self._replace, state, self._level_of(level, wait))
+            self._in_turn(self._replacing, self._replace, state, self._level_of(level, wait))
 
     async def _replace_async(
         self, state: AgentState, *, level: LevelLike | None = None, wait: bool | None = None
     ) -> None:
         """:meth:`replace` without blocking the event loop."""
         with span("change", agent_id=self.agent_id):
-            await self._in_turn_async(self._replace, state, self._level_of(level, wait))
+            await self._in_turn_async(
+                self._replacing, self._replace, state, self._level_of(level, wait)
+            )
+
+    def _replacing(self, write: Callable[..., T], *args: Any) -> T:
+        """With the turn: write a whole state, and let senders know if it has shifted the ids."""
+        self._prepare()
+        before, result = runtime_of(self._document).get(SHIFT), write(*args)
+        if runtime_of(self._document).get(SHIFT) != before:
+            self._continue_inbox({})
+        return result
+
+    def _continue_inbox(self, keys: Mapping[str, list[int]]) -> None:
+        """See `InboxRequest.to_continue`. The state is written, so an error is only logged."""
+        try:
+            if (shift := runtime_of(self._document).get(SHIFT, 0)) or keys:
+                self._context.inboxes.request(self.agent_id, InboxRequest.to_continue(shift, keys))
+        except HeadwaterError as error:
+            log.warning("agent %s: its inbox lacks its new ids or keys: %s", self.agent_id, error)
+
+    def _take_runtime(
+        self,
+        document: Document,
+        keep: Callable[[Document, Document], None],
+        is_foreign: bool = False,
+    ) -> None:
+        """Give a new state this agent's runtime entries by ``keep``, and apply `keep_calls`."""
+        given = runtime_of(document)
+        keep(document, self._document)
+        keep_calls(document, given, self._now_ms(), is_foreign=is_foreign)
 
     def _difference(self, state: AgentState) -> tuple[Document, bytes | None]:
         """``state`` as this session would store it, and the patch to it; None if it is equal."""
@@ -106,7 +138,7 @@ class WritingSession(SessionBase, ABC):
         self._stamp(document["metadata"])
         replace_ledger(document, self._document)
         self._follow_calls(document["tool_contexts"])
-        keep_runtime(document, self._document)
+        self._take_runtime(document, keep_runtime, state.agent_id != self.agent_id)
         self._check_rules(document)
         ops = diff(self._document, document)
         if not ops:
@@ -236,10 +268,11 @@ class WritingSession(SessionBase, ABC):
         except HeadwaterError as failure:
             log.warning("agent %s: a message's attempt was not counted: %s", self.agent_id, failure)
             return
+        shift = runtime_of(self._document).get(SHIFT, 0)
         for message_id in aside:
             log.error(
                 "agent %s: message %d is set aside after %s; `headwater redeliver` delivers it",
-                self.agent_id, message_id, type(error).__name__,
+                self.agent_id, message_id + shift, type(error).__name__,
             )  # fmt: skip
         if aside:
             self._update_mark()

@@ -41,6 +41,7 @@ from headwater.log.progress import PROGRESS_PREFIX
 from headwater.log.records import Encoder, StateChange, parse
 from headwater.log.sealing import seal
 from headwater.log.snapshots import IndexEntry, Pointer, encode_entry, full_snapshot
+from headwater.state.calls import HeldKeys
 from headwater.state.inbox import CURSOR, InboxCursor, StoredMessage
 from headwater.state.life import CHILDREN, REPORTED, START, AgentOutcome, outcome_of
 from headwater.state.model import Document
@@ -266,8 +267,9 @@ class LossSurvey:
             messages.append(InboxRequest.to_wake(agent.version))
             versions = inbox.head.version, self._versions[inbox.head.agent_id]
             inbox.head = replace(inbox.head, version=max(*versions, agent.least_inbox_version))
+        held = HeldKeys.of(agent.runtime, wall_ms())
         for first in range(0, len(messages), MAX_BATCH):
-            change = InboxChange(name, inbox, InboxCursor.of(agent.runtime))
+            change = InboxChange(name, inbox, InboxCursor.of(agent.runtime), held=held)
             for message in messages[first : first + MAX_BATCH]:
                 change.add(message, None)
             _extend(inbox, "CHANGE", encode_patch(change.ops(agent.version)))

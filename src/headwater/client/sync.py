@@ -6,17 +6,17 @@ import heapq
 import logging
 import os
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta, tzinfo
-from functools import partial
+from functools import partial, wraps
 from itertools import chain, islice
-from typing import Any, Literal, Unpack, overload
+from typing import Any, Literal, TypeVar, Unpack, cast, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade
 from headwater.agent.claim import Claimant, Claimer, ClaimPolicy, Taken, same_session
 from headwater.agent.context import Context
-from headwater.agent.current import as_current
+from headwater.agent.current import as_current, current_agent
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.inboxes import Inboxes, delete_inherited_inbox
 from headwater.agent.lease import Lease
@@ -46,6 +46,7 @@ from headwater.config.convert import (
     check_names,
 )
 from headwater.errors import (
+    AgentExists,
     AgentNotFound,
     ConfigError,
     ForkedProcess,
@@ -73,11 +74,12 @@ from headwater.life.arguments import (
 )
 from headwater.life.calling import AgentCall, AgentCalls
 from headwater.life.cancelling import Cancellation
+from headwater.life.confirming import acting_on, ask_again, confirmed, recover_confirmed
 from headwater.life.delivering import FirstStart, first_start
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.repair import Reconstructed, Repaired
 from headwater.life.results import ResultWatch
-from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules
+from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules, agent_of
 from headwater.life.selecting import Selection, as_waits
 from headwater.life.status import StatusReader
 from headwater.log.checkpoints import Checkpoint
@@ -86,7 +88,6 @@ from headwater.log.lists import LifeStage
 from headwater.log.lives import CancelNote
 from headwater.log.records import IdLike, as_id, check_agent_id
 from headwater.recovery import Failed, Recovered, Recovery
-from headwater.recovery.bulk import recover_many
 from headwater.recovery.calibrate import Predictor
 from headwater.recovery.checkpoints import before_last_restore, head_of, list_checkpoints, policy_of
 from headwater.recovery.derive import Derivation, Derive
@@ -113,9 +114,27 @@ from headwater.state.life import (
     state_version_of,
 )
 from headwater.state.types import Types
-from headwater.waves import Staged, alone
+from headwater.waves import Staged, alone, apart
 
 log = logging.getLogger("headwater.client")
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+_ENDED = ("done", "failed", "cancelled")
+
+
+def _confirming(method: Method) -> Method:
+    """For a call about one agent that may be repeated after :class:`AgentNotFound`."""
+
+    @wraps(method)
+    def call(self: Client, agent_id: IdLike | None = None, *args: Any, **options: Any) -> Any:
+        ask = partial(method, self, agent_id, *args, **options)
+        if agent_id is None:
+            return ask()
+        self._check()
+        return confirmed(self._context, check_agent_id(agent_id), ask)
+
+    return cast("Method", call)
 
 
 @former_members
@@ -402,8 +421,9 @@ class Client:
         key: IdLike | int | None = None,
         timeout: DurationLike | None = None,
     ) -> Any:
-        """Send a message, and return what the agent passes to ``state.inbox.reply``. For 24 hours,
-        a repeated ``key`` sends nothing and gets the first call's reply, in any process.
+        """Send a message, and return what the agent passes to ``state.inbox.reply``. While the call
+        is open, and for 24 hours after its reply, a repeated ``key`` sends nothing and gets that
+        reply, in any process.
 
         Raises :class:`CallFailed` if the agent refuses the call, or takes the message or finishes
         without a reply; :class:`AgentFailed` as :meth:`result` does; :class:`AgentNotFound`;
@@ -418,6 +438,7 @@ class Client:
         agent_id = check_not_own(agent_id)
         return AgentCall(self._calls, agent_id, payload, topic, key, optional_timeout(timeout))
 
+    @_confirming
     def inbox(self, agent_id: IdLike) -> list[Message]:
         """The agent's unread messages, oldest first, with those that are set aside. Takes none.
 
@@ -426,14 +447,15 @@ class Client:
         self._check()
         return unread_messages(self._recovery, check_agent_id(agent_id))
 
+    @_confirming
     def redeliver(self, agent_id: IdLike, *message_ids: int) -> list[int]:
         """Give an agent's messages that are set aside, or those with these ids, one more attempt.
         Returns their ids; a repeated call finds none. An agent that has finished is reopened.
         Raises :class:`AgentNotFound`, and :class:`AgentCancelled` if it never runs again.
         """
-        return self._life.deliveries.redeliver(
-            check_agent_id(agent_id), self.inbox(agent_id), message_ids
-        )
+        self._check()
+        unread = unread_messages(self._recovery, agent_id := check_agent_id(agent_id))
+        return self._life.deliveries.redeliver(agent_id, unread, message_ids)
 
     def transaction(self) -> Transaction:
         """``with hw.transaction() as tx``: changes of several agents, records for other topics and
@@ -496,6 +518,7 @@ class Client:
             check_names(options, ReadOptions.__annotations__, "options")
         return self._reads.get(check_agent_id(agent_id), options)
 
+    @_confirming
     def recover(
         self, agent_id: IdLike, *, upgrade: bool = True, layers: Collection[str] = ALL
     ) -> Recovered:
@@ -521,7 +544,7 @@ class Client:
         self._check()
         migrations = self._migrations
         found = self._context.causality.noting(
-            recover_many(self._recovery, optional_ids(agent_ids))
+            recover_confirmed(self._context, optional_ids(agent_ids))
         )
         return found if migrations is None else (migrations.upgraded_or_failed(f) for f in found)
 
@@ -547,7 +570,22 @@ class Client:
         self._check()
         start = StartRecord(kind_name(kind), as_labels(labels))
         version, former = state_version_of(kind), former_names(kind)
-        return self._life.lives.starting(check_agent_id(agent_id), start, task, version, former)
+        agent_id = check_agent_id(agent_id)
+        return self._confirmed_start(
+            agent_id, partial(self._life.lives.starting, agent_id, start, task, version, former)
+        )
+
+    def _confirmed_start(
+        self, agent_id: str, starting: Callable[..., Staged[bool]]
+    ) -> Staged[bool]:
+        def again() -> Staged[bool]:
+            yield from apart()
+            return ask_again(self._context, [agent_id], lambda: alone(starting()))
+
+        try:
+            return (yield from starting(if_finished=again))
+        except AgentExists:
+            return (yield from again())
 
     def wake(self, *agent_ids: IdLike, kind: KindLike | None = None) -> list[str]:
         """Have the step of waiting agents called, by id or all of a ``kind``. Returns the ids that
@@ -560,7 +598,7 @@ class Client:
         self._check()
         names = wake_ids(agent_ids, kind)
         if kind is None:
-            return self._life.lives.wake_all(names)
+            return acting_on(self._context, names, self._life.lives.wake_all)
         unfinished = LifeStage.ROUTED, LifeStage.ASLEEP
         selection = Selection(kinds={kind_name(kind), *former_names(kind)}, stages=unfinished)
         found = list(self._life.statuses.finder.sorted(selection))
@@ -575,7 +613,9 @@ class Client:
         """
         self._check()
         timeout_s = as_duration(timeout, "timeout").total_seconds()
-        self._life.lives.stop(check_agent_id(agent_id), timeout_s, as_id(reason, "reason"))
+        agent_id = check_agent_id(agent_id)
+        stop = partial(self._life.lives.stop, agent_id, timeout_s, as_id(reason, "reason"))
+        confirmed(self._context, agent_id, stop, lambda has_stopped: not has_stopped)
 
     def cancel(
         self,
@@ -603,7 +643,13 @@ class Client:
     ) -> list[str]:
         note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
         timeout_s = as_duration(timeout, "timeout").total_seconds()
-        return Cancellation(self._life, note, timeout_s).request(names, missing_ok=missing_ok)
+
+        def cancel(ids: Sequence[str]) -> list[str]:
+            return Cancellation(self._life, note, timeout_s).request(ids, missing_ok=missing_ok)
+
+        if current_agent() is not None:  # a step that cancels itself gets no ids back
+            return ask_again(self._context, names, partial(cancel, names))
+        return acting_on(self._context, names, cancel)
 
     def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
         """Wait until a hosted agent has finished, and return the value of its :class:`Done`.
@@ -623,7 +669,8 @@ class Client:
         ``state.status``, which its own code sets. Raises :class:`AgentNotFound`.
         """
         self._check()
-        return self._life.statuses.status(check_agent_id(agent_id))
+        ask = partial(self._life.statuses.status, agent_id := check_agent_id(agent_id))
+        return confirmed(self._context, agent_id, ask, lambda status: status in _ENDED)
 
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""
@@ -705,20 +752,25 @@ class Client:
         """Start no runs until :meth:`resume_schedule`; False if it is paused already. Raises
         :class:`AgentNotFound`.
         """
-        return self._schedules.set_paused(name, True)
+        return confirmed(
+            self._context, agent_of(name), partial(self._schedules.set_paused, name, True)
+        )
 
     def resume_schedule(self, name: IdLike) -> bool:
         """Continue with the first due time from now on; False if it is not paused. Raises
         :class:`AgentNotFound`.
         """
-        return self._schedules.set_paused(name, False)
+        return confirmed(
+            self._context, agent_of(name), partial(self._schedules.set_paused, name, False)
+        )
 
     def delete_schedule(self, name: IdLike) -> None:
         """Delete a schedule; its runs stay. Raises :class:`AgentNotFound`. After any other error,
         call it again.
         """
-        self._schedules.delete(name)
+        confirmed(self._context, agent_of(name), partial(self._schedules.delete, name))
 
+    @_confirming
     def predict(self, agent_id: IdLike) -> Prediction:
         """What recovering the agent now would read, and the time that this predicts.
 
@@ -784,6 +836,7 @@ class Client:
             watch.end_with_agent(self._life)
         return watch
 
+    @_confirming
     def at(self, agent_id: IdLike, moment: Moment) -> Recovered:
         """The agent's state at ``moment``: a version (0 is before any change), an aware time,
         text such as ``"10 minutes ago"``, or the id of a checkpoint or snapshot.
@@ -796,6 +849,7 @@ class Client:
         self._context.causality.recovered(found.partition, found.next_offset)
         return found
 
+    @_confirming
     def snapshots(
         self,
         agent_id: IdLike | None = None,
@@ -822,6 +876,7 @@ class Client:
         types = self._recovery.types
         return compare(*documents, before=before.version, after=after.version, types=types)
 
+    @_confirming
     def fork(
         self,
         agent_id: IdLike,
@@ -847,6 +902,7 @@ class Client:
             later_effects=later_effects,
         )
 
+    @_confirming
     def restore(
         self,
         agent_id: IdLike,
@@ -875,6 +931,7 @@ class Client:
                     opened.delete()
                 raise
 
+    @_confirming
     def before_restore(self, agent_id: IdLike) -> Checkpoint:
         """The checkpoint of the state before an agent's last restore; :class:`PointNotFound` if
         no restore is known.
@@ -899,6 +956,7 @@ class Client:
             agent_id, kept.checkpoint_id, session=session, reason=reason or "undo", timeout=timeout
         )
 
+    @_confirming
     def checkpoint(
         self,
         agent_id: IdLike,
@@ -918,11 +976,13 @@ class Client:
         note = new_note(type, label, metadata, self_contained=self_contained)
         return self._history.checkpoint(check_agent_id(agent_id), note)
 
+    @_confirming
     def checkpoints(self, agent_id: IdLike) -> list[Checkpoint]:
         """The agent's checkpoints, newest first. Raises :class:`AgentNotFound`."""
         self._check()
         return list_checkpoints(self._recovery, check_agent_id(agent_id))
 
+    @_confirming
     def checkpoint_policy(self, agent_id: IdLike) -> CheckpointPolicy:
         """The policy that this connection's configuration has for an agent, overridden by the
         agent's own settings. Raises :class:`AgentNotFound`.
@@ -930,6 +990,7 @@ class Client:
         self._check()
         return policy_of(self._recovery, check_agent_id(agent_id))
 
+    @_confirming
     def set_checkpoint_policy(self, agent_id: IdLike, **settings: Unpack[PolicySettings]) -> None:
         """:meth:`Session.set_checkpoint_policy` for any agent, without claiming it. Raises
         :class:`AgentNotFound`, and errors as there.
@@ -938,6 +999,7 @@ class Client:
         head = head_of(self._recovery, check_agent_id(agent_id))
         send_policy(self._context, head.agent_id, settings)
 
+    @_confirming
     def delete_checkpoint(
         self, agent_id: IdLike, checkpoint_id: str, *, reason: str = ""
     ) -> Checkpoint:
@@ -949,6 +1011,7 @@ class Client:
         self._check()
         return self._history.delete_checkpoint(check_agent_id(agent_id), checkpoint_id, reason)
 
+    @_confirming
     def export_checkpoint(
         self, agent_id: IdLike, checkpoint_id: str, *, codec: str = "by-size"
     ) -> bytes:
@@ -999,6 +1062,7 @@ class Client:
     def _open_agents(self) -> list[str]:
         return sorted({s.agent_id for s in self._sessions if not s.ended and s.exists})
 
+    @_confirming
     def repair(
         self,
         agent_id: IdLike,
@@ -1060,6 +1124,7 @@ class Client:
         self._check()
         return self._life.repairer.reconstruct(optional_ids(agent_ids))
 
+    @_confirming
     def locate(self, agent_id: IdLike) -> Route:
         """Where an agent runs: node, its address and the epoch in which it has the agent.
 

@@ -26,6 +26,7 @@ from headwater.errors import (
     UndecodableRecord,
     Unprovable,
 )
+from headwater.life.confirming import ask_again, confirmed
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.outcomes import DELETED, WatchOutcome, outcome_at
 from headwater.log.fold import RESETTING, VERSIONED, Admission, Agent, fold
@@ -90,12 +91,14 @@ class Watch(FollowedAgent, ABC, Generic[T]):
 
     def __init__(self, context: Context, agent_id: str, timeout: timedelta | None) -> None:
         super().__init__(context.recovery, agent_id)
-        self._replica = context.replica
+        self._context, self._replica = context, context.replica
         self._timeout_s = inf if timeout is None else timeout.total_seconds()
         self._deadline_s = inf
         self._found: Recovered | None = None
         self._ready: deque[T] = deque()
         self._ended = self._may_have_finished = False
+        self._is_current = False
+        """Whether it has read a record from after its beginning, which no isolated broker has."""
         self._lifecycle: Lifecycle | None = None
 
     def end_with_agent(self, lifecycle: Lifecycle) -> None:
@@ -162,16 +165,26 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         outcome: WatchOutcome | None = DELETED
         if not self._ended:
             outcome = outcome_at(self._lifecycle, self.agent, self.next_offset)
+            if outcome is not None and not self._is_current:
+                ask = partial(self._newest_outcome, self._lifecycle)
+                outcome = ask_again(self._context, [self._agent_id], ask)
         if outcome is not None:
             last = self._ready.pop() if self._ready else self._unchanged()
             self._ready.append(replace(last, outcome=outcome))
         self._ended, self._may_have_finished = outcome is not None, False
         return is_read
 
+    def _newest_outcome(self, lifecycle: Lifecycle) -> WatchOutcome | None:
+        """None if the agent has further versions, which the watch is yet to read."""
+        found = self._replica.newest(self._agent_id)
+        is_same = found.version == self.head.version
+        return outcome_at(lifecycle, found.agent, found.next_offset) if is_same else None
+
     def _wants_more(self) -> bool:
         return not (self._ready or self._ended)
 
     def _note(self, change: StateChange, admission: Admission) -> None:
+        self._is_current = True
         # A pause or a quarantine is a note, which may also precede the agent's last change.
         self._may_have_finished |= change.kind in ("BARRIER", "RELEASE", "DELETE")
 
@@ -187,7 +200,8 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         """Begin with the newest state: at first, and if the watcher is slower than retention."""
         self.close()
         self._recovery.follower.check()
-        before, found = self._found, self._replica.newest(self._agent_id)
+        before, ask = self._found, partial(self._replica.newest, self._agent_id)
+        found = confirmed(self._context, self._agent_id, ask, lambda each: not each.head.exists)
         self._may_have_finished = True
         if not found.head.exists:
             if before is None:

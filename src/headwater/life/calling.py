@@ -6,7 +6,8 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -27,21 +28,24 @@ from headwater.errors import (
     Unavailable,
 )
 from headwater.fleet.records import RouteStatus
+from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.results import ResultWatch, describe_wait
 from headwater.life.selecting import glanced_life, route_of_life
 from headwater.log.fold import Admission, fold
 from headwater.log.records import StateChange
 from headwater.recovery.bulk import noted_agent
+from headwater.recovery.checkpoints import head_of
 from headwater.recovery.followed import FollowedAgent
 from headwater.recovery.inboxes import unread_messages
+from headwater.state.calls import released_calls
 from headwater.state.inbox import InboxCursor
 from headwater.state.life import outcome_of, start_of, wait_of
 from headwater.state.patch import decode_patch
 from headwater.state.replies import (
-    CALLER,
     REPLIES,
     RETENTION,
+    UNDONE,
     StoredReply,
     may_be_forgotten,
     replies_in,
@@ -50,7 +54,7 @@ from headwater.state.replies import (
 from headwater.state.runtime import DEFERRED, runtime_of
 from headwater.state.values import unpack
 from headwater.threads import ElasticThreads, check_cancelled, waker
-from headwater.waves import Staged, alone
+from headwater.waves import Staged, alone, apart
 
 _THREADS = 16
 _CHECK_S = 1.0
@@ -111,6 +115,8 @@ class AgentCall:
         self.end: int | None = None
         """The end of the agent's partition after the call began."""
         self.life: int | None = None
+        self.released: Collection[int] = ()
+        """The calls whose keys that life has released."""
         self.message_id = 0
         self.seen: dict[int, StoredReply] = {}
         """The replies that arrived before the message's id was known."""
@@ -170,10 +176,15 @@ class AgentCall:
 
     def sending(self, reader: ReplyReader) -> Staged[None]:
         """Store the message, or learn the id of the one with its key."""
-        self.message_id = yield from self._context.inboxes.sending(
-            self.agent_id, self._payload, topic=self._topic, key=self.key, sender=CALLER,
-            life=self.life,
-        )  # fmt: skip
+        context, agent_id = self._context, self.agent_id
+        send = partial(context.inboxes.calling, agent_id, self._payload, self._topic, self.key)
+        try:
+            self.message_id = yield from send(self.life, self.released)
+        except AgentNotFound:  # that life may have ended before the call began
+            yield from apart()
+            read = partial(head_of, context.recovery, agent_id)
+            self.life = ask_again(context, [agent_id], read).version
+            self.message_id = yield from send(self.life, ())
         reader.read_soon()
 
     def _pause_s(self) -> float:
@@ -256,15 +267,18 @@ class ReplyReader(FollowedAgent):
             return
         calls = self._waiting()
         try:
-            self._read(calls)
+            if refused := self._read(calls):
+                ask = partial(self._read, list(refused), to_end=True)
+                for call, error in ask_again(self._context, [self._agent_id], ask).items():
+                    call.finish(error)
             self.has_failed = False
-        except Exception as error:  # noqa: BLE001 - raised in the callers
+        except Exception as failure:  # noqa: BLE001 - raised in the callers
             self.has_failed = True
             for call in calls:
-                if isinstance(error, Unavailable) and call.life is not None:
-                    call.delay = f"its log cannot be read: {error}"
+                if isinstance(failure, Unavailable) and call.life is not None:
+                    call.delay = f"its log cannot be read: {failure}"
                 else:
-                    call.finish(error)
+                    call.finish(failure)
         with self._owner.lock:
             self._is_reading = False
             if self._is_due:  # behind other agents' readers, however busy this agent is
@@ -273,10 +287,11 @@ class ReplyReader(FollowedAgent):
     def _waiting(self) -> list[AgentCall]:
         return [each for each in list(self.calls) if each.outcome is None]
 
-    def _read(self, calls: list[AgentCall]) -> None:
+    def _read(self, calls: list[AgentCall], *, to_end: bool = False) -> dict[AgentCall, Exception]:
+        """Admit new calls, and give replies. Returns the errors of those that will get none."""
         self._owner.check()
         new, sent = [c for c in calls if c.life is None], [c for c in calls if c.message_id]
-        if any(each.end is None for each in new):
+        if to_end or any(each.end is None for each in new):
             self.read_through(self._recovery.events_end(self.partition) - 1)
         elif new:
             self.read_through(max(each.end or 0 for each in new) - 1)
@@ -286,12 +301,10 @@ class ReplyReader(FollowedAgent):
         ending = self._ending(is_slow=any(each.is_slow for each in sent)) if sent or new else None
         if ending is not None:
             self._give_replies(sent)  # it has read further
-        for call in new:
-            self._admit(call, ending)
         cursor = InboxCursor.of(runtime_of(self.agent.document))
-        for call in sent:
-            if (error := self._failure(call, cursor, ending)) is not None:
-                call.finish(error)
+        errors = {call: self._admit(call, ending) for call in new}
+        errors |= {c: self._failure(c, cursor, ending) for c in sent if c.outcome is None}
+        return {call: error for call, error in errors.items() if error is not None}
 
     def _give_replies(self, calls: list[AgentCall]) -> None:
         self._context.causality.recovered(self.partition, self.next_offset)
@@ -301,17 +314,19 @@ class ReplyReader(FollowedAgent):
                 call.finish(reply)
             call.seen.clear()
 
-    def _admit(self, call: AgentCall, ending: Exception | None) -> None:
-        """Let a call send its message, unless no reply can come."""
+    def _admit(self, call: AgentCall, ending: Exception | None) -> Exception | None:
+        """Let a call send its message, or return why no reply can come."""
         if not self.head.exists:
-            call.finish(AgentNotFound(f"agent {self._agent_id!r} does not exist, or was deleted"))
-        elif call.is_own and start_of(self.agent.document):
-            call.finish(ConfigError(f"agent {self._agent_id!r} would wait for itself; use send()"))
-        elif ending and not (call.key and self._context.inboxes.has_key(self._agent_id, call.key)):
-            call.finish(ending)
-        else:
-            call.life = self.head.version
-            call.notify()
+            return AgentNotFound(f"agent {self._agent_id!r} does not exist, or was deleted")
+        if call.is_own and start_of(self.agent.document):
+            return ConfigError(f"agent {self._agent_id!r} would wait for itself; use send()")
+        if ending and not (call.key and self._context.inboxes.has_key(self._agent_id, call.key)):
+            return ending
+        if call.key and not ending:
+            call.released = released_calls(runtime_of(self.agent.document), self._context.now_ms())
+        call.life = self.head.version
+        call.notify()
+        return None
 
     def _failure(
         self, call: AgentCall, cursor: InboxCursor, ending: Exception | None
@@ -328,13 +343,19 @@ class ReplyReader(FollowedAgent):
             )
         if ending is not None:
             return ending
+        if is_unread and call.is_slow and self._has_left_inbox(message_id):
+            return CallFailed(agent_id, "the change that took the message was lost")
+        if not is_open and str(message_id) in runtime.get(UNDONE, ()):
+            return CallFailed(
+                agent_id, "its state was restored or replaced by one without the call"
+            )
         if not is_open:
             return CallFailed(
                 agent_id, "it took the message without state.inbox.reply() or defer()"
             )
         if message_id in cursor.aside and call.attempts != cursor.attempts[message_id]:
             unread = unread_messages(self._recovery, agent_id)  # they know of a redelivery
-            if any(each.id == message_id and each.set_aside for each in unread):
+            if any(each.id - cursor.shift == message_id and each.set_aside for each in unread):
                 return CallFailed(
                     agent_id, "the message is set aside, since its changes kept failing"
                 )
@@ -343,6 +364,12 @@ class ReplyReader(FollowedAgent):
         if is_first:
             call.notify()  # its timeout counts now
         return None
+
+    def _has_left_inbox(self, message_id: int) -> bool:
+        """Whether senders have removed a message, as far as this connection has seen."""
+        _, stored = self._context.inboxes.sent(self._agent_id)
+        place = bisect_left(stored, message_id, key=lambda each: each.id)
+        return place < len(stored) and stored[place].id != message_id
 
     def _delay(self, *, is_unread: bool) -> str:
         parts = ["the message is unread" if is_unread else "it has deferred the reply"]

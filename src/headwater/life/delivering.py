@@ -32,6 +32,7 @@ from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentCancelled,
+    AgentExists,
     AgentNotFound,
     AgentOwned,
     ConfigError,
@@ -41,6 +42,7 @@ from headwater.errors import (
 )
 from headwater.fleet.records import RouteStatus
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.confirming import ask_again
 from headwater.life.lives import AgentLives, patience_s
 from headwater.log.inboxes import InboxReceipt, InboxRequest, Letter, SourcePosition, resent
 from headwater.log.lives import with_runtime
@@ -110,10 +112,13 @@ class Deliveries:
         context = self._context()
         types = message_types(context.config, context.recovery.types, agent_id)
         message = new_message(types, payload, topic, key, sender, context.now_ms())
-        receipt = yield from self._deliver(agent_id, first, [(message, None)])
-        if receipt.full is not None:
-            raise receipt.full
-        return receipt.ids[0]
+        deliver = partial(self._deliver, agent_id, first, [(message, None)])
+        try:
+            receipt = yield from deliver()
+        except (AgentCancelled, AgentExists):  # nothing was stored
+            yield from apart()
+            receipt = ask_again(context, [agent_id], lambda: alone(deliver()))
+        return receipt.only_id() + receipt.shift
 
     def deliver(self, agent_id: str, kind: KindLike, *args: Any) -> int:
         """:meth:`delivering` by itself."""
@@ -167,22 +172,23 @@ class Deliveries:
             alone(self._reopen_after(agent_id, kind, receipts[-1]))
         else:  # no node runs it
             context.inboxes.request(agent_id, InboxRequest.to_redeliver(attempts))
-        return list(attempts)
+        return [each + InboxCursor.of(runtime_of(found.agent.document)).shift for each in attempts]
 
     def _kind_of(self, found: Recovered) -> str:
         life = noted_life(self._context().recovery, found.agent_id)
         return with_runtime(life, runtime_of(found.agent.document)).kind
 
     def _redeliverable(self, found: Recovered, failed: Iterable[Message]) -> dict[int, int]:
-        """By id, the attempts of the messages that are set aside, and of those that were
+        """By stored id, the attempts of the messages that are set aside, and of those that were
         redelivered if the agent has finished without taking them.
         """
         agent_id, document = found.agent_id, found.agent.document
         has_ended = outcome_of(document) is not None and not is_asked_again(
             self._context(), agent_id, document, found.next_offset
         )
-        aside = InboxCursor.of(runtime := runtime_of(document)).aside
-        chosen = {m.id: m.attempts for m in failed if m.id in aside and (m.set_aside or has_ended)}
+        cursor = InboxCursor.of(runtime := runtime_of(document))
+        due = {m.id - cursor.shift: m.attempts for m in failed if m.set_aside or has_ended}
+        chosen = {each: attempts for each, attempts in due.items() if each in cursor.aside}
         if chosen and RULES[situation_in(document), LifeEvent.REDELIVERY] is Reaction.REFUSE:
             raise AgentCancelled(agent_id, runtime[CANCELLED])
         return chosen

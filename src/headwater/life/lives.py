@@ -109,6 +109,7 @@ class AgentLives:
         parent_version: ParentVersion | None = None,
         send: Callable[[Document, bool], Staged[None]] | None = None,
         found: Recovered | None = None,
+        if_finished: Callable[[], Staged[bool]] | None = None,
     ) -> Staged[bool]:
         """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
         names. ``send`` gets the state, and whether it is new, before the agent is routed, so that
@@ -149,7 +150,7 @@ class AgentLives:
         elif not (created or task is None or parent_version or is_built_in(start.kind)):
             self._warn_of_other_task(agent_id, task, document)
         if outcome_of(document) is not None:
-            return False
+            return if_finished is not None and (yield from if_finished())
         may_resume = start.parent is None and send is None
         if first is not None and present is None and (created or head.epoch <= first.epoch):
             yield from self._derive_start(agent_id, first, route)
@@ -381,16 +382,17 @@ class AgentLives:
         else:
             directory.unmark_set_aside(agent_id)
 
-    def stop(self, agent_id: str, timeout_s: float, reason: str = "") -> None:
-        """See ``Client.stop``."""
+    def stop(self, agent_id: str, timeout_s: float, reason: str = "") -> bool:
+        """See ``Client.stop``; False if there was nothing to stop."""
         route = self._route(agent_id)
         if (
             route is None
             and start_of(self._context().recovery.look(agent_id).agent.document) is None
         ):
             raise AgentNotFound(f"agent {agent_id!r} was never started")
-        if route is None or RULES[route.situation, LifeEvent.STOP] is Reaction.STOP:
+        if stops := route is None or RULES[route.situation, LifeEvent.STOP] is Reaction.STOP:
             self.seize(agent_id, timeout_s, reason).release()
+        return stops
 
     def seize(
         self, agent_id: str, timeout_s: float, reason: str = "", seen: int | None = None

@@ -41,10 +41,11 @@ from headwater.recovery.derive import (
 from headwater.recovery.layers import Attempt, Event, find_last, replay_to
 from headwater.recovery.recover import HeadsOnly, Recovered
 from headwater.recovery.replaced import Remains
+from headwater.state.calls import keep_calls
 from headwater.state.ledger import keep_ledger, replay_ledger
 from headwater.state.model import AgentState, Document, new_document, validate
 from headwater.state.patch import Op, decode_patch
-from headwater.state.runtime import keep_runtime, replay_runtime
+from headwater.state.runtime import keep_runtime, replay_runtime, runtime_of
 from headwater.state.values import copy_value
 
 log = logging.getLogger("headwater.repair")
@@ -168,11 +169,14 @@ class Repairer:
             return ledger, repaired, left
         patches = list(self._patches(newest.agent_id, left.events))
         past = copy_value(ledger) if owes_reports else None
+        given = copy_value(runtime_of(ledger))
         replay_ledger(ledger, patches)
         replay_runtime(ledger, patches)
         document, repaired = self._rederived(repaired) or (ledger, repaired)
         keep_ledger(document, ledger)
+        given = given if document is ledger else runtime_of(document)
         keep_runtime(document, ledger)
+        keep_calls(document, given, self._context.now_ms(), is_past=document is ledger)
         if past is not None and document is ledger:  # a derived state has lost nothing
             owe_reports(self._context, newest.agent_id, document, past, newest.version + 1)
         return document, repaired, left

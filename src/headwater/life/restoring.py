@@ -36,6 +36,7 @@ from headwater.state.belongings import (
     note_restored_run,
     thread_labels,
 )
+from headwater.state.calls import HeldKeys, keep_calls
 from headwater.state.inbox import CURSOR, InboxCursor
 from headwater.state.ledger import restore_ledger
 from headwater.state.life import (
@@ -72,8 +73,11 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
     label = f"before version {target.version} was restored"
     kept, _ = session._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
-    size_bytes = session._write_restore(document)
+    keys = _keys_of_calls(session._context, agent_id, document) if was_deleted else {}
+    size_bytes = session._replacing(session._write_restore, document)
     if was_deleted:
+        if keys:
+            session._continue_inbox(keys)
         _derive_routes(session, document)
     try_owed_reports(session._context, agent_id, document, session.version)
     return Restored(
@@ -84,6 +88,19 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
         checkpoint_id=kept.checkpoint_id,
         size_bytes=size_bytes,
     )
+
+
+def _keys_of_calls(context: Context, agent_id: str, document: Document) -> dict[str, list[int]]:
+    """Those that a deleted inbox would still hold for this state, so that no call is made twice."""
+    held = HeldKeys.of(runtime_of(document), context.now_ms())
+    keys = _deleted_inbox(context, agent_id)["data"] if held.ids else {}
+    return {digest: entry for digest, entry in keys.items() if held.includes(entry[0])}
+
+
+def _deleted_inbox(context: Context, agent_id: str) -> Document:
+    name = inbox_id(agent_id, context.recovery.partitions)
+    last = last_state(context.recovery, name, context.recovery.look(name).version)
+    return new_document() if last is None else last.agent.document
 
 
 def complete_undo(context: Context, found: Recovered, undo: UndoNote) -> None:
@@ -140,6 +157,7 @@ def _restored_state(session: Session, target: Recovered) -> Document:
     document: Document = copy_value(past)
     restore_ledger(document, present)
     restore_runtime(document, present)
+    keep_calls(document, runtime_of(past), context.now_ms(), is_past=True)
     keep_belongings(agent_id, document, present)
     note_restored_run(agent_id, document, present)
     if NEXT in runtime_of(past) and CANCELLED not in runtime_of(present):
@@ -239,9 +257,7 @@ def owe_reports(
     if was_deleted:  # with their inbox; and no one knows which of these children have run
         for name in (OUTBOX, VERSIONS):
             entries.pop(name, None)
-        name = inbox_id(agent_id, context.recovery.partitions)
-        last = last_state(context.recovery, name, context.recovery.look(name).version)
-        inbox = new_document() if last is None else last.agent.document
+        inbox = _deleted_inbox(context, agent_id)
         missing = [child for child in entries[CHILDREN] if not _has_taken(past, child, inbox)]
         rounds = dict.fromkeys(missing, version)
     else:

@@ -17,10 +17,11 @@ from msgspec.structs import replace
 
 from headwater.agent.staging import asking_end, glancing
 from headwater.agent.steps import is_asked_again
-from headwater.errors import AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
+from headwater.errors import AgentFailed, AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.status import STATUSES, life_of, situation_of
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.selecting import glanced_life, route_of_life
 from headwater.log.fold import PATCHING, Admission, Agent, Head, advance
@@ -85,6 +86,8 @@ class ResultWatch(FollowedAgent):
         self._entry = NO_LIFE
         self._has_changed = self._is_released = False
         self._was_restarted = self._has_warned = False
+        self._is_current = False
+        """Whether it has read a record from after its beginning, which no isolated broker has."""
 
     def wait(self) -> Any:
         """See ``Client.result``."""
@@ -203,9 +206,7 @@ class ResultWatch(FollowedAgent):
         if is_due:
             self._due_s = self._deadline_s
         try:
-            self._read(glanced)
-            if self._done is None and self._may_have_ended(is_due=is_due, is_late=is_late):
-                self.recover()
+            self._read_confirmed(glanced, is_due=is_due, is_late=is_late)
         except Unavailable:
             self.close()
             self._look_at(now_s + _CHECK_S)
@@ -219,6 +220,28 @@ class ResultWatch(FollowedAgent):
             if self._was_restarted:
                 self._warn_if_failing()
         return self._done
+
+    def _read_confirmed(self, glanced: Recovered | None, *, is_due: bool, is_late: bool) -> None:
+        try:
+            self._read(glanced)
+            if self._done is None and self._may_have_ended(is_due=is_due, is_late=is_late):
+                self.recover()
+            if self._done is None or self._is_current:
+                return
+        except AgentNotFound:
+            pass
+        except AgentFailed:
+            if self._is_current:
+                raise
+        self._done = None
+        ask_again(self._context, [self._agent_id], self._read_anew)
+
+    def _read_anew(self) -> None:
+        self.close()
+        self._is_released, self.next_offset = False, 0
+        self._glance()
+        if self._done is None:
+            self.recover()
 
     def _read(self, glanced: Recovered | None) -> None:
         if not self.is_loaded:
@@ -242,6 +265,7 @@ class ResultWatch(FollowedAgent):
         return self._done is None
 
     def _note(self, change: StateChange, admission: Admission) -> None:
+        self._is_current = True
         if change.kind in ("BARRIER", "RESTORE"):
             self._knows_status = False
             self._look_at(self._long_s)

@@ -12,7 +12,8 @@
              highest offset of each stream; ``traces``: by id, a message's ``trace``;
              ``seal``: an `ExpirySeal`, which a sender has to call off before it writes;
              ``full``: its unread messages when a waiting record last asked for a run;
-             ``reading``: the highest of its positions; ``former``: `offsets_of` its predecessor
+             ``reading``: the highest of its positions; ``former``: `offsets_of` its predecessor;
+             ``shift``: the agent's `SHIFT`, which senders add to the ids that they return
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -22,8 +23,8 @@ A deleted inbox keeps `offsets_of` itself, as JSON in the request id of its DELE
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property, lru_cache
 from hashlib import sha256
 from itertools import count, groupby, starmap
 from typing import Any, NamedTuple
@@ -34,10 +35,12 @@ from headwater.errors import InboxFull
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent
 from headwater.log.lives import ExpirySeal
+from headwater.state.calls import HeldKeys
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.life import outcome_of, reopening_message
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
+from headwater.state.replies import CALLER
 from headwater.state.runtime import CANCELLED, NEXT, runtime_of
 from headwater.state.values import pack, unpack
 
@@ -58,7 +61,7 @@ _STORED_FIELDS = 6
 _KEY_PREFIX = INBOX_PREFIX.encode()
 _WAKE, _REDELIVER, _REUSED, _FULL = "wake", "redeliver", "reused", "full"
 _RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
-_READING, _FORMER = "reading", "former"
+_READING, _FORMER, _SHIFT = "reading", "former", "shift"
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
 RUN_MARK = RUN_REQUEST[1].encode()
@@ -86,12 +89,20 @@ Letter = tuple[StoredMessage, SourcePosition | None]
 
 class InboxReceipt(NamedTuple):
     """The ``ids`` of the first letters, which are in the log below the offset ``until``; 0 for one
-    whose position was known. ``full`` says why the others are not.
+    whose position was known. ``full`` says why the others are not. Programs see each id plus
+    ``shift``.
     """
 
     ids: list[int]
     full: InboxFull | None
     until: int = 0
+    shift: int = 0
+
+    def only_id(self) -> int:
+        """The stored id of a single letter. Raises :class:`InboxFull`."""
+        if self.full is not None:
+            raise self.full
+        return self.ids[0]
 
 
 class InboxRequest(StoredMessage):
@@ -108,6 +119,11 @@ class InboxRequest(StoredMessage):
     def to_redeliver(cls, attempts: Mapping[int, int]) -> InboxRequest:
         """For another attempt at messages, given by id with their failed attempts."""
         return cls(0, _REDELIVER, pack({str(k): n for k, n in attempts.items()}), None, "", 0)
+
+    @classmethod
+    def to_continue(cls, shift: int, keys: Mapping[str, Sequence[int]]) -> InboxRequest:
+        """For an agent with a new state: its `SHIFT`, and entries of a former inbox's ``data``."""
+        return cls(0, _SHIFT, pack([shift, dict(keys)]), None, "", 0)
 
 
 @lru_cache(1 << 14)
@@ -246,19 +262,28 @@ class AgentNeeds(NamedTuple):
 
 class InboxChange:
     """The operations that add messages to an inbox, which itself is not changed. They also remove
-    old keys, and the messages that ``cursor`` has taken; an old cursor only removes fewer.
-    ``needs`` matter only to a full inbox.
+    the messages that ``cursor`` has taken, and old keys that are not ``held``. Both are from one
+    state of the agent; an old one only removes fewer. ``needs`` matter only to a full inbox.
     """
 
     def __init__(
-        self, agent_id: str, inbox: Agent, cursor: InboxCursor, needs: AgentNeeds | None = None
+        self,
+        agent_id: str,
+        inbox: Agent,
+        cursor: InboxCursor,
+        needs: AgentNeeds | None = None,
+        held: HeldKeys | None = None,
     ) -> None:
         self._needs = needs or AgentNeeds()
         self._agent_id = agent_id
         self._inbox = inbox
-        self._cursor = cursor
-        unread = [each for each in messages_of(inbox.document) if cursor.is_unread(each.id)]
-        self._keys = {each.key: each.id for each in unread}
+        self._cursor, self._held = cursor, held or HeldKeys()
+        stored = messages_of(inbox.document)
+        unread = [each for each in stored if cursor.is_unread(each.id)]
+        taken = (each for each in stored if not cursor.is_unread(each.id))
+        self._taken_keys = {m.key: m.id for m in taken if m.key and self._held.includes(m.id)}
+        self._returned_keys: dict[str, list[int]] = {}
+        self._keys = {each.key: each.id for each in unread} | self._taken_keys
         self._unread = unread
         self._topics = {_topic_in(each) for each in inbox.document["metadata"].get(_SOURCES, ())}
         self._added: list[StoredMessage] = []
@@ -270,11 +295,15 @@ class InboxChange:
         self.count = len(unread)
         self.size_bytes = sum(len(each.payload) for each in unread)
 
-    def add(self, message: StoredMessage, limits: InboxLimits | None) -> int | InboxFull:
-        """The id that the message gets, or that an earlier one with its key has."""
+    def add(
+        self, message: StoredMessage, limits: InboxLimits | None, released: Collection[int] = ()
+    ) -> int | InboxFull:
+        """The id that the message gets, or that an earlier one with its key has, unless that one is
+        ``released``.
+        """
         if isinstance(message, InboxRequest):
             return self._request(message.topic, unpack(message.payload))
-        if (known := self._sent_before(message)) is not None:
+        if (known := self._sent_before(message, released)) is not None:
             return known
         size_bytes = self.size_bytes + len(message.payload)
         if limits and not self._has_room(message, limits):
@@ -329,7 +358,12 @@ class InboxChange:
         return (self._inbox.head.version + 1) * MAX_BATCH + self._used_ids - 1
 
     def add_all(
-        self, letters: Iterable[Letter], limits: InboxLimits | None, *, asks_run: bool
+        self,
+        letters: Iterable[Letter],
+        limits: InboxLimits | None,
+        *,
+        asks_run: bool,
+        released: Collection[int] = (),
     ) -> InboxReceipt:
         """Add letters in order, until one finds the inbox full."""
         ids: list[int] = []
@@ -340,7 +374,7 @@ class InboxChange:
             if position is not None:
                 self._topics.add(_topic_in(position.stream))
             count = len(self._added)
-            if isinstance(message_id := self.add(message, limits), InboxFull):
+            if isinstance(message_id := self.add(message, limits, released), InboxFull):
                 if asks_run:
                     self._ask_without_message(is_of_source=position is not None)
                 return InboxReceipt(ids, message_id)
@@ -353,7 +387,7 @@ class InboxChange:
             if position is not None:
                 self._positions[position.stream] = position.offset
                 self._reading = max(self._reading, position.reading)
-        return InboxReceipt(ids, None)
+        return InboxReceipt(ids, None, shift=self._inbox.document["metadata"].get(_SHIFT, 0))
 
     def _is_repeat(self, position: SourcePosition) -> bool:
         stored: int = self._inbox.document["metadata"].get(_SOURCES, {}).get(position.stream, -1)
@@ -366,22 +400,28 @@ class InboxChange:
         before = self._requests.get(name) or self._inbox.document["metadata"].get(name)
         if name == _WAKE:
             self._requests[name] = [request_id, max(value, before[1] if before else 0)]
+        elif name == _SHIFT:
+            self._requests[name] = max(value[0], before or 0)
+            self._returned_keys |= value[1]
         else:
             merged = sorted([*(before or {}).items(), *value.items()])
             self._requests[name] = {k: n for k, n in merged if self._cursor.is_unread(int(k))}
         return request_id
 
-    def _sent_before(self, message: StoredMessage) -> int | None:
+    def _sent_before(self, message: StoredMessage, released: Collection[int]) -> int | None:
         if message.key is None:
             return None
         known = self._inbox.document["data"].get(_digest(message.key))
-        return known[0] if known else self._keys.get(message.key)
+        found: int | None = known[0] if known else self._keys.get(message.key)
+        if found in released:
+            return next((each.id for each in self._added if each.key == message.key), None)
+        return found
 
     def ops(self, agent_version: int = 0, seal: ExpirySeal | None = None) -> list[Op]:
         """The patch; empty if nothing was added. It replaces or removes an earlier seal."""
         if not (self._added or self._requests or self._positions or self._runs or seal):
             return []
-        ops = self._without_taken() + (self._without_old_keys(self._added) if self._added else [])
+        ops = self._without_taken() + self._key_ops()
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
         ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
         ops += self._by_id(_TRACES, {str(m.id): m.trace for m in self._added if m.trace})
@@ -432,15 +472,31 @@ class InboxChange:
                 ops.append((SPLICE, ("messages",), index, length, []))
         return ops
 
-    def _without_old_keys(self, added: Sequence[StoredMessage]) -> list[Op]:
-        keys = self._inbox.document["data"]
-        surplus = len(keys) + sum(each.key is not None for each in added) - MAX_KEYS
-        ops: list[Op] = []
-        for digest, (_, sent_at) in keys.items():
-            if len(ops) >= surplus and sent_at >= added[0].sent_at - KEYS_KEEP_MS:
+    def _key_ops(self) -> list[Op]:
+        """Remove the old keys. A held key that only its message had is stored when that goes."""
+        keys, now_ms = self._inbox.document["data"], self._added[0].sent_at if self._added else 0
+        gone = dict.fromkeys(digest for digest, is_held in self.old_keys().items() if not is_held)
+        gone |= {d: None for m in self._added if m.key and (d := _digest(m.key)) in keys}
+        kept = self._returned_keys | {_digest(k): [n, now_ms] for k, n in self._taken_keys.items()}
+        ops: list[Op] = [(REMOVE, ("data", digest)) for digest in gone]
+        return ops + [(SET, ("data", d), entry) for d, entry in kept.items() if d not in keys]
+
+    def old_keys(self) -> dict[str, bool]:
+        """By digest, the keys that are past their time or number, and whether each is held."""
+        keys, old = self._inbox.document["data"], dict[str, bool]()
+        surplus = len(keys) + sum(each.key is not None for each in self._added) - MAX_KEYS
+        for digest, (id_, sent_at) in keys.items() if self._added else ():
+            has_room = len(old) >= surplus
+            if has_room and sent_at >= self._added[0].sent_at - KEYS_KEEP_MS:
                 break
-            ops.append((REMOVE, ("data", digest)))
-        return ops
+            is_open = self._cursor.is_unread(id_) and id_ not in self._unread_sends
+            old[digest] = is_open or self._held.includes(id_, has_room=has_room)
+        return old
+
+    @cached_property
+    def _unread_sends(self) -> set[int]:
+        """These messages keep their own keys. Calls do not rely on that: older releases drop it."""
+        return {each.id for each in self._unread if each.sender != CALLER}
 
 
 def _topic_in(place: str) -> str:

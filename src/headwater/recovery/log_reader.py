@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple, TypeVar
 
 from confluent_kafka import Message
@@ -80,6 +80,7 @@ class LogReader:
         self._polled = [
             PolledIndex(self.scans, self.points, number, self.skips) for number in range(partitions)
         ]
+        self._known_ends: dict[object, Mapping[int, int]] = {}
         self._renewing, self._is_closed = ElasticThreads(1, "headwater-renewal"), False
         self._index: IndexFollower | None = None
         if follow_index:
@@ -130,13 +131,32 @@ class LogReader:
             wanted.setdefault(partition_of(key, self.partitions), set()).add(key)
         yield from sorted(wanted.items())
 
+    @contextmanager
+    def reaching(self, ends: Mapping[int, int]) -> Iterator[None]:
+        """Within the block, a read to the end of one of these partitions goes at least to before
+        its offset, or raises :class:`LogEndsEarlier`. That holds for all threads.
+        """
+        token = object()
+        try:
+            self._known_ends[token] = ends
+            yield
+        finally:
+            self._known_ends.pop(token, None)
+
+    def _known_end(self, partition: int) -> int:
+        return max((each.get(partition, 0) for each in list(self._known_ends.values())), default=0)
+
+    def _until(self, partition: int, until: int | None) -> int | None:
+        return self.events_end(partition) if until is None and self._known_end(partition) else until
+
     def events_range(self, partition: int) -> tuple[int, int]:
         """The offsets of the oldest event that is kept and of the next one to be written."""
-        return self.undecided.topic("events").range(partition)
+        first, end = self.undecided.topic("events").range(partition)
+        return first, max(end, self._known_end(partition))
 
     def events_end(self, partition: int) -> int:
         """The offset of the next event to be written."""
-        return self.undecided.topic("events").end(partition)
+        return max(self.undecided.topic("events").end(partition), self._known_end(partition))
 
     def followed_ends(self, partitions: Sequence[int]) -> list[int | None]:
         """:meth:`events_end` for glances, by one request to each leader. None for a partition that
@@ -160,7 +180,7 @@ class LogReader:
         oldest) to before ``until`` (None: to the end). Without those of aborted transactions; an
         open one is waited for only if it has an event of these agents.
         """
-        records = 0
+        records, until = 0, self._until(partition, until)
         self.check_position(partition)
         for batch in self.undecided.topic("events").batches(partition, start, until):
             wanted = []

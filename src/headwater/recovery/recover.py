@@ -534,7 +534,7 @@ class Recovery(LogReader):
         before ``until`` (None: to the end), the offset after the last event read, and how many
         events were read that were not ``known`` before.
         """
-        tails = self._tails if known is None else known
+        tails, until = self._tails if known is None else known, self._until(partition, until)
         self.check_position(partition)
         found, end = tails.find(partition, keys, start, until)
         records = oldest_ms = 0

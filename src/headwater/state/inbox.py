@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from hashlib import sha256
 from itertools import islice, takewhile
 from typing import Any, NamedTuple, Protocol
 
@@ -16,10 +17,13 @@ from headwater.errors import ChangeRejected, ConfigError, TooLarge, describe
 from headwater.state.model import Document
 from headwater.state.replies import (
     CALLER,
+    DEFERRER,
+    SHIFT,
     RefusedReply,
     ReplyTerms,
     StoredReply,
     defer_reply,
+    deferred_message,
     reply_to,
     store_reply,
 )
@@ -85,19 +89,21 @@ class Message:
 class InboxCursor:
     """Every message up to the id ``last`` was taken, except those in ``passed``.
 
-    It holds only ids of unread messages, so the limit of the inbox bounds its size.
+    It holds only ids of unread messages, so the limit of the inbox bounds its size. Programs
+    see each id plus ``shift``.
     """
 
     last: int
     passed: set[int]
     attempts: dict[int, int]
     aside: set[int]
+    shift: int = 0
 
     @classmethod
     def of(cls, runtime: Mapping[str, Any] | None) -> InboxCursor:
         """The cursor among an agent's runtime entries."""
         last, passed, attempts, aside = (runtime or {}).get(CURSOR) or (0, (), (), ())
-        return cls(last, set(passed), dict(attempts), set(aside))
+        return cls(last, set(passed), dict(attempts), set(aside), (runtime or {}).get(SHIFT, 0))
 
     def store(self, draft: RuntimeDraft) -> None:
         """Write it as one value, which a repair can apply although earlier changes are lost."""
@@ -138,7 +144,7 @@ class InboxCursor:
     def load(self, message: StoredMessage, types: Types) -> Message:
         """A message for the program, with a payload of its own."""
         return Message(
-            id=message.id,
+            id=message.id + self.shift,
             topic=message.topic,
             payload=types.load(unpack(message.payload)),
             key=message.key,
@@ -152,6 +158,7 @@ class InboxCursor:
 class MessageSource(Protocol):
     """Where a session's drafts find the agent's messages."""
 
+    agent_id: str
     max_attempts: int
 
     def messages(self) -> Sequence[StoredMessage]:
@@ -202,11 +209,13 @@ class Inbox:
             found = self._isolated(found, cursor)
         messages = [cursor.load(each, draft.types) for each in found]
         if messages:
-            cursor.advance(stored, [each.id for each in messages])
+            cursor.advance(stored, [each.id for each in found])
             cursor.store(draft)
             pairs = zip(found, messages, strict=True)
             note_reports(draft, [(each.sender, each.key, loaded.payload) for each, loaded in pairs])
-            counted = {each.id: each.attempts for each in messages if not each.set_aside}
+            counted = {
+                each.id - cursor.shift: each.attempts for each in messages if not each.set_aside
+            }
             draft.taken = (draft.taken or {}) | counted
         return messages
 
@@ -223,7 +232,7 @@ class Inbox:
         returns ``value`` if and only if the change counts. ``Failed(reason)`` makes it raise.
 
         Stores nothing for a message that was sent by ``send`` without a key, or for an id that is
-        no longer deferred. Raises `TooLarge` for a value above ``max_message_bytes``.
+        no longer deferred, as in a fork. Raises `TooLarge` for a value above ``max_message_bytes``.
         """
         message_id, has_key = self._awaiting(message)
         if has_key is None:
@@ -245,22 +254,28 @@ class Inbox:
         the message's id: keep it in the state, and pass it to :meth:`reply`.
         """
         message_id, has_key = self._awaiting(message)
-        if has_key is not None:
+        runtime, source = runtime_of(self._draft.document), self._source
+        if has_key is not None and str(message_id) not in runtime.get(DEFERRED, ()):
             defer_reply(self._draft, message_id, has_key=has_key)
-        return message_id
+        if DEFERRER not in runtime:
+            life = pack([source.agent_id, message_id, source.reply_terms().now_ms])
+            set_runtime(self._draft, DEFERRER, sha256(life).hexdigest()[:16])
+        return message.id if isinstance(message, Message) else message
 
     def _awaiting(self, message: object) -> tuple[int, bool | None]:
-        """A message's id, and whether it has a key; None if no call can get its reply."""
+        """A message's stored id, and whether it has a key; None if no call can get its reply."""
         draft = self._draft
         if draft.refusal is not None:
             raise ChangeRejected(draft.refusal)
-        message_id = message.id if isinstance(message, Message) else message
-        if type(message_id) is not int:
+        shown_id = message.id if isinstance(message, Message) else message
+        if type(shown_id) is not int:
             raise ConfigError(f"expected a message or its id, not {describe(message)}")
         reinstate_runtime(draft)
-        runtime, is_taken = runtime_of(draft.document), message_id in (draft.taken or ())
-        if (has_key := runtime.get(DEFERRED, {}).get(str(message_id))) is not None:
-            return message_id, has_key
+        runtime = runtime_of(draft.document)
+        if (message_id := deferred_message(runtime, shown_id)) is not None:
+            return message_id, runtime[DEFERRED][str(message_id)]
+        message_id = shown_id - runtime.get(SHIFT, 0)
+        is_taken = message_id in (draft.taken or ())
         if isinstance(message, Message):
             is_taken |= message.set_aside and not self._cursor().is_unread(message_id)
         elif is_taken:
@@ -270,10 +285,10 @@ class Inbox:
         if message.key is None and message.sender != CALLER:
             return message_id, None
         if reply_to(runtime, message_id):
-            raise ChangeRejected(f"message {message_id} has a reply already")
+            raise ChangeRejected(f"message {shown_id} has a reply already")
         if not is_taken:
             raise ChangeRejected(
-                f"this change has not taken message {message_id}; reply in the change that takes "
+                f"this change has not taken message {shown_id}; reply in the change that takes "
                 "it, or call state.inbox.defer() there"
             )
         return message_id, message.key is not None

@@ -4,7 +4,12 @@
 replies       by the id of a message with a key, its `StoredReply`, oldest first
 brief_replies the same for calls without a key, which cannot be repeated
 deferred      by the id of a taken message that is answered later, whether it has a key
-forgotten     for each of the first two, the highest id whose reply was removed
+forgotten     for each of the first two, the highest id whose reply was removed; and
+              ``at``, the time of the last reply to a key that was removed early
+id_shift      what is added to a stored id for programs; see `headwater.state.calls`
+deferred_as   by the id of a deferred message, the one that the program got, if it differs
+deferrer      names this life, from its first deferral on
+undone        by id, when a call ended that the state has not known since its replacement
 ============= ========================================================================
 
 A reply adds one entry and removes the oldest, so its change does not grow with earlier calls.
@@ -24,6 +29,8 @@ from headwater.state.runtime import DEFERRED, RUNTIME, RuntimeDraft, runtime_of
 CALLER = "headwater.call"
 """The sender of a message whose caller waits for a reply."""
 REPLIES, BRIEF_REPLIES, FORGOTTEN = "replies", "brief_replies", "forgotten"
+SHIFT, DEFERRED_AS, DEFERRER, UNDONE = "id_shift", "deferred_as", "deferrer", "undone"
+DISPLACED_AT = "at"
 MAX_DEFERRED = 10_000
 
 
@@ -86,17 +93,20 @@ def store_reply(
         reply = reply._replace(position_bytes=last.end_bytes)
     put_entry(draft, name, str(message_id), list(reply))
     entries, runtime = draft.view.tool_contexts[RUNTIME], runtime_of(draft.document)
-    if str(message_id) in runtime.get(DEFERRED, ()):
-        del entries[DEFERRED][str(message_id)]
+    for each in (DEFERRED, DEFERRED_AS):
+        if str(message_id) in runtime.get(each, ()):
+            del entries[each][str(message_id)]
     kept, (keep_ms, most, share) = runtime[name], RETENTION[name]
-    forgotten = 0
+    forgotten = displaced_at = 0
     while len(kept) > 1:
         oldest = StoredReply(*kept[oldest_id := next(iter(kept))])
         has_room = reply.end_bytes - oldest.position_bytes <= max_state_bytes * share
         if has_room and len(kept) <= most and oldest.at >= reply.at - keep_ms:
             break
         del entries[name][oldest_id]
-        forgotten = max(forgotten, int(oldest_id))
+        forgotten, displaced_at = max(forgotten, int(oldest_id)), oldest.at
+    if has_key and displaced_at and displaced_at >= reply.at - keep_ms:
+        put_entry(draft, FORGOTTEN, DISPLACED_AT, displaced_at)
     if forgotten > runtime.get(FORGOTTEN, {}).get(name, 0):
         put_entry(draft, FORGOTTEN, name, forgotten)
 
@@ -106,6 +116,17 @@ def defer_reply(draft: RuntimeDraft, message_id: int, *, has_key: bool) -> None:
     if len(runtime_of(draft.document).get(DEFERRED, ())) >= MAX_DEFERRED:
         raise ChangeRejected(f"{MAX_DEFERRED:,} replies are deferred already; reply to some first")
     put_entry(draft, DEFERRED, str(message_id), has_key)
+    if shift := runtime_of(draft.document).get(SHIFT):
+        put_entry(draft, DEFERRED_AS, str(message_id), message_id + shift)
+
+
+def deferred_message(runtime: Mapping[str, Any], shown_id: int) -> int | None:
+    """The stored id of the deferred message that the program knows by this one."""
+    shift, shown = runtime.get(SHIFT, 0), runtime.get(DEFERRED_AS, {})
+    for each in (str(shown_id - shift), str(shown_id), *(shown if shown_id <= shift else ())):
+        if each in runtime.get(DEFERRED, ()) and shown.get(each, int(each)) == shown_id:
+            return int(each)
+    return None
 
 
 def reply_to(runtime: Mapping[str, Any], message_id: int) -> StoredReply | None:

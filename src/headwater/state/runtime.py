@@ -1,7 +1,8 @@
 """Headwater's own data about an agent, such as which messages it took: a map in ``tool_contexts``.
 
 It belongs to the agent, not to a version of its state. A restore, a replacement and a repair keep
-it; a copy of the state under another id does not get it.
+it; a copy of the state under another id does not get it. `headwater.state.calls` then adjusts the
+entries about calls.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ from headwater.state.values import copy_value
 
 RUNTIME = "headwater.runtime"
 NEXT = "next"
-"""The one entry that a restore takes from the past: what the agent does after its step."""
+"""What the agent does after its step. A restore takes this entry from the past, and the next."""
+FAILING = "failing"
+"""Why the agent has failed, until its ``on_failure`` has ended."""
 CANCELLED = "cancelled"
 """With this entry, a restore keeps `NEXT`, too."""
 DEFERRED = "deferred"
-"""The messages that are answered later. A restore drops the ones that its state does not know."""
+"""The messages that are answered later."""
 
 _FIELD = "tool_contexts"
 
@@ -76,16 +79,15 @@ def keep_runtime(document: Document, current: Document) -> None:
 
 def restore_runtime(document: Document, current: Document) -> None:
     """`keep_runtime` for a state of the agent's past."""
-    past, deferred = runtime_of(document).get(NEXT), runtime_of(document).get(DEFERRED, ())
+    past = runtime_of(document)
     keep_runtime(document, current)
     if (entries := document[_FIELD].get(RUNTIME)) is None or CANCELLED in entries:
         return
-    if DEFERRED in entries:
-        entries[DEFERRED] = {k: v for k, v in entries[DEFERRED].items() if k in deferred}
-    if past is None:
-        entries.pop(NEXT, None)
-    else:
-        entries[NEXT] = past
+    for name in (NEXT, FAILING):
+        if name in past:
+            entries[name] = past[name]
+        else:
+            entries.pop(name, None)
 
 
 def replay_runtime(document: Document, patches: Iterable[Sequence[Op]]) -> None:

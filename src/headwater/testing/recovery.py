@@ -39,7 +39,7 @@ class MemoryRecovery(Recovery):
         self.formats = stand_in(is_open=True, require=lambda: None)
         self.transactions = stand_in(counted=lambda _, records: records)
         self.scans = self.undecided = stand_in(topic=self._topic)
-        self.skips, self.sources, self.cache = set(), [], None
+        self.skips, self.sources, self.cache, self._known_ends = set(), [], None, {}
         self._threads = ElasticThreads(1, "headwater-recovery")
 
     def _topic(self, name: str) -> _MemoryTopic:

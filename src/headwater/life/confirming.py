@@ -1,0 +1,97 @@
+"""Confirms terminal answers: that an agent does not exist, or has finished.
+
+A leader that was isolated and replaced still serves its old log. A barrier gives the true end, and
+the question is then asked again. Other answers cost no request.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from headwater.agent.context import Context
+from headwater.agent.group_commit import TryAgain, repeat
+from headwater.errors import AgentFailed, AgentNotFound, AuthenticationFailed, HeadwaterError
+from headwater.kafka.reader import LogEndsEarlier
+from headwater.recovery import Failed, Recovered
+from headwater.recovery.bulk import recover_many
+
+T = TypeVar("T")
+
+
+def confirmed(
+    context: Context,
+    agent_id: str,
+    ask: Callable[[], T],
+    is_terminal: Callable[[T], bool] = lambda _: False,
+    timeout_s: float | None = None,
+) -> T:
+    """The answer of ``ask``; that of :func:`ask_again` if it ``is_terminal``, or such an error."""
+    with suppress(AgentNotFound, AgentFailed):
+        if not is_terminal(answer := ask()):
+            return answer
+    return ask_again(context, [agent_id], ask, timeout_s)
+
+
+def ask_again(
+    context: Context, agent_ids: Iterable[str], ask: Callable[[], T], timeout_s: float | None = None
+) -> T:
+    """Call ``ask``, whose reads of these agents include all that was acknowledged before now.
+    Raises :class:`Unavailable` if the brokers do not confirm that.
+    """
+    recovery, ends = context.recovery, {}
+    timeout_s = context.config.read_timeout.total_seconds() if timeout_s is None else timeout_s
+    deadline_s = time.monotonic() + timeout_s
+    try:
+        for partition in set(map(recovery.partition_of, agent_ids)):
+            ends[partition] = context.inboxes.true_end(partition, deadline_s)
+    except AuthenticationFailed:  # a login that may only read can only look for another leader
+        recovery.doubt_leaders()
+
+    def attempt() -> T:
+        try:
+            return ask()
+        except LogEndsEarlier as error:
+            recovery.doubt_leaders()
+            raise TryAgain(error) from None
+
+    with recovery.reaching(ends):
+        return repeat(attempt, deadline_s - time.monotonic())
+
+
+def acting_on(
+    context: Context, agent_ids: Sequence[str], act: Callable[[Sequence[str]], list[str]]
+) -> list[str]:
+    """Call ``act``, which returns the ids that have not finished, and again for the others."""
+    acted: set[str] = set()
+    with suppress(AgentNotFound):
+        acted.update(act(agent_ids))
+    if rest := [each for each in agent_ids if each not in acted]:
+        acted.update(ask_again(context, rest, lambda: act(rest)))
+    return [each for each in agent_ids if each in acted]
+
+
+def recover_confirmed(
+    context: Context, agent_ids: Iterable[str] | None
+) -> Iterator[Recovered | Failed]:
+    """:func:`recover_many`, with the agents that it does not find at the end."""
+    missing = []
+    for each in recover_many(context.recovery, agent_ids):
+        if isinstance(each, Failed) and isinstance(each.error, AgentNotFound):
+            missing.append(each.agent_id)
+        else:
+            yield each
+
+    def read() -> list[Recovered | Failed]:
+        found = list(recover_many(context.recovery, missing))
+        for each in found:
+            if isinstance(each, Failed) and isinstance(each.error, LogEndsEarlier):
+                raise each.error
+        return found
+
+    try:
+        yield from ask_again(context, missing, read) if missing else ()
+    except HeadwaterError as error:
+        yield from (Failed(agent_id=each, error=error) for each in missing)
