@@ -23,7 +23,7 @@ def test_a_graph_survives_a_crash_at_each_write_to_its_thread():
         harness.start("chat", kind=Chat, task={"messages": ["hi"]})
         assert [each["content"] for each in harness.result("chat")["messages"]] == ["hi", "ih"]
         assert said(chat(HeadwaterSaver(harness.hw)), on("chat")) == ["hi", "ih"]
-        points.add(harness._fleet.crashed)
+        points.update(each.where for each in harness._fleet.faults.struck)
 
     crash_at_every_point(scenario, Chat)
     assert sum("langgraph/chat" in point for point in points) >= 8

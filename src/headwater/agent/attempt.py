@@ -3,9 +3,6 @@
 A call that must not be repeated is *open* from its intent until an attempt that has used its result
 commits a change, or ends without an exception. An open call that a later attempt has not asked for
 is *unused*: that attempt must not make a new one.
-
-A failed call is recorded once a later call has returned, or one that must not be repeated begins.
-Failures that the program did not get past are therefore attempted again.
 """
 
 from __future__ import annotations
@@ -13,10 +10,9 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from typing import Any
 
-from headwater.agent.call_errors import causes_of
+from headwater.agent.failed_calls import FailedCalls
 from headwater.state.belongings import ATTACHED
 from headwater.state.ledger import (
     LEDGER,
@@ -31,19 +27,6 @@ from headwater.text import Content
 from headwater.threads import Caller, current_caller
 
 log = logging.getLogger("headwater.effects")
-
-_MOST_FAILURES = 100
-
-
-@dataclass(slots=True, kw_only=True)
-class _Failure:
-    key: str
-    call: FailedCall
-    error: BaseException
-    number: int
-    """Its place among the attempt's failures."""
-    replayed: bool
-    recorded: bool
 
 
 class StepAttempt:
@@ -66,14 +49,9 @@ class StepAttempt:
         """By key: the unused calls that were made inside of that one."""
         self._used: set[str] = set()
         """The open calls that the program's next change follows."""
-        self._to_replay: dict[str, list[FailedCall]] = {}
-        self._failures: list[_Failure] = []
+        self._reused: set[str] = set()
         self._reported = False
-        self.failure_count = 0
-        self._relied_on = 0
-        """How many failures preceded the last call that must not be repeated."""
-        self.raised: dict[str, tuple[FailedCall, BaseException] | None] = {}
-        """By key: a failure that counts if the program withdraws its effect. None if replayed."""
+        self.failures = FailedCalls(agent_id, self._lock, self._note_failures)
 
     # The attempt.
 
@@ -106,7 +84,7 @@ class StepAttempt:
             if note.position != position:
                 self._drop([key])
                 continue
-            self._to_replay[key] = list(note.failures)
+            self.failures.load(key, note)
             if note.token is not None:
                 self._unused.add(key)
                 for outer in note.within:
@@ -119,8 +97,8 @@ class StepAttempt:
             self._forget_all()
 
     def _forget_all(self) -> None:
-        self._unused, self._used = set(), set()
-        self._nested, self._to_replay, self.raised, self._failures = {}, {}, {}, []
+        self._unused, self._used, self._reused, self._nested = set(), set(), set(), {}
+        self.failures.clear()
         self._reported = False
 
     def end(self, error: BaseException | None) -> None:
@@ -129,17 +107,9 @@ class StepAttempt:
             self._main = threading.main_thread()
             if error is None:
                 self.close(self._used)
-                self._forget_failures(self._failures)
-                self.raised = {}
+                self.failures.end(None)
             elif isinstance(error, Exception):
-                causes = {id(each) for each in causes_of(error)}
-                # A replay that fails again would do so for ever.
-                first_free = self.failure_count if self._unused else self._relied_on
-                self._forget_failures(
-                    each
-                    for each in self._failures
-                    if id(each.error) in causes or (each.replayed and each.number >= first_free)
-                )
+                self.failures.end(error, keeps_replayed=bool(self._unused))
 
     # Calls that must not be repeated.
 
@@ -165,7 +135,6 @@ class StepAttempt:
             if (note := self._notes.get(key)) is not None and note.token is not None:
                 self._unused.discard(key)
                 self._used.add(key)
-                self._relied_on = self.failure_count
 
     def use_nested(self, key: str) -> None:
         """:meth:`use` the calls that were made inside of a call."""
@@ -215,54 +184,25 @@ class StepAttempt:
                 text = "agent %s: a repeated step did not use %s, made by its interrupted attempt"
                 log.warning(text, self._agent_id, Content(", ".join(map(repr, keys))))
 
-    # Failures.
+    # Effects with a key.
 
-    def next_failure(self, key: str) -> FailedCall | None:
-        """The recorded failure that this attempt comes to next under a key."""
-        return next(iter(self._to_replay.get(key, ())), None)
-
-    def take_failure(self, key: str) -> FailedCall | None:
-        """:meth:`next_failure`, which is then passed."""
+    def reuse(self, key: str) -> None:
+        """The step has the result of an effect that must not expire under it."""
         with self._lock:
-            return self._to_replay[key].pop(0) if self._to_replay.get(key) else None
+            self._reused.add(key)
 
-    def failed(self, key: str, call: FailedCall, error: BaseException, *, replayed: bool) -> None:
-        """A call has raised, and may be made again."""
-        with self._lock:
-            if len(self._failures) >= _MOST_FAILURES:
-                self._forget_failures(self._failures[:1])
-            self._failures.append(
-                _Failure(
-                    key=key, call=call, error=error, number=self.failure_count, replayed=replayed,
-                    recorded=replayed,
-                )
-            )  # fmt: skip
-            self.failure_count += 1
+    def _not_kept(self, entries: LedgerEntries) -> Iterator[tuple[RecordedEffect, int]]:
+        """The reused effects that the ledger does not keep for this step; as `_differences`."""
+        number, step = self._position or (0, 0)
+        for key in sorted(self._reused):
+            effect = entries.get(key)
+            if effect and entries.kept_for(effect) < step and entries.rounds.current == number:
+                yield effect, step
+            else:
+                self._reused.discard(key)
 
-    def record_failures(self, count: int) -> None:
-        """The program got past the first ``count`` failures."""
-        with self._lock:
-            new = [each for each in self._failures if each.number < count and not each.recorded]
-            for each in new:
-                each.recorded = True
-            self._note_failures({each.key for each in new})
-
-    def forget_failures_of(self, key: str) -> None:
-        """An effect with an explicit key has its result, which is all that it returns from now."""
-        with self._lock:
-            self._forget_failures(each for each in self._failures if each.key == key)
-
-    def _forget_failures(self, failures: Iterable[_Failure]) -> None:
-        if gone := {id(each): each.key for each in failures}:
-            self._failures = [each for each in self._failures if id(each) not in gone]
-            for key in gone.values():
-                self._to_replay.pop(key, None)
-            self._note_failures(set(gone.values()))
-
-    def _note_failures(self, keys: set[str]) -> None:
-        for key in keys:
-            calls = (each.call for each in self._failures if each.key == key and each.recorded)
-            self._edit(key, failures=tuple(calls))
+    def _note_failures(self, key: str, calls: tuple[FailedCall, ...], how: tuple[int, ...]) -> None:
+        self._edit(key, failures=calls, reliance=how)
 
     # The ledger.
 
@@ -282,12 +222,13 @@ class StepAttempt:
     @property
     def awaits_change(self) -> bool:
         """Whether :meth:`follow` may have anything to do."""
-        return bool(self._notes)
+        return bool(self._notes or self._reused or self.failures.count)
 
     def follow(self, entries: LedgerEntries) -> None:
         """Within a change of the program, which a later attempt may begin from."""
         with self._lock:
             self.close(self._used)
+            self.failures.follow()
             self.write(entries)
 
     def write(self, entries: LedgerEntries) -> None:
@@ -295,11 +236,13 @@ class StepAttempt:
         with self._lock:
             for key in self._differences(entries):
                 entries.put_attempt_note(key, self._notes[key])
+            for effect, step in self._not_kept(entries):
+                entries.keep(effect, step)
 
     def is_written(self, entries: LedgerEntries) -> bool:
         """With the turn: whether the ledger has all notes."""
         with self._lock:
-            return not any(self._differences(entries))
+            return not (any(self._differences(entries)) or any(self._not_kept(entries)))
 
     def doubt_written(self) -> None:
         """After a new claim: changes with notes may have been dropped."""

@@ -17,6 +17,7 @@ from headwater.state.types import NO_TYPES
 from headwater.text import clean_text
 
 _LARGEST_VALUE, _LARGEST_ERROR = 4 << 10, 32 << 10
+_BRIEF_ERROR, _BRIEF_TEXT = 512, 200
 _DEEPEST = 3
 _SECRET = frozenset({"api-key", "authorization", "cookie", "set-cookie", "x-api-key"})
 
@@ -45,12 +46,27 @@ class RecordedResponse:
         return json.loads(self.text)
 
 
-def dump_error(error: Exception) -> str | None:
-    """None if the exception is too large, or its own code raises."""
+def dump_error(error: Exception, *, is_brief: bool = False) -> str | None:
+    """Only its class and the beginning of its text if it ``is_brief``, or is too large. None if its
+    own code raises.
+    """
     with suppress(Exception):
-        if len(text := json.dumps(_fields(error, _DEEPEST))) <= _LARGEST_ERROR:
+        if len(text := json.dumps(_fields(error, _DEEPEST))) <= (
+            _BRIEF_ERROR if is_brief else _LARGEST_ERROR
+        ):
             return text
+        args = [clean_text(str(error), _BRIEF_TEXT)]
+        return json.dumps({"classes": _lineage(type(error)), "attributes": {}, "args": args})
     return None
+
+
+def is_alike(first: BaseException | None, second: BaseException) -> bool:
+    """Whether two exceptions have the same class and HTTP status."""
+    return type(first) is type(second) and _status_of(first) == _status_of(second)
+
+
+def _status_of(error: BaseException | None) -> object:
+    return getattr(getattr(error, "response", None), "status_code", None)
 
 
 def _fields(error: BaseException, depth: int) -> dict[str, Any]:
@@ -66,8 +82,8 @@ def _fields(error: BaseException, depth: int) -> dict[str, Any]:
         fields["attributes"]["filename"] = error.filename
     if error.__cause__ is not None and depth:
         fields["cause"] = _fields(error.__cause__, depth - 1)
-    if type(getattr(response := getattr(error, "response", None), "status_code", None)) is int:
-        fields["response"] = _response_fields(response)
+    if type(_status_of(error)) is int:
+        fields["response"] = _response_fields(getattr(error, "response", None))
     return fields
 
 
@@ -97,11 +113,14 @@ def _lineage(cls: type) -> list[str]:
     return [f"{each.__module__}:{each.__qualname__}" for each in (cls, *cls.__bases__)]
 
 
-def load_error(text: str) -> Exception | None:
-    """None if no such class is loaded, or it cannot be made without its constructor."""
+def load_error(text: str, *, or_any: bool = False) -> Exception | None:
+    """If no such class is loaded, or it cannot be made without its constructor: None, or with
+    ``or_any`` a plain ``Exception``, which the handlers catch that can have caught the original.
+    """
+    fields = json.loads(text)
     with suppress(Exception):
-        return _rebuilt(json.loads(text))
-    return None
+        return _rebuilt(fields)
+    return Exception(fields["classes"][0], *fields["args"]) if or_any else None
 
 
 def _rebuilt(fields: dict[str, Any]) -> Exception:

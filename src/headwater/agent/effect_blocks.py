@@ -15,10 +15,11 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from headwater.agent.call_errors import causes_of, dump_error, load_error
 from headwater.agent.call_inputs import CallInputs
+from headwater.agent.failed_calls import CallFailure
 from headwater.agent.ledger_writer import CallOutcome, LedgerWriter
-from headwater.clock import suspended_clock, wall_ms
+from headwater.clock import suspended_clock
 from headwater.config.convert import as_switch
-from headwater.config.levels import EVENTUAL, WEAK
+from headwater.config.levels import EVENTUAL, WEAK, Level
 from headwater.crash import crash_point
 from headwater.errors import (
     ChangeRejected,
@@ -32,12 +33,14 @@ from headwater.errors import (
 from headwater.log.records import IdLike, as_id
 from headwater.state.draft import StateView
 from headwater.state.ledger import (
+    CLEAN_UP,
     LEDGER,
     MAX_RESULT_BYTES,
     NOTE,
     FailedCall,
     LedgerEntries,
     RecordedEffect,
+    Reliance,
     StepCall,
     StepPosition,
     Token,
@@ -93,11 +96,13 @@ class EffectBlock:
         self._session, self._mine = self._writer.session, self._writer.mine
         self._name = effect_text(name, "an effect's name")
         self._given_key = None if key is None else effect_text(key, "an effect's key")
+        if self._given_key == CLEAN_UP:
+            raise ConfigError(f"an effect's key cannot be {CLEAN_UP!r}: it is reserved")
         self._explicit = key is not None and not generated
         if isinstance(idempotent, str):
             idempotent = as_switch(idempotent, "idempotent")
         self._idempotent = idempotent
-        self._level = WEAK if idempotent else EVENTUAL
+        self._is_kept = self._explicit and not idempotent and bool(self._mine.keeps_effects)
         self._expires_late = idempotent and key is None and writer.is_roomy
         """Whether old effects expire with the outcome, so that no record precedes the call."""
         self._types = types.including(result_type)
@@ -151,8 +156,9 @@ class EffectBlock:
         """Whether the ledger has the outcome or a failure, so that the block needs no change."""
         self._turn.token = self._recorded = None
         self._attempt = self._writer.attempt()
-        self._attempt.raised.pop(self._key, None)
-        self._failures_before = self._attempt.failure_count
+        self._failures = self._attempt.failures
+        self._failures.withdrawn.discard(self._key)
+        self._failures_before = self._failures.count
         entries = self._writer.entries()
         self._replaying = self._has_failure(entries)
         if self._replaying:
@@ -160,12 +166,20 @@ class EffectBlock:
         return self._changes_at_return() is None and self._take_outcome(entries)
 
     def _has_failure(self, entries: LedgerEntries) -> bool:
-        if (failure := self._attempt.next_failure(self._key)) is None:
+        if (failure := self._failures.next(self._key)) is None:
             return False
-        if self._explicit and (found := entries.get(self._key)) and found.finished:
-            return False
-        self._recorded = self._unfinished(failure.epoch, failure.version)
+        if (found := entries.get(self._key)) is not None:
+            if not found.finished and found.token == failure.call[:2]:  # it was not withdrawn
+                return False
+            if self._explicit and found.finished and failure.reliance < Reliance.ACTED_ELSEWHERE:
+                return False
+        self._recorded = self._unfinished(*failure.call[:2])
         return True
+
+    def _level(self) -> Level:
+        """Of the change before the call. An idempotent one has no intent to wait for."""
+        is_first = self._failures.has_open(self._key) or self._mine.cleans_up
+        return WEAK if self._idempotent and not is_first else EVENTUAL
 
     def _pauses_for_siblings(self) -> Iterator[float]:
         """How long to sleep each time, while parallel callers may yet ask for unused results."""
@@ -203,6 +217,8 @@ class EffectBlock:
             raise self._made_already()
         self._recorded = found
         self._attempt.use(self._key)
+        if self._is_kept:
+            self._attempt.reuse(self._key)
         return True
 
     def _changes_at_return(self) -> int | None:
@@ -246,13 +262,17 @@ class EffectBlock:
         if cut_off := [each for each in unused if not each.finished]:
             raise unknown_effects(agent_id, cut_off)
         _check_rules(agent_id, state)
-        self._writer.check_room(self._name)
+        self._writer.check_room(self._name, entries)
         effect = self._new_attempt(found)
+        self._failures.call_begins(self._key, self._failures_before, is_idempotent=self._idempotent)
+        if self._mine.cleans_up:
+            entries.note_clean_up(effect)
         if self._idempotent:
             return
         forgotten = self._position and entries.may_have_expired(self._key, self._position)
         entries.put(effect, self._note)
-        self._attempt.record_failures(self._failures_before)
+        if self._is_kept:
+            entries.keep(effect, state.step)
         if not self._explicit:
             within = tuple(key for agent, key in _enclosing.get() if agent == agent_id)
             names = tuple((each.key, each.name) for each in unused)
@@ -281,7 +301,7 @@ class EffectBlock:
             name=self._name,
             epoch=epoch,
             version=version,
-            began_at=wall_ms(),
+            began_at=self._writer.local.now_ms(),
             step=None if self._position is None else self._position[1],
         )
 
@@ -312,13 +332,16 @@ class EffectBlock:
         if not self._replaying:
             return False
         inputs = CallInputs(call, lambda: self._session.state, self._idempotent)
-        while (failure := self._attempt.take_failure(self._key)) is not None:
-            is_same = failure.inputs is None or failure.inputs == inputs.digest(failure.outputs)
-            if is_same and (error := load_error(failure.error)) is not None:
-                self._attempt.failed(self._key, failure, error, replayed=True)
+        while (failure := self._failures.take(self._key)) is not None:
+            failed = failure.call
+            if failed.inputs is not None and failed.inputs != inputs.digest(failed.outputs):
+                continue
+            if (error := load_error(failed.error, or_any=bool(failure.reliance))) is not None:
+                failure.error, failure.is_idempotent = error, self._idempotent
+                self._failures.add(failure)
                 self._attempt.use_nested(self._key)
                 if not self._idempotent:
-                    self._attempt.raised[self._key] = None
+                    self._failures.withdrawn.add(self._key)
                 raise error
         return True
 
@@ -382,8 +405,13 @@ class EffectBlock:
         """A call that raises is unknown at once, so that its own block can decide it."""
         try:
             with span("effect", agent_id=self._id[0], effect=self._name):
+                self._writer.local.at_call(self._id, False)
                 yield
+                if not self._effect.finished:
+                    self._writer.local.at_call(self._id, True)
         except BaseException as error:
+            if not self._idempotent:
+                self._mine.call_raised_s = suspended_clock()
             if isinstance(error, Exception):
                 self._turn.token = None
                 self._note_failure(error)
@@ -392,14 +420,13 @@ class EffectBlock:
 
     def _note_failure(self, error: Exception) -> None:
         """Headwater's own errors are about the attempt, and not about the call."""
+        self._failures.call_raised(self._key, self._failures_before, error)
         is_own = any(isinstance(each, HeadwaterError) for each in causes_of(error))
-        if is_own or self._mine.warned or (text := dump_error(error)) is None:
+        if is_own or (text := dump_error(error, is_brief=self._mine.warned)) is None:
             return
-        failure = FailedCall(*self.token, *self._digest(), text)
-        if self._idempotent:
-            self._attempt.failed(self._key, failure, error, replayed=False)
-        else:
-            self._attempt.raised[self._key] = failure, error
+        call = FailedCall(*self.token, *self._digest(), text)
+        failure = CallFailure(key=self._key, call=call, error=error, is_idempotent=self._idempotent)
+        self._failures.add(failure, is_full=self._mine.warned)
 
     def _digest(self) -> tuple[bytes | None, tuple[str, ...]]:
         """After the call: the digest of its inputs, and the values that it has changed."""
@@ -411,7 +438,9 @@ class EffectBlock:
     def _end_call(self, result: Any) -> None:
         """Note that the call was made, with its result if that can be stored."""
         crash_point("effect.called")
-        made, size_bytes = self._with_result(replace(self._begun, ended_at=wall_ms()), result)
+        made, size_bytes = self._with_result(
+            replace(self._begun, ended_at=self._writer.local.now_ms()), result
+        )
         if self._note is not None:
             inputs, outputs = self._digest()
             self._note = self._note._replace(inputs=inputs, outputs=outputs)
@@ -423,9 +452,7 @@ class EffectBlock:
             replaces=self._replaces,
         )
         self._writer.local.put(self._id, outcome)
-        if self._explicit:
-            self._attempt.forget_failures_of(self._key)
-        self._attempt.record_failures(self._failures_before)  # in the outcome's record
+        self._failures.call_returned(self._key, self._failures_before, has_key=self._explicit)
         self._attempt.use(self._key)
         self._mine.unsent.add(self._id)
         self._recorded = made
@@ -458,7 +485,7 @@ class EffectBlock:
 
     def _leave(self) -> bool:
         """Give the key's turn back; whether this process knows an outcome that the log may lack."""
-        self._open, self._turn.token = False, None
+        self._open, self._turn.is_calling, self._turn.token = False, False, None
         id_ = None if self._recorded is None else self._writer.id_of(self._recorded)
         try:
             if id_ is None or self._writer.local.get(id_) is None:
@@ -491,8 +518,10 @@ class Effect(EffectBlock):
                 self._require_format()
             for pause_s in self._pauses_for_siblings():
                 time.sleep(pause_s)
+            if not self._idempotent:
+                self._mine.admit_call(self._turn)
             self._session.ensure_ownership()
-            self._writer.write(self._decide, self._level, expires=not self._expires_late)
+            self._writer.write(self._decide, self._level(), expires=not self._expires_late)
         return self._enter()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -542,9 +571,11 @@ class AsyncEffect(EffectBlock):
                 await in_session_thread(self._require_format)
             for pause_s in self._pauses_for_siblings():
                 await asyncio.sleep(pause_s)
+            if not self._idempotent:
+                self._mine.admit_call(self._turn)
             await self._session._ensure_ownership_async()
             await self._writer.write_async(
-                self._decide, self._level, expires=not self._expires_late
+                self._decide, self._level(), expires=not self._expires_late
             )
         return self._enter()
 
@@ -592,6 +623,7 @@ class AsyncEffect(EffectBlock):
 
     def _call_and_end(self, call: partial[Any]) -> Any:
         result = call()
+        self._writer.local.at_call(self._id, True)
         self._end_call(result)
         return result
 

@@ -17,13 +17,13 @@ from typing import Any
 from headwater._compat import FormerLedger
 from headwater.agent.effect_blocks import AsyncEffect, Effect, effect_text, spend, stored_result
 from headwater.agent.ledger_writer import LedgerWriter
-from headwater.clock import wall_ms
 from headwater.errors import (
     PointNotFound,
 )
 from headwater.log.records import IdLike
 from headwater.state.draft import StateView
 from headwater.state.ledger import (
+    CLEAN_UP,
     LedgerEntries,
     RecordedEffect,
     StepCall,
@@ -54,13 +54,14 @@ class EffectLedger(FormerLedger):
     ) -> Effect:
         """One effect, for a ``with`` block, whose ``run()`` makes the call.
 
-        ``key`` identifies it among all of the agent's effects, for ``Config.effects_keep``. Without
-        one, its name and the state's ``step`` do, until the step changes. Blocks of one key take
-        turns. An ``idempotent`` call may be repeated: only its outcome is recorded. ``result_type``
-        names the classes in the result, as in ``list[Page]``. A ``generated`` key is made from a
-        framework's ids, which may differ when the step is repeated: as without a key, the call is
-        then not made while any are :meth:`unused`. Raises :class:`EffectUnknown` for an effect that
-        must be decided first.
+        ``key`` identifies it among all of the agent's effects, for ``Config.effects_keep``; a
+        hosted agent also keeps it until the state's ``step`` changes, unless it is idempotent.
+        Without a key, its name and the ``step`` identify it, until the step changes. Blocks of one
+        key take turns. An ``idempotent`` call may be repeated: only its outcome is recorded.
+        ``result_type`` names the classes in the result, as in ``list[Page]``. A ``generated`` key
+        is made from a framework's ids, which may differ when the step is repeated: as without a
+        key, the call is then not made while any are :meth:`unused`. Raises :class:`EffectUnknown`
+        for an effect that must be decided first.
         """
         return Effect(*self._context, name, key, idempotent, result_type, generated)
 
@@ -112,21 +113,25 @@ class EffectLedger(FormerLedger):
         self._writer.write(partial(self._confirm, key, result), None)
 
     def withdraw(self, key: IdLike) -> None:
-        """Decide that an unknown effect was not made, or was undone: it is made when the program
-        comes to it again.
+        """Decide that an unknown effect was not made: it is made when the program comes to it
+        again. An effect that was made and then undone stays recorded; repeat it with a new key.
         """
         self._writer.write(partial(self._withdraw, key), None)
 
     def _confirm(self, key: IdLike, result: Any, entries: LedgerEntries, _: StateView) -> None:
         effect, attempt = self._undecided(key, entries), self._writer.attempt()
+        if effect.key == CLEAN_UP:
+            entries.decide_clean_up(has_undone=False)
+            return
         if effect.finished and effect.unused and result is None:
             result = self._loaded(effect).result
         # It stands for one of the unused calls; a further new call may stand for another.
         unused = [e for e in attempt.unused(entries) if (e.key, e.name) in effect.unused]
         unused.sort(key=lambda each: self._loaded(each).result != result)
         attempt.close([effect.key] if effect.finished else [each.key for each in unused[:1]])
-        attempt.raised.pop(effect.key, None)
-        self._record(replace(effect, ended_at=wall_ms(), result=result, lost=None), entries)
+        attempt.failures.confirmed(effect.key, effect.token)
+        now_ms = self._writer.local.now_ms()
+        self._record(replace(effect, ended_at=now_ms, result=result, lost=None), entries)
 
     def _record(self, effect: RecordedEffect, entries: LedgerEntries) -> None:
         stored, _size = stored_result(Types.any(), effect.key, effect.result)
@@ -137,11 +142,13 @@ class EffectLedger(FormerLedger):
 
     def _withdraw(self, key: IdLike, entries: LedgerEntries, _: StateView) -> None:
         attempt, text = self._writer.attempt(), effect_text(key, "an effect's key")
-        if text in attempt.raised:
-            if (raised := attempt.raised.pop(text)) is None:
-                return  # the interrupted attempt has withdrawn the call that failed
-            attempt.failed(text, *raised, replayed=False)
+        if text in attempt.failures.withdrawn:
+            attempt.failures.withdrawn.discard(text)
+            return
         effect = self._undecided(key, entries)
+        if effect.key == CLEAN_UP:
+            entries.decide_clean_up(has_undone=True)
+            return
         entries.withdraw(effect)
         attempt.close([text, *(each for each, _ in effect.unused)])
 
@@ -150,8 +157,10 @@ class EffectLedger(FormerLedger):
         is_local = effect and not effect.finished and self._writer.is_local(effect)
         if not (effect and effect.decidable) or is_local:
             agent_id = self.session.agent_id
+            hint = "; it was made, and stays recorded: repeat it with a new key"
             raise PointNotFound(
                 f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown"
+                + hint * bool(effect and effect.finished)
             )
         return effect
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 from headwater.agent.notes import new_note
 from headwater.agent.owning import releasing_in_wave
@@ -113,7 +113,27 @@ class SessionControl:
         """The messages that are known without waiting. The first call begins to load the inbox."""
         return self._session._inbox.feed.arrived() or ()
 
+    # Calls that are not idempotent.
+
+    def is_in_call(self, since_s: float) -> bool:
+        """Whether one runs, or has raised since a time of :func:`suspended_clock`."""
+        return self._session._effects.is_in_call(since_s)
+
+    @contextmanager
+    def before_calls(self, hook: Callable[[], None]) -> Iterator[None]:
+        """Within the block, call ``hook`` before each; :meth:`is_in_call` sees the earlier ones."""
+        hooks = self._session._effects.before_call
+        hooks.append(hook)
+        try:
+            yield
+        finally:
+            hooks.remove(hook)
+
     # Effects at the end of a step.
+
+    def keep_effects(self, *, in_step: bool) -> None:
+        """Say whether the effects that a step has used outlast ``effects_keep``."""
+        self._session._effects.keeps_effects = in_step
 
     def end_effects(self) -> None:
         """Record that a step has used the results of its effects."""

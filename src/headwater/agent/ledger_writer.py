@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
@@ -22,7 +23,7 @@ from headwater.agent.turns import Turn
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.config.levels import WEAK, Level
-from headwater.errors import TooLarge
+from headwater.errors import HeadwaterError, TooLarge
 from headwater.state.draft import StateView
 from headwater.state.ledger import (
     MAX_RESULT_BYTES,
@@ -34,6 +35,9 @@ from headwater.state.ledger import (
     age_of,
     expiry_limits,
 )
+from headwater.state.life import outcome_of
+from headwater.state.values import pack
+from headwater.state.views import unwrap
 from headwater.text import Content
 from headwater.threads import current_caller
 
@@ -55,6 +59,8 @@ LedgerEdit = Callable[[LedgerEntries, StateView], None]
 
 class EffectOwner(Protocol):
     """What effects need of the session that owns their agent."""
+
+    _invalidated: HeadwaterError | None
 
     @property
     def agent_id(self) -> str:
@@ -128,6 +134,13 @@ class LocalOutcomes:
     def __init__(self) -> None:
         self._known: dict[OutcomeId, CallOutcome] = {}
 
+    def now_ms(self) -> int:
+        """The time by which outcomes age. A Harness adds the time that it has skipped."""
+        return wall_ms()
+
+    def at_call(self, id_: OutcomeId, is_made: bool) -> None:
+        """Right before and after a call. A Harness may raise an error in the call's name."""
+
     def get(self, id_: OutcomeId) -> CallOutcome | None:
         """The outcome, if it is known."""
         return self._known.get(id_)
@@ -147,13 +160,17 @@ class LocalOutcomes:
         for id_ in ids:
             self._known.pop(id_, None)
 
-    def forget_once_settled(self, ids: list[OutcomeId], pending: Pending | None) -> None:
-        """Forget outcomes when the change that records them is acknowledged."""
+    def forget_once_settled(
+        self, ids: list[OutcomeId], pending: Pending | None, session: EffectOwner
+    ) -> None:
+        """Forget outcomes when the change that records them is acknowledged, unless the session
+        was abandoned before: the change may then stand behind the next claim, and not count.
+        """
         if pending is None or not ids:
             return
 
         def reported() -> None:
-            if pending.settled:
+            if pending.settled and session._invalidated is None:
                 self.forget(*ids)
 
         pending.notify = reported
@@ -164,6 +181,8 @@ class KeyTurn(Turn):
     """Lets the blocks of one key run one at a time. ``token`` is that of the one that runs."""
 
     token: Token | None = None
+    is_calling = False
+    """Whether that block makes a call that is not idempotent."""
 
 
 class SessionEffects:
@@ -182,15 +201,40 @@ class SessionEffects:
         self.first_epoch = self.indexed_epoch = 0
         self.ages: dict[bool, list[tuple[tuple[int, ...], str]]] = {}
         """Heaps of the finished effects, by whether they have a key."""
+        self.keeps_effects: bool | None = None
+        """Of a node's session: whether a step keeps its effects beyond ``effects_keep``."""
+        self.overdue: deque[tuple[tuple[int, ...], str, int]] = deque()
+        """Age, key and bytes of the effects that only their step keeps, oldest first."""
+        self.overdue_at: StepPosition = (0, 0)
+        self.cleans_up = False
+        """Whether its effects are those of ``on_failure``."""
         self.large_results: dict[str, int] = {}
         """By name, the size of the last result if that was unusual."""
         self.warned = False
+        self.call_raised_s: float | None = None
+        """When the last call raised that is not idempotent."""
+        self.before_call: list[Callable[[], None]] = []
         self.restores = 0
 
     def turn(self, key: str) -> KeyTurn:
         """The turn of a key, which exists as long as a block refers to it."""
         with self._lock:
             return self._turns.setdefault(key, KeyTurn(f"effect {key!r} is being made"))
+
+    def admit_call(self, turn: KeyTurn) -> None:
+        """Before the intent of a call that is not idempotent. The host may end the session here."""
+        with self._lock:
+            for hook in self.before_call.copy():
+                hook()
+            turn.is_calling = True
+
+    def is_in_call(self, since_s: float) -> bool:
+        """Whether a call that is not idempotent runs, or has raised since then: the step has yet to
+        decide that effect, or to act on its decision.
+        """
+        with self._lock:
+            is_calling = any(turn.is_calling for turn in self._turns.values())
+            return is_calling or (self.call_raised_s is not None and self.call_raised_s >= since_s)
 
     def restart(self) -> None:
         """Forget what the program has had in this step."""
@@ -299,7 +343,7 @@ class LedgerWriter:
         unsent = sorted(self.mine.unsent.copy())
         sent = [id_ for id_ in unsent if self.add_known(entries, id_)]
         if expires or (expires is None and edit is not None):
-            self._expire(entries, state.step)
+            self._expire(entries, state)
         if edit is not None:
             edit(entries, state)
         self.mine.attempt.write(entries)
@@ -308,13 +352,13 @@ class LedgerWriter:
     def note_sent(self, ids: list[OutcomeId], pending: Pending | None) -> None:
         """After :meth:`draft`: this is its record."""
         self.mine.writes += pending is not None
-        self.local.forget_once_settled(ids, pending)
+        self.local.forget_once_settled(ids, pending, self.session)
 
     def _index(self, entries: LedgerEntries) -> None:
         """After a claim the state is the log's: find what it lacks, and what will expire."""
         mine, epoch = self.mine, self.session.epoch
         mine.first_epoch = mine.first_epoch or epoch
-        mine.ages = {False: [], True: []}
+        mine.ages, mine.overdue = {False: [], True: []}, deque()
         for effect in entries.effects():
             self.schedule_expiry(entries, effect)
         for id_ in self.local.of_agent(self.session.agent_id):
@@ -334,18 +378,56 @@ class LedgerWriter:
         if effect.finished:
             heappush(self.mine.ages[effect.step is None], (age_of(entries, effect), effect.key))
 
-    def _expire(self, entries: LedgerEntries, step: int) -> None:
-        oldest_ms = wall_ms() - round(self._config.effects_keep.total_seconds() * 1000)
+    def _expire(self, entries: LedgerEntries, state: StateView) -> None:
+        mine, step = self.mine, state.step
+        if mine.overdue and mine.overdue_at != (entries.rounds.current, step):
+            while mine.overdue:
+                heappush(mine.ages[True], mine.overdue.pop()[:2])
+        oldest_ms = self.local.now_ms() - round(self._config.effects_keep.total_seconds() * 1000)
         for keyed, limit in expiry_limits(entries, step, oldest_ms).items():
-            heap = self.mine.ages[keyed]
+            heap = mine.ages[keyed]
             while heap and heap[0][0] < limit:
                 age, key = heappop(heap)
                 effect = entries.get(key)
                 if effect is None or entries.is_kept_for_forks(effect):
                     continue
-                if effect.finished and age_of(entries, effect) == age:
+                if not effect.finished or age_of(entries, effect) != age:
+                    continue
+                if entries.kept_for(effect) >= step and self._is_in_step(state):
+                    mine.overdue.append((age, key, len(pack((key, key, effect.entry())))))
+                    mine.overdue_at = entries.rounds.current, step
+                else:
                     entries.expire(effect)
-                    self.mine.returned.pop(key, None)
+                    mine.returned.pop(key, None)
+        most = self._config.max_state_bytes
+        self._make_room(entries, most // 4, spared_bytes=most // 8)
+
+    def _is_in_step(self, state: StateView) -> bool:
+        """Another session, such as an operator's, leaves an unfinished agent its effects."""
+        if self.mine.keeps_effects is not None:
+            return self.mine.keeps_effects
+        return outcome_of({"tool_contexts": unwrap(state.tool_contexts)}) is None
+
+    def _make_room(self, entries: LedgerEntries, size_bytes: int, spared_bytes: int = 0) -> None:
+        """Expire effects that only their step keeps, until the state may grow by ``size_bytes``."""
+        overdue, session = self.mine.overdue, self.session
+        if not overdue or session._has_room(size_bytes):
+            return
+        lacking = session.size_bytes + size_bytes - self._config.max_state_bytes
+        lacking, keys = min(lacking, sum(each[2] for each in overdue) - spared_bytes), []
+        while overdue and lacking > 0:
+            age, key, freed = overdue.popleft()
+            if (effect := entries.get(key)) is not None and age_of(entries, effect) == age:
+                entries.expire(effect)
+                lacking -= freed
+                keys.append(key)
+        if keys:
+            log.warning(
+                "agent %s: its state is filling up, so %d effects older than effects_keep have "
+                "expired, beginning with %r. Its step makes them again if it asks for them; raise "
+                "state.step past finished work, or raise max_state_bytes",
+                session.agent_id, len(keys), Content(keys[0]),
+            )  # fmt: skip
 
     def add_known(self, entries: LedgerEntries, id_: OutcomeId) -> bool:
         """Put an outcome into the draft, if this process knows it and the ledger lacks it.
@@ -360,13 +442,13 @@ class LedgerWriter:
                 self.mine.unsent.discard(id_)
             return False
         if outcome.effect.finished:
-            entries.put(self._fitted(outcome), outcome.call)
+            entries.put(self._fitted(outcome, entries), outcome.call)
             self.schedule_expiry(entries, outcome.effect)
         elif not running:
             entries.withdraw(outcome.effect)
         return outcome.effect.finished or not running
 
-    def _fitted(self, outcome: CallOutcome) -> RecordedEffect:
+    def _fitted(self, outcome: CallOutcome, entries: LedgerEntries) -> RecordedEffect:
         """The effect; without its result if the state has no room for that."""
         effect, size_bytes = outcome.effect, outcome.size_bytes
         if size_bytes > _USUAL_RESULT_BYTES:
@@ -374,6 +456,7 @@ class LedgerWriter:
         else:
             self.mine.large_results.pop(effect.name, None)
         entry_bytes = _ENTRY_BYTES + len((2 * effect.key + effect.name).encode())
+        self._make_room(entries, size_bytes + entry_bytes)
         if size_bytes < _ENTRY_BYTES or self.session._take_room(size_bytes + entry_bytes):
             return effect
         lost = f"the state had no room for its {size_bytes:,} bytes"
@@ -381,7 +464,7 @@ class LedgerWriter:
         log.warning(text, self.session.agent_id, Content(effect.key), lost, _MAKE_ROOM)
         return replace(effect, result=None, lost=lost)
 
-    def check_room(self, name: str) -> None:
+    def check_room(self, name: str, entries: LedgerEntries) -> None:
         """Before a call: warn of a state that is filling up, and raise :class:`TooLarge` if it has
         no room for a result like the last one.
         """
@@ -392,6 +475,7 @@ class LedgerWriter:
             log.warning(text, session.agent_id, session.size_bytes, limit, _MAKE_ROOM)
         usual = min(_USUAL_RESULT_BYTES, limit // 8)
         wanted = self.mine.large_results.get(name, usual) + 2 * _ENTRY_BYTES
+        self._make_room(entries, wanted)
         if not session._has_room(wanted):
             what = (
                 f"agent {session.agent_id!r}: effect {name!r} was not made ({_MAKE_ROOM}): with "

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -26,9 +26,9 @@ from headwater.log.lives import SleepNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.state.ids import SCHEDULE_KIND
 from headwater.state.inbox import WakeRequest, as_topics
+from headwater.state.ledger import CLEAN_UP, LedgerEntries, RecordedEffect
 from headwater.state.life import (
     BLOCKS,
-    CLEANS,
     OUTBOX,
     REPORTED,
     START,
@@ -37,7 +37,9 @@ from headwater.state.life import (
     Failed,
     NextStep,
     StepOrigin,
-    cancel_reason,
+    awaits_on_failure,
+    is_cleaning,
+    is_failing,
     is_woken,
     outcome_of,
     parent_of,
@@ -147,13 +149,14 @@ class StepCycle:
     says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
 
     With ``failure``, the agent takes no step, and fails for this reason. ``upgrade`` brings a state
-    to the code's version and marks it `STRICT`, in place of the first step that is due. If the
-    kind ``cleans_up``, the state gets that mark, so that a cancellation waits for a node.
+    to the code's version and marks it `STRICT`, in place of the first step that is due. The state
+    gets the runtime entries ``marks``, which say what clean-ups its kind has. Unless the kind
+    ``continues`` after an ``on_failure`` that made effects, its next step waits for a decision.
     """
 
     __slots__ = (
-        "_called", "_cleans_up", "_empty_steps", "_failure", "_idle", "_pause", "_seen", "_session",
-        "_upgrade", "_version", "_wait", "_woken_by",
+        "_called", "_continues", "_empty_steps", "_failure", "_idle", "_marks", "_pause", "_seen",
+        "_session", "_upgrade", "_version", "_wait", "_woken_by", "calls_on_failure",
     )  # fmt: skip
 
     def __init__(
@@ -163,14 +166,15 @@ class StepCycle:
         failure: str = "",
         upgrade: Callable[[Session], None] | None = None,
         *,
-        cleans_up: bool = False,
+        marks: Collection[str] = (),
+        continues: bool = False,
     ) -> None:
         self._upgrade = upgrade
-        self._cleans_up = cleans_up
+        self._marks, self._continues = marks, continues
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = failure
-        self._called = False
+        self._called = self.calls_on_failure = False
         self._version = self._empty_steps = 0
         """Steps in a row that returned None and recorded nothing, of a kind without a pause."""
         self._seen: object = None
@@ -185,9 +189,17 @@ class StepCycle:
         return isinstance(self._session._blocked, DeletedBySession)
 
     @property
-    def is_cancelled(self) -> bool:
-        """Whether its steps are those of the clean-up."""
-        return cancel_reason(self._session._document) is not None
+    def is_cleaning(self) -> bool:
+        """Whether its steps are those of a clean-up."""
+        return is_cleaning(self._session._document)
+
+    @property
+    def _ledger(self) -> LedgerEntries:
+        return self._session._peek_ledger()[0]
+
+    def undecided_clean_up(self) -> RecordedEffect | None:
+        """The unknown effect that forbids a step after ``on_failure``."""
+        return None if self.is_cleaning else self._ledger.get(CLEAN_UP)
 
     def due_in_s(self) -> float:
         """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
@@ -247,6 +259,8 @@ class StepCycle:
         """Whether to call the agent's step; else an earlier one has only to be completed."""
         session = self._session
         self._called = self._idle and self.may_step() and not self._is_outdated()
+        self.calls_on_failure = self._called and is_failing(session._document)
+        session._effects.cleans_up = self.calls_on_failure
         if self._called:
             wake = WakeRequest() if self._wait is None else session._wake_request()
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
@@ -325,15 +339,17 @@ class StepCycle:
             return None, no_pause  # if it is reopened
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
+        if is_failing(document) and not self.calls_on_failure:
+            return None, no_pause  # by state.then()
         is_empty = result is None and not self._pause and self._session.version == self._version
         self._empty_steps = self._empty_steps + 1 if is_empty else 0
         if result is None:
             if wait_of(document) is not None and not self._has_ended_wait():
                 return None, no_pause  # by state.then()
-            result = Done() if self.is_cancelled else self._pause
+            result = Done() if self.is_cleaning else self._pause
         if isinstance(result, timedelta):
             return (Wait(until=result), no_pause) if result > _UNSTORED else (None, result)
-        if result is DONE and self.is_cancelled:
+        if result is DONE and self.is_cleaning:
             result = Done()
         if result is DONE and (START not in runtime_of(document) or self._session.ended):
             return None, DONE  # its route says so, and a command may start it again
@@ -366,17 +382,26 @@ class StepCycle:
         document = self._session._document
         if runtime_of(document).get(OUTBOX) or outcome_of(document) is not None:
             return True
-        return self._lacks_mark()
+        return awaits_on_failure(document) or self._lacks_mark() or self._follows_clean_up()
 
     def _lacks_mark(self) -> bool:
-        return (
-            self._cleans_up and CLEANS not in runtime_of(self._session._document)
-        ) and self.may_step()
+        runtime = runtime_of(self._session._document)
+        return any(each not in runtime for each in self._marks) and self.may_step()
+
+    def _follows_clean_up(self) -> bool:
+        """Whether it is about to run again after ``on_failure``, and nothing says yet if it may."""
+        if (note := self._ledger.clean_up) is None or not note.is_open:
+            return False
+        return self.may_step() and not (self.is_cleaning or self.undecided_clean_up())
 
     def _look(self) -> bool:
         """Take in the stored wait; whether there is anything to catch up on."""
         session = self._session
         self._wait = wait_of(session._document)
+        if awaits_on_failure(session._document):
+            self._failure = ""  # the clean-up has its own attempts
+        elif self.calls_on_failure and not is_failing(session._document):
+            session._effects.attempt.reset()  # the ledger has the notes of the failed step again
         # A wait from state.then() in a WEAK change may be lost, and no later change would tell.
         unsettled = self._wait is not None and not session._flight.calm()
         self._idle = not (unsettled or self._has_duties() or self._needs_upgrade())
@@ -394,8 +419,28 @@ class StepCycle:
             self._upgrade(self._session)
         if self._lacks_mark():  # after the upgrade, which knows a new state by its version
             with self._session.change(level=EVENTUAL) as state:
-                set_runtime(state._recorder, CLEANS, True)
+                for each in self._marks:
+                    set_runtime(state._recorder, each, True)
+        if awaits_on_failure(self._session._document):
+            self._begin_clean_up()
+        elif self._follows_clean_up():
+            self._session._ledger_writer().write(self._continue_or_stop, EVENTUAL, expires=False)
         self._idle = True
+
+    def _begin_clean_up(self) -> None:
+        """End the failed step. The effects of ``on_failure`` have a round of their own."""
+        session = self._session
+        session.effect._end_step(session.effect._returned_in_step())
+        with session.change(level=EVENTUAL) as state:
+            LedgerEntries(state.tool_contexts).cancel(state.step, cleans_up=True)
+        session._effects.returned.clear()
+
+    def _continue_or_stop(self, entries: LedgerEntries, _: object) -> None:
+        note, writer = entries.clean_up, self._session._ledger_writer()
+        if self._continues and note and note.is_complete and not note.is_rewound:
+            entries.decide_clean_up(has_undone=False)
+        else:
+            entries.stop_for_clean_up(writer.token, writer.local.now_ms())
 
 
 def complete_step(session: WritingSession) -> None:

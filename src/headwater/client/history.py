@@ -31,7 +31,7 @@ from headwater.recovery.checkpoints import (
 from headwater.recovery.travel import Moment, last_state, travel
 from headwater.state.ids import check_not_own
 from headwater.state.ledger import LedgerEntries, restore_ledger
-from headwater.state.life import cancel_reason, outcome_of, start_of
+from headwater.state.life import cancel_reason, is_failing, outcome_of, start_of
 from headwater.state.model import Document, check_structure
 from headwater.state.values import copy_value
 from headwater.wire.compression import check_codec
@@ -166,9 +166,11 @@ class AgentHistories:
 def _continue_last_step(document: Document, before_cancellation: Document | None) -> None:
     """A copy has neither cancellation nor outcome, so it repeats the step that those have ended."""
     entries = LedgerEntries(document["tool_contexts"])
-    if cancel_reason(document) is not None:
+    if cancel_reason(document) is not None or entries.cancelled_step is not None:
         document["step"] = entries.undo_cancellation(document["step"], before_cancellation)
-    elif outcome_of(document) is not None:
+        if is_failing(document):
+            entries.repeat_step(document["step"])
+    elif outcome_of(document) is not None or is_failing(document):
         entries.repeat_step(document["step"])
 
 

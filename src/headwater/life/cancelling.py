@@ -45,6 +45,7 @@ from headwater.state.life import (
     SPAWNED,
     cancel_reason,
     children_of,
+    is_failing,
     outcome_of,
     set_cancelled,
     start_of,
@@ -386,10 +387,10 @@ class Cancellation:
     def _is_open(self, found: Recovered) -> bool:
         """Whether its state has to be changed."""
         document = found.agent.document
-        if RULES[situation_in(document), LifeEvent.CANCEL] is Reaction.CANCEL:
-            return not self._has_returned_done(found)
         if _is_cleaning(document):
             return not self._note.cleans_up
+        if RULES[situation_in(document), LifeEvent.CANCEL] is Reaction.CANCEL:
+            return not self._has_returned_done(found)
         return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
 
     def _has_returned_done(self, found: Recovered) -> bool:
@@ -433,4 +434,4 @@ def _not_found(agent_id: str) -> AgentNotFound:
 
 
 def _is_cleaning(document: Document) -> bool:
-    return situation_in(document) is Situation.CANCELLING
+    return situation_in(document) is Situation.CANCELLING or is_failing(document)

@@ -32,8 +32,8 @@ from headwater.node.hosted import AgentKind, HostedAgent
 from headwater.node.kind_queue import RunningPlace
 from headwater.node.limited import PermitWaits, needs_place
 from headwater.state.ids import is_built_in
-from headwater.state.ledger import RecordedEffect, unknown_effects
-from headwater.state.life import parent_of
+from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
+from headwater.state.life import is_failing, parent_of
 from headwater.text import clean_text
 
 NEVER = math.inf
@@ -118,18 +118,20 @@ class AgentRun:
         return result
 
     def _call_step(self) -> Any:
+        if (stop := self.cycle.undecided_clean_up()) is not None:
+            raise unknown_effects(self.session.agent_id, [stop])
         if self._agent is None:
             self._agent = self._make()
-            if effects := self.session.effect.pending():
+            if effects := [each for each in self.session.effect.pending() if each.key != CLEAN_UP]:
                 return self._step_after_decision(self._agent, effects)
         return self._call(self._agent)
 
     def _call(self, agent: HostedAgent) -> Any:
         if self.check is not None:
             self.check(self)
-        if not self.cycle.is_cancelled:
+        if not self.cycle.is_cleaning:
             return agent.step(self.handle)
-        result = agent.on_cancel(self.handle)
+        result = (agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel)(self.handle)
         return result if self.handle is self.session else _awaited(result)
 
     def _step_after_decision(self, agent: HostedAgent, effects: Sequence[RecordedEffect]) -> Any:
@@ -147,8 +149,8 @@ class AgentRun:
         return await self._call(agent)
 
     def _check_decided(self, hint: str = "") -> None:
-        # A cancellation leaves the effects unknown that it has interrupted.
-        if not self.cycle.is_cancelled and (effects := self.session.effect.pending()):
+        # A cancellation or a last attempt leaves the effects unknown that it has interrupted.
+        if not self.cycle.is_cleaning and (effects := self.session.effect.pending()):
             error = unknown_effects(self.session.agent_id, effects)
             raise EffectUnknown(f"{error}{hint}", effects)
 
@@ -180,6 +182,7 @@ class AgentSlot:
         "end_reason",
         "ending",
         "error_cause",
+        "failed_in_step",
         "failure",
         "gone",
         "has_blocked",
@@ -242,10 +245,11 @@ class AgentSlot:
         """Whether the agent has asked for a wait that has not ended."""
         self.failure = ""
         """Why a child has no attempts left; its next run makes this its outcome."""
+        self.stepping = self.failed_in_step = False
+        """Whether its last failure is known not to be one of ``on_failure``."""
         self.has_blocked = False
         """Whether its step has cost the node its event loop, and its state does not say so yet."""
         self.held = 0
-        self.stepping = False
         self.active_s = clock()
         """When it came to this node, or its last step ended."""
         self.step_started_s = self.next_step_s = self.next_claim_s = self.step_interval_s = 0.0
@@ -421,6 +425,8 @@ class AgentSlot:
             self.steps += 1
             self.restarts = self.deferred_steps = 0
             self.last_error, self.streak = "", FailureStreak()
+            if pause_s is not None:
+                self.failure, self.failed_in_step = "", False
             if pause_s is None:
                 self.done = True
             else:
@@ -563,7 +569,18 @@ class AgentSlot:
             if not has_ended:
                 return None
             self.streak, self.error_cause = verdict.streak, fault.cause
+            if not self.failure:
+                self.failed_in_step = not run.cycle.calls_on_failure
             return verdict
+
+    def failure_in(self, session: Session) -> str:
+        """The failure that a new run makes the outcome. A clean-up has attempts of its own."""
+        with self._lock:
+            if not is_failing(SessionControl(session).document):
+                self.failed_in_step = True
+            elif self.failed_in_step:
+                self.failure, self.failed_in_step, self.streak = "", False, FailureStreak()
+            return self.failure
 
     def judge(self, session: Session, fault: StepFault, before: FailureStreak) -> FailureVerdict:
         """What follows a fault of this agent. It changes nothing."""

@@ -92,7 +92,7 @@ class NodeHolds:
         return True
 
     def _held_as(self, run: AgentRun) -> str:
-        if not (held := self._held()) or run.cycle.is_cancelled:
+        if not (held := self._held()) or run.cycle.is_cleaning:
             return ""
         name, start = run.session.agent_id, start_of(run.control.document)
         if (0 if start is None else start.epoch) < held.get(name, 0):

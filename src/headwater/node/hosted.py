@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import sys
 import threading
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,14 +21,16 @@ from headwater.agent.steps import DoneType as DoneType
 from headwater.agent.steps import StepCycle
 from headwater.client import Client
 from headwater.client.migrations import Migrations, is_fresh, upgrade_session
-from headwater.config.convert import DurationLike, as_count, as_duration
+from headwater.config.convert import DurationLike, as_count, as_duration, as_switch
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.loader import load_module
 from headwater.node.sources import Source, sources_of
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import (
+    CLEANS,
     STRICT,
+    UNDOES,
     as_selector,
     cancel_reason,
     former_names,
@@ -37,6 +40,8 @@ from headwater.state.life import (
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.text import clean_text
+
+log = logging.getLogger("headwater.node")
 
 LONGEST_PAUSE_S: Final = 365_000 * 86_400.0
 """A longer ``pause`` is shortened to this."""
@@ -60,7 +65,9 @@ class HostedAgent:
     not count. ``max_running_per_label = {"customer": 5}`` sets a limit for each value of a label.
 
     An agent with effects whose outcome is unknown gets them by :meth:`decide_effects` before its
-    first step. If some stay undecided, the node stops the agent, and reports that to a person.
+    first step. If some stay undecided, the node stops the agent, and reports that to a person. An
+    effect with a key that is not idempotent is kept until ``state.step`` changes, and at least for
+    ``effects_keep``. With ``keeps_effects = False``, that time alone counts.
 
     ``kind`` is the name under which nodes know the class; by default, the class's own name.
     ``transitions`` lists, for each status of the state, the statuses that may follow it; empty
@@ -80,6 +87,8 @@ class HostedAgent:
     migrations: ClassVar[Migrations | None] = None
     former_kinds: ClassVar[Sequence[str]] = ()
     sources: ClassVar[Sequence[Source]] = ()
+    keeps_effects: ClassVar[bool] = True
+    continues_after_clean_up: ClassVar[bool] = False
     hw: Client
     """The node's connection, set after the constructor. For tasks: ``AsyncClient(self.hw)``."""
 
@@ -91,6 +100,15 @@ class HostedAgent:
         """Clean up after a cancellation. The node calls this instead of :meth:`step`, and calls it
         again after an error, a crash or a returned :class:`~headwater.Wait`. Asynchronous agents
         may make this an ``async def``.
+        """
+
+    def on_failure(self, agent: Any) -> Any:
+        """Clean up before the agent ends as failed: after :class:`~headwater.Failed`, or as a child
+        without attempts left, but not for a pause. It is called as :meth:`on_cancel` is.
+
+        If it makes effects and the agent runs again, the node stops the agent for a decision. Set
+        ``continues_after_clean_up = True`` if this method resets the state, and the next run books
+        under new keys. A restore to a version before the clean-up stops the agent even then.
         """
 
     def decide_effects(self, agent: Any, effects: Sequence[RecordedEffect]) -> Any:
@@ -153,7 +171,10 @@ class AgentKind:
     deadline_s: float
     pause_s: float
     max_attempts: int | None = None
-    cleans_up: bool = False
+    marks: tuple[str, ...] = ()
+    """The runtime entries that say which clean-ups it has."""
+    continues: bool = False
+    keeps_effects: bool = True
     transitions: dict[str, list[str]] = field(default_factory=dict)
     former_names: tuple[str, ...] = ()
     max_running: int = 0
@@ -173,12 +194,15 @@ class AgentKind:
         Without migrations it ignores a version that only programs have given the state.
         """
         control = SessionControl(session)
-        if self.migrations is None and STRICT not in runtime_of(control.document):
-            return StepCycle(session, self.pause_s, failure, cleans_up=self.cleans_up)
-        migrations = self.migrations or Migrations()
-        control.use_code_version(migrations.current)
-        upgrade = partial(_upgrade, migrations)
-        return StepCycle(session, self.pause_s, failure, upgrade, cleans_up=self.cleans_up)
+        control.keep_effects(in_step=self.keeps_effects)
+        upgrade = None
+        if self.migrations is not None or STRICT in runtime_of(control.document):
+            migrations = self.migrations or Migrations()
+            control.use_code_version(migrations.current)
+            upgrade = partial(_upgrade, migrations)
+        return StepCycle(
+            session, self.pause_s, failure, upgrade, marks=self.marks, continues=self.continues
+        )
 
 
 def _upgrade(migrations: Migrations, session: Session) -> None:
@@ -198,8 +222,6 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
     pause = as_duration(cls.pause, f"{cls.__name__}.pause")
     if deadline <= timedelta(0) or pause < timedelta(0):
         raise ConfigError(f"{cls.__name__}: deadline must be positive and pause not negative")
-    if inspect.iscoroutinefunction(cls.on_cancel) and not inspect.iscoroutinefunction(cls.step):
-        raise ConfigError(f"{cls.__name__}.on_cancel must be a plain method, as its step is")
     return AgentKind(
         name=name,
         cls=cls,
@@ -207,7 +229,9 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         deadline_s=deadline.total_seconds(),
         pause_s=min(pause.total_seconds(), LONGEST_PAUSE_S),
         max_attempts=_max_attempts(cls),
-        cleans_up=cls.on_cancel is not HostedAgent.on_cancel,
+        marks=_marks(cls),
+        continues=as_switch(cls.continues_after_clean_up, f"{name}.continues_after_clean_up"),
+        keeps_effects=as_switch(cls.keeps_effects, f"{name}.keeps_effects"),
         former_names=former_names(cls),
         max_running=as_most(cls.max_running, f"{cls.__name__}.max_running"),
         max_running_per_label=_per_label(cls),
@@ -218,6 +242,30 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
             for status, after in cls.transitions.items()
         },
     )
+
+
+def _marks(cls: type[HostedAgent]) -> tuple[str, ...]:
+    marks = []
+    for name, mark in (("on_cancel", CLEANS), ("on_failure", UNDOES)):
+        hook = getattr(cls, name)
+        if hook is getattr(HostedAgent, name) or (mark == UNDOES and not _has_on_failure(cls)):
+            continue
+        if inspect.iscoroutinefunction(hook) and not inspect.iscoroutinefunction(cls.step):
+            raise ConfigError(f"{cls.__name__}.{name} must be a plain method, as its step is")
+        marks.append(mark)
+    return tuple(marks)
+
+
+def _has_on_failure(cls: type[HostedAgent]) -> bool:
+    """False for a member of that name that a class has for a purpose of its own."""
+    if not inspect.isfunction(hook := inspect.getattr_static(cls, "on_failure")):
+        return callable(cls.on_failure)
+    try:
+        inspect.signature(hook).bind(cls, None)
+    except TypeError:
+        log.warning("%s.on_failure is not called by nodes: it must take the agent", cls.__name__)
+        return False
+    return True
 
 
 def _max_attempts(cls: type[HostedAgent]) -> int | None:

@@ -26,7 +26,7 @@ def deferral_s(error: BaseException, now_ms: int, repeats: int = 0) -> float | N
 
 def needs_place(cycle: StepCycle) -> bool:
     """Whether the next step counts towards ``max_running``: not one that only ends the agent."""
-    return cycle.may_step() and not cycle.is_cancelled
+    return cycle.may_step() and not cycle.is_cleaning
 
 
 class PermitWaits:

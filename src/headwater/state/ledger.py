@@ -13,8 +13,9 @@ result     what the call returned; ``(ended_at, reason)`` if that could not be s
 A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
 those before them are lost.
 
-The notes are `StepCall`, `Rounds`, `AttemptNote` and `CancelledStep`. Readers of format 2 reject
-any other shape of entry, so a note is stored as the result of a finished effect named `NOTE`.
+The notes are `StepCall`, `Rounds`, `AttemptNote`, `CancelledStep`, `CleanUpNote`, and the step that
+keeps an effect with a key. Readers of format 2 reject any other shape of entry, so a note is stored
+as the result of a finished effect named `NOTE`.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from typing import Any, NamedTuple, Self
 
 from headwater.errors import EffectUnknown, InvalidState
 from headwater.state.model import Document
 from headwater.state.patch import SET, Op, PatchError, apply_patch
-from headwater.state.runtime import CANCELLED, RUNTIME
+from headwater.state.runtime import CANCELLED, FAILING, RUNTIME
 from headwater.state.types import NO_TYPES, Stored
 from headwater.state.values import copy_value
 from headwater.state.views import MapView, unwrap
@@ -37,6 +39,9 @@ LEDGER = "headwater.effects"
 
 NOTE = "headwater.note"
 """The name of entries that are notes, and the beginning of their keys."""
+
+CLEAN_UP = "headwater.clean-up"
+"""The key of the unknown effect that stops an agent which runs again after ``on_failure``."""
 
 MAX_RESULT_BYTES = 16 << 20
 
@@ -49,6 +54,7 @@ _ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
 _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
 _ATTEMPT = f"{NOTE}.attempt:"
 _CANCELLED = f"{NOTE}.cancelled"
+_CLEANED = f"{NOTE}.cleaned"
 _MOST_NAMED = 5
 _LAST_STEP = 2**63 - 1  # an entry of this step never expires
 
@@ -70,7 +76,8 @@ class RecordedEffect:
     unused: tuple[tuple[str, str], ...] = ()
     """If this call was not made because its step has diverged: key and name of each call that the
     interrupted attempt made, and the repeated step did not ask for. A finished effect names itself
-    if the step asked for it with other inputs."""
+    if the step asked for it with other inputs. For ``headwater.clean-up``: the first effects that
+    ``on_failure`` made."""
 
     @property
     def token(self) -> Token:
@@ -154,6 +161,17 @@ class FailedCall(NamedTuple):
     error: str
 
 
+class Reliance(IntEnum):
+    """How much a step has built on a recorded failure."""
+
+    NONE = 0
+    """It is forgotten if its replay fails the step again."""
+    ACTED = 1
+    """A later call may have changed something outside, so every repetition gets the failure."""
+    ACTED_ELSEWHERE = 2
+    """That call had another key: the failure also precedes a later result of its own key."""
+
+
 class AttemptNote(NamedTuple):
     """What a repetition of the step needs to know about the calls of one key."""
 
@@ -167,14 +185,31 @@ class AttemptNote(NamedTuple):
     unused: tuple[tuple[str, str], ...] = ()
     """See `RecordedEffect.unused`."""
     failures: tuple[FailedCall, ...] = ()
+    reliance: tuple[int, ...] = ()
+    """The `Reliance` on each failure. Releases up to 0.10.0 write none."""
 
 
 class CancelledStep(NamedTuple):
-    """The note on the step that a cancellation has interrupted, and that a fork continues."""
+    """The note on the step that a clean-up has interrupted, and that a fork continues."""
 
     position: StepPosition
     attempts: tuple[tuple[str, tuple[Any, ...]], ...] = ()
     """Keys and entries of its attempt notes, which a clean-up drops."""
+
+
+class CleanUpNote(NamedTuple):
+    """The note on the last ``on_failure`` that made effects. It outlasts restores, as they do."""
+
+    token: Token
+    """Of its first effect."""
+    effects: tuple[tuple[str, str], ...]
+    """Key and name of the first few."""
+    is_open: bool = True
+    """Whether it has yet to be decided that the agent may take steps again."""
+    is_complete: bool = False
+    """Whether it has ended, and has not failed."""
+    is_rewound: bool = False
+    """Whether the state was restored to one from before it."""
 
 
 class LedgerEntries:
@@ -206,6 +241,8 @@ class LedgerEntries:
 
     def _effect(self, key: str, entry: Any) -> RecordedEffect:
         effect = RecordedEffect.of(key, entry)
+        if key == CLEAN_UP and (cleaned := self.clean_up) is not None:
+            return replace(effect, unused=cleaned.effects)
         note = self.attempt_note(key)
         if note is None or not note.unused or note.token != effect.token:
             return effect
@@ -247,6 +284,15 @@ class LedgerEntries:
         """The note on an effect without a key. Format 2 has none: it is of the current round."""
         return self._note_on(effect) or StepCall(self.rounds.current)
 
+    def keep(self, effect: RecordedEffect, step: int) -> None:
+        """Let an effect with a key outlast ``effects_keep``, until the state leaves this step."""
+        self._set(f"{NOTE}:{effect.key}", (NOTE, *effect.token, 0, step, 0, (0,)))
+
+    def kept_for(self, effect: RecordedEffect) -> int:
+        """The last step that keeps an effect with a key; -1 if none does."""
+        entry = self._entries.get(f"{NOTE}:{effect.key}")
+        return entry[_STEP] if entry and effect.step is None and entry[1:3] == effect.token else -1
+
     def attempt_note(self, key: str) -> AttemptNote | None:
         """The note on the calls of a key, of whichever step."""
         if (entry := self._entries.get(_ATTEMPT + key)) is None:
@@ -265,8 +311,19 @@ class LedgerEntries:
         if note is None:
             self._delete(_ATTEMPT + key)
         else:
-            stored = (*note[:-1], tuple(tuple(each) for each in note.failures))
+            stored = tuple(note._replace(failures=tuple(map(tuple, note.failures))))  # type: ignore[arg-type]
             self._set(_ATTEMPT + key, (NOTE, 0, 0, 0, note.position[1], 0, stored))
+
+    def _recall_failures(self, key: str, past: AttemptNote) -> None:
+        """Replay them again, unless one of these calls was confirmed since."""
+        note, effect = self.attempt_note(key), self.get(key)
+        if note is None or note.position != past.position:
+            note = AttemptNote(past.position)
+        is_made = effect and effect.finished and effect.token in (f[:2] for f in past.failures)
+        if len(past.failures) > len(note.failures) and not is_made:
+            self.put_attempt_note(
+                key, note._replace(failures=past.failures, reliance=past.reliance)
+            )
 
     def position_of(self, effect: RecordedEffect) -> StepPosition | None:
         """The step that an effect belongs to; None for one with a key."""
@@ -314,7 +371,11 @@ class LedgerEntries:
 
     def begin_round(self) -> None:
         """The program has lowered the step: the effects that follow are new ones."""
-        if NOTE in self._entries or self.keyless():
+        keyed = (key for key, entry in self._scan() if entry[_STEP] is None)
+        kept = [name for key in keyed if (name := f"{NOTE}:{key}") in self._entries]
+        for name in kept:
+            self._delete(name)
+        if kept or NOTE in self._entries or self.keyless():
             self.enter_round(self.rounds.current + 1)
 
     def enter_round(self, number: int) -> None:
@@ -351,8 +412,9 @@ class LedgerEntries:
             self.enter_round(note.position[0] + 1)
 
     def is_kept_for_forks(self, effect: RecordedEffect) -> bool:
-        """Whether an effect outlasts its step, because its agent is cancelled."""
-        if effect.step is None or CANCELLED not in unwrap(self._contexts).get(RUNTIME, ()):
+        """Whether an effect outlasts its step, because its agent is cancelled or cleans up."""
+        runtime = unwrap(self._contexts).get(RUNTIME, ())
+        if effect.step is None or not (CANCELLED in runtime or FAILING in runtime):
             return False
         call = self.call_of(effect)
         return not call.idempotent or call.round != self.rounds.current
@@ -421,6 +483,64 @@ class LedgerEntries:
             self._forget_through(position)
         return CancelledStep(position)
 
+    # The clean-up after a failure.
+
+    def end_clean_up(self, step: int, *, is_complete: bool) -> None:
+        """Return to the step that failed, unless the clean-up has left it."""
+        if (cleaned := self.clean_up) is not None and cleaned.is_open:
+            self._set_clean_up(cleaned._replace(is_complete=is_complete))
+        if (note := self.cancelled_step) is not None and note.position[1] == step:
+            self.undo_cancellation(step, None)
+        self._set_cancelled(None)
+
+    @property
+    def clean_up(self) -> CleanUpNote | None:
+        """That note."""
+        entry = self._entries.get(_CLEANED)
+        return None if entry is None else CleanUpNote(*entry[_RESULT][: len(CleanUpNote._fields)])
+
+    def _set_clean_up(self, note: CleanUpNote) -> None:
+        if note != self.clean_up:
+            self._set(_CLEANED, (NOTE, 0, 0, 0, _LAST_STEP, 0, tuple(note)))
+
+    def note_clean_up(self, effect: RecordedEffect) -> None:
+        """``on_failure`` begins an effect."""
+        if (note := self.clean_up) is None or not note.is_open:
+            note = CleanUpNote(effect.token, ())
+        elif note.is_rewound:  # this is another clean-up than the one that the restore has undone
+            note = note._replace(token=effect.token)
+        effects = dict.fromkeys((*note.effects, (effect.key, effect.name)))
+        self._set_clean_up(note._replace(effects=tuple(effects)[:_MOST_NAMED]))
+
+    def stop_for_clean_up(self, token: Token, now_ms: int) -> None:
+        """Add the unknown effect `CLEAN_UP`."""
+        self._set(CLEAN_UP, ("on_failure", *token, now_ms, None, None, None))
+
+    def decide_clean_up(self, *, has_undone: bool) -> None:
+        """Let the agent take steps again. What the clean-up ``has_undone`` is made again."""
+        self._delete(CLEAN_UP)
+        if (note := self.clean_up) is not None:
+            self._set_clean_up(note._replace(is_open=False, is_rewound=False))
+        if has_undone:
+            for effect in self.effects():
+                if effect.finished:
+                    self._remove(effect)
+            self.enter_round(max(self.rounds.current, self.rounds.forgotten[0]) + 1)
+
+    def _rewind_clean_up(self, past: LedgerEntries, step: int) -> None:
+        """The state is restored to one with the ledger ``past``."""
+        if (note := self.clean_up) is not None:
+            self._delete(CLEAN_UP)
+            known = past.clean_up
+            is_known = known is not None and known.token == note.token
+            self._set_clean_up(
+                known if known and is_known else note._replace(is_open=True, is_rewound=True)
+            )
+        if past.cancelled_step is not None and self.cancelled_step is None:
+            # The end of the clean-up has removed its effects without a key.
+            self._forget_through((past.rounds.current, step))
+        self._set_cancelled(past.cancelled_step)
+
 
 def recorded_effects(
     tool_contexts: Mapping[str, Any], *, finished: bool = True
@@ -435,7 +555,7 @@ def recorded_effects(
 
 def expired(ledger: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> list[str]:
     """The keys of finished effects that are no longer needed: those of earlier steps with a key
-    made from the step, and others that ended ``keep_ms`` ago.
+    made from the step, and others that ended ``keep_ms`` ago, unless this step keeps them.
     """
     entries = LedgerEntries({LEDGER: ledger})
     limits = expiry_limits(entries, step, now_ms - keep_ms)
@@ -443,6 +563,7 @@ def expired(ledger: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> 
         effect.key
         for effect in entries.effects()
         if effect.finished and age_of(entries, effect) < limits[effect.step is None]
+        if entries.kept_for(effect) < step
     ]
 
 
@@ -467,16 +588,23 @@ def keep_ledger(document: Document, current: Document) -> None:
 def restore_ledger(document: Document, current: Document) -> None:
     """`keep_ledger` for a state of the agent's past, which continues in its own round.
 
-    Its own finished effects with a key stay, too: a repair may have lost them since.
+    Its own finished effects with a key stay, too: a repair may have lost them since. So do the
+    failures of the attempt that it was in.
     """
-    entries = LedgerEntries(document[_FIELD])
-    number, past = entries.rounds.current, entries.effects()
+    entries, own = LedgerEntries(document[_FIELD]), LedgerEntries(dict(document[_FIELD]))
+    number = entries.rounds.current
     spent = {each.token for each in entries.keyless() if entries.call_of(each).spent}
     keep_ledger(document, current)
     entries.offer_again([each for each in entries.keyless() if each.token not in spent])
-    for effect in past:
+    for effect in own.effects():
         if not effect.decidable and entries.get(effect.key) is None:
             entries.put(effect)
+        if (found := entries.get(effect.key)) and entries.kept_for(found) < own.kept_for(effect):
+            entries.keep(found, own.kept_for(effect))
+    for key, note in own.attempt_notes():
+        entries._recall_failures(key, note)
+    if CANCELLED not in current[_FIELD].get(RUNTIME, ()):
+        entries._rewind_clean_up(own, document["step"])
     if (number, document["step"]) != (entries.rounds.current, current["step"]):
         entries.enter_round(number)
 
@@ -518,12 +646,18 @@ def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectU
 
 def divergence_of(effect: RecordedEffect) -> str:
     """Why a call with ``unused`` ones was not made."""
+    named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
+    if effect.key == CLEAN_UP:
+        return (
+            f"it runs again after on_failure made {named}, so its state and its recorded effects "
+            f"may describe work that was undone. Correct its state, then withdraw {CLEAN_UP!r} to "
+            "have every recorded effect made again, or confirm it to keep them all"
+        )
     if effect.finished:
         return (
             f"the repeated step has diverged: {effect.name} ({effect.key!r}) was already made by "
             "its interrupted attempt, with other inputs, and was not made again"
         )
-    named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
     if (more := len(effect.unused) - _MOST_NAMED) > 0:
         named += f" and {more} more"
     return (

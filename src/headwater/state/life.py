@@ -15,6 +15,8 @@ blocks     how many steps in a row have cost a node its event loop
 reopened   the id of the last message or redelivery for which its outcome was removed
 cancelled  the reason of its cancellation; until it has an outcome, it cleans up
 cleans     True once a node has had it whose class has ``on_cancel``
+failing    the reason of its failure, while it cleans up; then that becomes its outcome
+undoes     True once a node has had it whose class has ``on_failure``
 ========== ===========================================================================
 """
 
@@ -49,6 +51,7 @@ from headwater.state.reports import (
 )
 from headwater.state.runtime import CANCELLED as CANCELLED
 from headwater.state.runtime import (
+    FAILING,
     NEXT,
     RUNTIME,
     RuntimeDraft,
@@ -62,7 +65,7 @@ from headwater.state.types import NO_TYPES, Stored
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
-REOPENED, STARTED_AT = "reopened", "started_at"
+REOPENED, STARTED_AT, UNDOES = "reopened", "started_at", "undoes"
 
 NODES_VERSION = 0
 """As the state version of a new agent: that of the node that takes its first step."""
@@ -238,6 +241,21 @@ def cancel_reason(document: Document) -> str | None:
     return runtime_of(document).get(CANCELLED)
 
 
+def is_failing(document: Document) -> bool:
+    """Whether the agent has failed, and its ``on_failure`` has yet to end."""
+    return FAILING in runtime_of(document)
+
+
+def is_cleaning(document: Document) -> bool:
+    """Whether any further steps of the agent are those of a clean-up."""
+    return is_failing(document) or cancel_reason(document) is not None
+
+
+def awaits_on_failure(document: Document) -> bool:
+    """Whether the agent is failing, and the round of its clean-up has yet to begin."""
+    return is_failing(document) and LedgerEntries(document["tool_contexts"]).cancelled_step is None
+
+
 def failure_of(agent_id: str, document: Document, error: str) -> AgentFailed:
     """What a wait for the result raises, if ``error`` keeps the agent from having one."""
     reason = cancel_reason(document)
@@ -253,30 +271,34 @@ def as_reason(reason: object) -> str:
 
 def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
     """Cancel an agent that has not finished. It ends now, unless it has to clean up. The first
-    reason stays.
+    reason stays. One that cleans up after a failure is left to do so, if it ``cleans_up``.
     """
-    if outcome_of(draft.document) is not None:
+    if outcome_of(draft.document) is not None or (cleans_up and is_failing(draft.document)):
         return
     if cancel_reason(draft.document) is None:
         set_runtime(draft, CANCELLED, reason)
         set_runtime(draft, NEXT, None)
         # The clean-up does not repeat the interrupted step, and owes it no effects.
         ledger = LedgerEntries(draft.view.tool_contexts)
-        ledger.cancel(draft.document["step"], cleans_up=CLEANS in runtime_of(draft.document))
+        if ledger.cancelled_step is None:
+            ledger.cancel(draft.document["step"], cleans_up=CLEANS in runtime_of(draft.document))
+        set_runtime(draft, FAILING, None)
     if not (cleans_up and CLEANS in runtime_of(draft.document)):
         set_next(draft, Done())
 
 
 def set_next(draft: RuntimeDraft, following: NextStep) -> None:
-    """See ``StateView.then``. Any outcome of a cancelled agent is its cancellation."""
+    """See ``StateView.then``. Any outcome of a clean-up is the cancellation or the failure."""
     if isinstance(following, type) or not hasattr(following, "_entry"):
         raise ConfigError(f"then() takes a Wait, Done or Failed, not {describe(following)}")
     reinstate_runtime(draft)
-    if (outcome := outcome_of(draft.document)) is not None and outcome.at:
+    outcome = outcome_of(draft.document)
+    if (outcome is not None and outcome.at) or awaits_on_failure(draft.document):
         raise ChangeRejected("the agent has finished; restore an earlier version to continue it")
-    entry = following._entry()
-    if "topics" not in entry and (reason := cancel_reason(draft.document)) is not None:
+    entry, error = following._entry(), runtime_of(draft.document).get(FAILING)
+    if (reason := cancel_reason(draft.document)) is not None:
         error = f"it was cancelled: {reason}" if reason else "it was cancelled"
+    if "topics" not in entry and error is not None:
         problem = f"; its clean-up failed: {entry['error']}" if "error" in entry else ""
         entry = {"error": error + problem}
     set_runtime(draft, NEXT, entry)
@@ -294,6 +316,8 @@ def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, n
     entry = runtime_of(draft.document)[NEXT]
     is_early = origin is not None and origin.is_early
     if "at" not in entry:
+        if "error" in entry and _cleans_up_first(draft, entry["error"]):
+            return
         _check_awaits_child(runtime_of(draft.document))
         marks = {"at": now_ms, "number": (ended_wait or {}).get("number", 0) + 1}
         if origin is not None and "topics" in entry:
@@ -303,6 +327,19 @@ def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, n
         _entries(draft)[NEXT].update(marks)
     elif entry == ended_wait and not is_early:
         set_runtime(draft, NEXT, None)
+
+
+def _cleans_up_first(draft: RuntimeDraft, error: str) -> bool:
+    """For a new outcome with an error: put it off until ``on_failure`` has ended, or end that."""
+    runtime = runtime_of(draft.document)
+    if FAILING in runtime:
+        ledger = LedgerEntries(draft.view.tool_contexts)
+        ledger.end_clean_up(draft.document["step"], is_complete=error == runtime[FAILING])
+        set_runtime(draft, FAILING, None)
+    elif UNDOES in runtime and CANCELLED not in runtime:
+        set_runtime(draft, FAILING, error)
+        set_runtime(draft, NEXT, None)
+    return is_failing(draft.document)
 
 
 def _check_awaits_child(runtime: Mapping[str, Any]) -> None:
@@ -352,7 +389,7 @@ def run_again(draft: RuntimeDraft, retry: int, topic: str) -> None:
     ledger = LedgerEntries(draft.view.tool_contexts)
     now = ledger.rounds.current, draft.document["step"]
     if any(ledger.position_of(e) == now and ledger.call_of(e).spent for e in ledger.keyless()):
-        ledger.begin_round()
+        ledger.enter_round(now[0] + 1)
 
 
 def _entries(draft: RuntimeDraft) -> Any:

@@ -34,6 +34,7 @@ from headwater.testing.memory import (
     MemoryClaims,
     MemoryDirectory,
     MemoryInboxes,
+    MemoryOutcomes,
     MemoryProcess,
     Surroundings,
 )
@@ -95,6 +96,7 @@ class MemoryClient(Client):
             replica=Replica(fleet.recovery, limit_bytes=0),
             now_ms=lambda: cluster.now_ms,
             monotonic=process.now_s,
+            outcomes=MemoryOutcomes(fleet),
             waves=Waves(has_threads=False),
         )
         publisher: Any = _ReportingPublisher(process)

@@ -55,7 +55,7 @@ class MemoryCluster:
 
     def __init__(self, config: Config, now_ms: int) -> None:
         self.config = config
-        self.now_ms = now_ms
+        self.now_ms = self.began_ms = now_ms
         self.lock = threading.RLock()
         self.records: list[MemoryRecord] = []
         self.times: list[int] = []

@@ -30,6 +30,7 @@ from headwater.node.limited import PermitWaits, deferral_s
 from headwater.node.observing import ObservedStep
 from headwater.state.life import as_reason, outcome_of
 from headwater.testing.cluster import MemoryCluster
+from headwater.testing.faults import CRASH, FaultPlan, is_injected
 from headwater.testing.memory import Crash, MemoryProcess
 from headwater.testing.node import MemoryNode
 from headwater.testing.recovery import MemoryRecovery
@@ -62,17 +63,16 @@ class MemoryFleet:
         *,
         retry: bool,
         max_steps: int,
-        crash_at: int | None,
+        faults: FaultPlan,
         sleep_after_s: float,
     ) -> None:
         self.cluster, self.recovery, self.kinds = cluster, MemoryRecovery(cluster), kinds
         self.live: dict[bytes, NodeProcess] = {}
         self.releases: deque[Callable[[], object]] = deque()
         self.errors: list[Exception] = []
-        self.points, self.crashed = 0, ""
-        """How many points the process has passed, and the one at which it died."""
+        self.faults = faults
         self.in_step = False
-        self._retry, self._max_steps, self._crash_at = retry, max_steps, crash_at
+        self._retry, self._max_steps = retry, max_steps
         self._sleep_after_s = sleep_after_s
         self._services = MemoryServices(self)
         self._unrouted: dict[str, None] = {}
@@ -260,6 +260,9 @@ class MemoryFleet:
         except BaseException as error:
             if isinstance(error, Exception) and slot.run is not run:
                 return  # it was cancelled or stopped during its step
+            if is_injected(error):  # no scenario expects its back-off
+                node.end_uncounted(slot, run, error)
+                return
             is_handled = self._retry or deferral_s(error, self.cluster.now_ms) is not None
             if not (is_handled and isinstance(error, Exception)):
                 node.end_uncounted(slot, run, error)
@@ -296,11 +299,12 @@ class MemoryFleet:
         return not process.is_dead
 
     def _dies_at(self, point: str) -> bool:
-        if not self.in_step:
-            return False
-        dies, self.points = self.points == self._crash_at, self.points + 1
-        self.crashed = point if dies else self.crashed
-        return dies
+        return self.in_step and self.faults.strikes(CRASH, point)
+
+    def at_call(self, agent_id: str, key: str, *, is_made: bool) -> None:
+        """See `Surroundings`."""
+        if self.in_step:
+            self.faults.at_call(agent_id, key, is_made=is_made)
 
     def crash(self) -> None:
         """Kill the node's process, and start the next one."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import random
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -20,7 +21,7 @@ from headwater.client.hosting import lifecycle_of
 from headwater.client.migrations import upgrade_session
 from headwater.clock import wall_ms
 from headwater.config import Config
-from headwater.config.convert import DurationLike, as_duration
+from headwater.config.convert import DurationLike, as_count, as_duration
 from headwater.errors import (
     ConfigError,
     describe,
@@ -46,6 +47,7 @@ from headwater.state.model import AgentState
 from headwater.state.types import Types
 from headwater.testing.client import MemoryClient
 from headwater.testing.cluster import MemoryCluster
+from headwater.testing.faults import CRASH, FaultPlan, is_injected
 from headwater.testing.feeding import MemoryTopics, deliver_record
 from headwater.testing.fleet import MemoryFleet
 from headwater.testing.memory import MemoryProcess
@@ -61,7 +63,8 @@ class Harness:
     AssertionError after ``max_steps``. They raise a step's exception, too; with ``retry``, it is
     handled as on a node and added to ``errors``, as one that says when to try again always is.
     The clock begins at ``now``; a wait for a ``Limit``'s rate moves it. The process dies at
-    its point number ``crash_at``, counted from 0. ``types`` and ``settings``: see ``connect``.
+    its point number ``crash_at``, counted from 0. ``faults`` names several, as
+    :func:`crash_at_every_point` reports them. ``types`` and ``settings``: see ``connect``.
     An agent sleeps when it has waited for ``sleep_after``; with None, never.
     ``hw`` is the test's own :class:`Client`, as for web handlers. Its waits move the clock.
     """
@@ -73,6 +76,7 @@ class Harness:
         retry: bool = False,
         max_steps: int = 10_000,
         crash_at: int | None = None,
+        faults: Iterable[str] = (),
         types: Iterable[Any] = (),
         sleep_after: DurationLike | None = SLEEP_AFTER_S,
         **settings: Any,
@@ -84,12 +88,14 @@ class Harness:
         now_ms = wall_ms() if now is None else round(now.timestamp() * 1000)
         self._cluster = MemoryCluster(self.config, now_ms)
         awake = None if sleep_after is None else as_duration(sleep_after, "sleep_after")
+        plan = FaultPlan(faults)
+        plan.names += [] if crash_at is None else [f"{CRASH} {crash_at}"]
         self._fleet = MemoryFleet(
             self._cluster,
             _as_kinds(kinds),
             retry=retry,
             max_steps=max_steps,
-            crash_at=crash_at,
+            faults=plan,
             sleep_after_s=math.inf if awake is None else awake.total_seconds(),
         )
         self._use_types(kinds)
@@ -209,7 +215,7 @@ class Harness:
 
     def call(self, agent_id: IdLike, program: Callable[[Any], Any]) -> Any:
         """Return ``program(agent)``, called as in the block of ``hw.agent(claim="steal")``, and
-        again after a crash. An ``async def`` gets an ``AsyncSession``.
+        again after a fault. An ``async def`` gets an ``AsyncSession``.
         """
         agent_id, is_async = check_agent_id(agent_id), inspect.iscoroutinefunction(program)
         fleet, results = self._fleet, []
@@ -229,8 +235,16 @@ class Harness:
                     called = run_async(session) if is_async else program(session)
                     results.append(fleet.complete(called) if is_async else called)
 
+        def has_ended() -> bool:
+            try:
+                return fleet.survives(partial(attempt, self._steal(agent_id)))
+            except Exception as error:
+                if not is_injected(error):
+                    raise
+                return False
+
         with fleet.turn():
-            while not fleet.survives(partial(attempt, self._steal(agent_id))):
+            while not has_ended():
                 pass
         return results[-1]
 
@@ -293,8 +307,8 @@ class Harness:
         return list(self._cluster.sent.get(topic, ()))
 
     def timeline(self, agent_id: IdLike) -> list[Activity]:
-        """What the agent did, as ``headwater history --timeline`` shows it. Steps and effects have
-        the times of the real clock.
+        """What the agent did, as ``headwater history --timeline`` shows it. Steps have the times of
+        the real clock; effects have those, plus the time that was advanced.
         """
         return TimelineReader(self._fleet.recovery, check_agent_id(agent_id)).read()
 
@@ -320,23 +334,57 @@ def _as_kinds(classes: Sequence[type[HostedAgent]]) -> dict[str, AgentKind]:
 
 
 def crash_at_every_point(
-    scenario: Callable[[Harness], object], *kinds: type[HostedAgent], **options: Any
+    scenario: Callable[[Harness], object],
+    *kinds: type[HostedAgent],
+    max_faults: int = 0,
+    samples: int = 200,
+    seed: int = 0,
+    **options: Any,
 ) -> int:
     """Run ``scenario`` on a new :class:`Harness` without a crash, and then once for each point at
     which the agents' process can die: before and after each of its writes.
 
-    Returns the number of points. An exception gets a note that names its point.
+    With ``max_faults``, it then tries ``samples`` sequences of up to so many faults, which ``seed``
+    chooses. A fault is a crash, or a ``ConnectionError`` before or after the call of an effect. A
+    step that raises such an error is repeated at once, and uses up no attempt.
+
+    Returns the number of points. An exception gets a note that names its faults.
     """
     if inspect.iscoroutinefunction(scenario):
         raise ConfigError("the scenario must be a plain function; the agents may be asynchronous")
-    with Harness(*kinds, **options) as undisturbed:
-        scenario(undisturbed)
-    for number in range(undisturbed._fleet.points):
-        with Harness(*kinds, crash_at=number, **options) as harness:
-            try:
-                scenario(harness)
-            except BaseException as error:
-                where = harness._fleet.crashed or _NOT_REACHED
+    max_faults, samples = as_count(max_faults, "max_faults"), as_count(samples, "samples")
+    if min(max_faults, samples) < 0:
+        raise ConfigError("max_faults and samples cannot be negative")
+    run = partial(_run_with, scenario, kinds, options)
+    undisturbed = run([])
+    for number in range(points := undisturbed.counts[CRASH]):
+        run([f"{CRASH} {number}"])
+    rng, tried = random.Random(seed), dict[tuple[str, ...], FaultPlan]()
+    for _ in range(samples * bool(max_faults)):
+        plan = undisturbed
+        while len(plan.names) < max_faults and (fault := plan.next_fault(rng)):
+            names = (*plan.names, fault)
+            plan = tried[names] = tried.get(names) or run(names)
+    return points
+
+
+def _run_with(
+    scenario: Callable[[Harness], object],
+    kinds: Sequence[type[HostedAgent]],
+    options: Mapping[str, Any],
+    faults: Sequence[str],
+) -> FaultPlan:
+    with Harness(*kinds, faults=faults, **options) as harness:
+        (plan := harness._fleet.faults).later = []
+        try:
+            scenario(harness)
+        except BaseException as error:
+            if len(faults) == 1 and faults[0].startswith(CRASH):
+                where = plan.struck[0].where if plan.struck else _NOT_REACHED
+                number = faults[0].split()[-1]
                 error.add_note(f"with Harness(..., crash_at={number}); the crash: {where}")
-                raise
-    return undisturbed._fleet.points
+            elif faults:
+                places = "".join(f"\n  {each.name}: {each.where}" for each in plan.struck)
+                error.add_note(f"with Harness(..., faults={list(faults)}){places}")
+            raise
+    return plan

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from headwater.agent.claim import Claimant, Claimer, Taken, Takeover, release_command
 from headwater.agent.inboxes import FollowedInbox, Inboxes
 from headwater.agent.lease import INCARNATION_BYTES
+from headwater.agent.ledger_writer import LocalOutcomes, OutcomeId
 from headwater.agent.pending import Pending
 from headwater.agent.releasing import Claims
 from headwater.clock import wall_ms
@@ -46,6 +47,9 @@ class Surroundings(Protocol):
 
     def check_kind(self, agent_id: str, kind: str) -> None:
         """Raise :class:`ConfigError` unless the node runs this kind."""
+
+    def at_call(self, agent_id: str, key: str, *, is_made: bool) -> None:
+        """Raise the error that is planned before or after the call of an effect."""
 
     def advance(self, duration_ms: int) -> None:
         """Let time pass, and take the steps that are due."""
@@ -141,6 +145,22 @@ class MemoryProcess:
         pass
 
     announce = audit = record_operation = doubt_leaders = check_rights = _ignore
+
+
+class MemoryOutcomes(LocalOutcomes):
+    """Effects age by both clocks, and their calls get the planned errors."""
+
+    def __init__(self, fleet: Surroundings) -> None:
+        super().__init__()
+        self._fleet = fleet
+
+    def now_ms(self) -> int:
+        """See ``LocalOutcomes``."""
+        return wall_ms() + self._fleet.cluster.now_ms - self._fleet.cluster.began_ms
+
+    def at_call(self, id_: OutcomeId, is_made: bool) -> None:
+        """See ``LocalOutcomes``."""
+        self._fleet.at_call(*id_[:2], is_made=is_made)
 
 
 class MemorySender:

@@ -46,7 +46,9 @@ NO_WAITS = SimpleNamespace(
     end=lambda r: r,
     end_async=lambda r: asyncio.sleep(0, r),
     is_deleted=False,
-    is_cancelled=False,
+    is_cleaning=False,
+    calls_on_failure=False,
+    undecided_clean_up=lambda: None,
 )
 
 
