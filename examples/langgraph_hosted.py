@@ -27,9 +27,12 @@ class Payer(HostedGraph):
 if __name__ == "__main__":
     with headwater.connect() as hw:
         hw.start("payer-1", kind=Payer, task={"messages": ["Pay invoices 17 and 18."]})
+        asked_at = {}  # a key for each asking: after a restore, a question has a new version
         for seen in hw.watch("payer-1", timeout=60):
-            for question in seen.state.data.get("interrupts", [])[:1]:
-                hw.send("payer-1", "yes", topic=question["id"], key=question["id"])
+            ids = [question["id"] for question in seen.state.data.get("interrupts", [])[:1]]
+            asked_at = {each: asked_at.get(each, seen.version) for each in ids}
+            for topic, version in asked_at.items():
+                hw.send("payer-1", "yes", topic=topic, key=f"{topic}/{version}")
             if seen.state.status in ("done", "failed"):
                 break
         print(hw.result("payer-1", timeout=60)["messages"][-1]["content"])

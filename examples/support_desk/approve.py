@@ -4,8 +4,9 @@ import headwater
 
 with headwater.connect() as hw:
     for ticket in hw.agents(kind="Ticket", waiting_for="approval"):
-        topic = f"approval-{(state := hw.get(ticket, level='strong').state).step}"
-        approved = input(f"{ticket}: refund {state.data['refund']}? [y/n] ") == "y"
-        print(hw.call(ticket, approved, topic=topic, key=topic, timeout=60))  # the first one counts
+        seen = hw.get(ticket, level="strong")
+        topic, key = f"approval-{seen.state.step}", f"approval-at-{seen.version}"  # per asking
+        approved = input(f"{ticket}: refund {seen.state.data['refund']}? [y/n] ") == "y"
+        print(hw.call(ticket, approved, topic=topic, key=key, timeout=60))  # the first one counts
         *_, last = hw.watch(ticket, until_finished=True, timeout=10)
         print(last.outcome or "The ticket is still open.")

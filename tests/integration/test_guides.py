@@ -153,6 +153,11 @@ def test_the_approvals_page_lists_an_expense_until_its_first_decision():
         for answer in ("no", "yes"):
             assert browser.post(f"/approvals/taxi?answer={answer}").json() == "no"
             assert browser.get("/approvals").json() == expenses[1:]
+        hw = browser.app.state.hw.client
+        eventually(lambda: hw.status("taxi") == "failed", 60, "it is refused")
+        hw.restore("taxi", 1)
+        browser.put("/expenses/taxi?amount=40")
+        assert browser.post("/approvals/taxi?answer=yes").json() == "yes"
         browser.portal.call(browser.app.state.hw.cancel, "tea")
         assert browser.post("/approvals/tea?answer=yes").status_code == 409
         assert browser.post("/approvals/none?answer=yes").status_code == 404

@@ -158,6 +158,11 @@ def test_a_reader_sees_every_page_and_runs_the_reading_commands(bolt, tmp_path):
     ):  # fmt: skip
         done = bolt.run(*command.split(), user="reader")
         assert done.exit_code == 0, (command, done.output)
+    with (
+        headwater.connect(bolt.config("reader")) as reader,
+        pytest.raises(headwater.AgentNotFound),
+    ):
+        reader.status("nobody")  # without the right to write a barrier
     found = json.loads(bolt.run("doctor", "--role", "reader", "--json", user="reader").stdout)
     levels = {each["check"]: each["level"] for each in found["findings"]}
     assert (levels["rights"], levels["alerts"]) == ("ok", "ok") and "tenants" not in levels

@@ -11,7 +11,6 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import partial
 from math import inf
 from typing import TypedDict, cast
 
@@ -23,7 +22,6 @@ from headwater.clock import suspended_clock
 from headwater.config.convert import DurationLike, LevelLike, as_duration, as_level
 from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
 from headwater.errors import AgentNotFound, ConfigError, TooStale, Unavailable
-from headwater.life.confirming import confirmed
 from headwater.log.fold import Agent
 from headwater.log.past import CausalPast, parse_token
 from headwater.recovery import Recovered
@@ -93,7 +91,7 @@ class Reads:
     """
 
     def __init__(self, context: Context, migrations: Migrations | None) -> None:
-        self._context, self._config = context, context.config
+        self._config = context.config
         self._recovery = context.recovery
         self._causality = context.causality
         self._operations = context.operations
@@ -107,9 +105,7 @@ class Reads:
     def get(self, agent_id: str, options: ReadOptions) -> ReadResult:
         """See :meth:`headwater.client.Client.get`."""
         begun = self._operations.begin(agent_id)
-        timeout, ask = options.get("timeout"), partial(self._get, agent_id, options)
-        timeout_s = None if timeout is None else as_duration(timeout, "timeout").total_seconds()
-        found = confirmed(self._context, agent_id, ask, timeout_s=timeout_s)
+        found = self._get(agent_id, options)
         if begun is not None:
             begun.read(found.level, found.version, found.staleness)
         return found

@@ -516,7 +516,9 @@ class Client:
             return self.recover(agent_id, upgrade=former_upgrade(upgrade, options))
         if not options.keys() <= ReadOptions.__optional_keys__:
             check_names(options, ReadOptions.__annotations__, "options")
-        return self._reads.get(check_agent_id(agent_id), options)
+        ask = partial(self._reads.get, agent_id := check_agent_id(agent_id), options)
+        timeout = optional_timeout(options.get("timeout")) or self.config.read_timeout
+        return confirmed(self._context, agent_id, ask, timeout_s=timeout.total_seconds())
 
     @_confirming
     def recover(
