@@ -93,7 +93,9 @@ def stop(context: RecoveryContext, agent: str) -> Origin | None:
         stopped = agent in answers.ok or answers.details.get(agent, {}).get("absent", False)
         if not stopped and running(context, agent) is not None:
             raise Unavailable(f"agent {agent!r} was not stopped: {answers.errors.get(agent)}")
-        return detail
+        # To release an interrupted agent, its node has claimed it again.
+        epoch = answers.details.get(agent, {}).get("epoch", 0)
+        return {**detail, "epoch": max(detail["epoch"], epoch)}
 
     def detail() -> dict[str, Any]:
         found = running(context, agent)

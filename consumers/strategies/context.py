@@ -338,7 +338,8 @@ class RecoveryContext:
         enough: Callable[[], bool] = lambda: False,
     ) -> AgentReplies:
         """Send commands, and wait for all final replies or until ``enough()``. The wait is longer
-        if brokers are slow, and is repeated while nodes reply for further agents.
+        if brokers are slow. It is repeated while nodes reply for further agents, or reply that they
+        wait for a call that is not idempotent.
         """
 
         def is_over() -> bool:

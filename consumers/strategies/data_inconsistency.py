@@ -24,9 +24,12 @@ from headwater.state.ledger import recorded_effects
 
 from ..detectors.data_inconsistency import SNAPSHOTS
 from ..detectors.operations import OPERATIONS
-from .agent_steps import running, send_command, start, stop
+from .agent_steps import is_done, running, send_command, start, stop
 from .context import RecoveryContext
+from .moving import WITHOUT_NODE
 from .strategy import StrategyResult
+
+_ROUTE_S = 5.0
 
 
 class NotProved(RetryableError):
@@ -92,7 +95,7 @@ class DataInconsistencyStrategy:
         place = stop(context, agent)
         rebuilt = context.step("republish", lambda _: {"version": self._rewrite(context, agent)})
         item = start(context, agent, place)
-        if place is not None and item.ok:
+        if place is not None and item.ok and item.node_id not in WITHOUT_NODE:
             self._prove(context, agent, item.node_id)
         context.measure(version=float(rebuilt["version"]))
         return StrategyResult(
@@ -129,6 +132,8 @@ class DataInconsistencyStrategy:
     def _prove(context: RecoveryContext, agent: str, node_id: str) -> None:
         reported = send_command(context, "verify", CommandKind.VERIFY, agent, node_id)
         if not reported["ok"]:
+            if context.wait_for(lambda: is_done(context, agent), _ROUTE_S):
+                return  # no node has a copy any more
             raise NotProved(f"{node_id} did not report its state: {reported['error']}")
         version = int(reported["version"])
         expected = context.client.at(agent, version).state_hash.hex()

@@ -18,7 +18,7 @@ import msgspec
 
 from headwater.agent.claim import ClaimPolicy
 from headwater.clock import suspended_clock, wall_ms
-from headwater.fleet.commands import epochs_of
+from headwater.fleet.commands import AgentReplies, awaits_calls, epochs_of
 from headwater.fleet.components import node_component
 from headwater.fleet.placement import UnplacedAgent, place_agents
 from headwater.fleet.records import (
@@ -482,19 +482,23 @@ def origins_on(context: RecoveryContext, node_id: str, agents: Collection[str]) 
 
 
 def move_away(
-    context: RecoveryContext, name: str, node_id: str, agents: Sequence[str]
+    context: RecoveryContext, name: str, node_id: str, agents: Sequence[str], *, waits: bool = True
 ) -> list[RecoveryItem]:
     """Steps: move agents from a live node to others. Agents without a new node stay. Returns the
     result for each, except for agents that have left the node by themselves.
+
+    The node moves an agent in a call that is not idempotent when the call has ended. Unless this
+    ``waits`` for that, such an agent has no result.
     """
     items: list[RecoveryItem] = []
     for number, some in enumerate(pieces(agents) if agents else [[]]):
-        items += _move_some_away(context, f"{name}.{number}" if number else name, node_id, some)
+        step = f"{name}.{number}" if number else name
+        items += _move_some_away(context, step, node_id, some, waits)
     return items
 
 
 def _move_some_away(
-    context: RecoveryContext, name: str, node_id: str, agents: Sequence[str]
+    context: RecoveryContext, name: str, node_id: str, agents: Sequence[str], waits: bool
 ) -> list[RecoveryItem]:
     origins = origins_on(context, node_id, set(agents))
     epochs = epochs_of(map(context.fleet.route, origins))
@@ -513,7 +517,7 @@ def _move_some_away(
                 arguments={"target": target},
                 epochs=epochs,
             )
-        answers = context.ask(commands, _ANSWER_S)
+        answers = _ask_to_move(context, commands, waits)
         at = {a.agent_id: c.arguments["target"] for c in commands for a in c.agents}
         for agent, target in at.items():
             mover.exclude(agent, target)
@@ -547,6 +551,20 @@ def _move_some_away(
     return list(items.values())
 
 
+def _ask_to_move(context: RecoveryContext, commands: list[Command], waits: bool) -> AgentReplies:
+    def is_left(command: Command) -> bool:
+        return not waits and awaits_calls(context.fleet.replies(command.command_id))
+
+    answers = context.ask(
+        commands, _ANSWER_S, lambda: all(context.final(c) or is_left(c) for c in commands)
+    )
+    for command in commands:
+        if not waits and (replies := answers[command.command_id]) and not replies[-1].final:
+            for agent in {each.agent_id for each in command.agents} - answers.details.keys():
+                del answers.errors[agent]
+    return answers
+
+
 def _without_room(done: Mapping[str, Any]) -> set[str]:
     """The agents whose new nodes accepted none. An older release's step has only their errors."""
     parsed = (agent for agent, error in done["errors"].items() if parse_refusal(error) == NO_ROOM)
@@ -572,39 +590,45 @@ def _remove_limits(context: RecoveryContext) -> None:
     steps = context.journal.result.steps
     # Those of earlier attempts, too: one that failed may have left them.
     limited = {
-        node for s in steps if s.name.endswith(f".{_THROTTLE}") for node in s.detail["nodes"]
+        (node, s.detail.get("kind", ""))
+        for s in steps
+        if s.name.endswith(f".{_THROTTLE}")
+        for node in s.detail["nodes"]
     }
     if not limited:
         return
     context.send_last(
         *(
             command
-            for node_id in sorted(limited)
+            for node_id, kind in sorted(limited)
             for command in context.command(
                 node_id,
                 CommandKind.THROTTLE,
-                name="unthrottle",
-                arguments={"rate": 0.0},
+                name=f"unthrottle{kind}",
+                arguments={"rate": 0.0, "kind": kind},
                 expires_in_s=None,
             )
         )
     )
 
 
-def throttle(context: RecoveryContext, node_ids: Sequence[str], rate: float) -> str:
+def throttle(context: RecoveryContext, node_ids: Sequence[str], rate: float, kind: str = "") -> str:
     """A step, within :func:`temporary_limits`: limit the steps per second of each agent on these
-    nodes. Returns the errors of nodes that did not.
+    nodes, or of each agent of ``kind``. Returns the errors of nodes that did not.
     """
 
     def act(detail: dict[str, Any]) -> dict[str, Any]:
+        arguments = {"rate": rate, "kind": detail.get("kind", "")}
         commands = [
             command
             for node_id in detail["nodes"]
             for command in context.command(
-                node_id, CommandKind.THROTTLE, name=_THROTTLE, arguments={"rate": rate}
+                node_id, CommandKind.THROTTLE, name=_THROTTLE, arguments=arguments
             )
         ]
         return {**detail, "problem": unanswered(commands, context.ask(commands, _ANSWER_S))}
 
-    done = context.step(_THROTTLE, act, lambda: {"nodes": list(node_ids), "rate": rate})
+    done = context.step(
+        _THROTTLE, act, lambda: {"nodes": list(node_ids), "rate": rate, "kind": kind}
+    )
     return str(done["problem"])

@@ -23,6 +23,7 @@ from headwater.errors import TerminalError
 from headwater.fleet.commands import AgentReplies
 from headwater.fleet.components import THAW, nodes_of
 from headwater.fleet.records import (
+    AgentMode,
     Command,
     CommandKind,
     FailureEvent,
@@ -32,6 +33,7 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.sizes import fitting
 
+from .agent_steps import report_of, running
 from .context import RecoveryContext, unanswered
 from .moving import WITHOUT_NODE, AgentMover, Origin
 from .strategy import StrategyResult
@@ -178,15 +180,26 @@ def change_mode(
 
 def mover_of(context: RecoveryContext, minority: Sequence[str]) -> AgentMover:
     """Moves the agents that the minority still has to nodes that no partition isolates. Their
-    owners are live, so the new nodes request them to release the agents.
+    owners are live, so the new nodes request them to release the agents. An agent in a call that is
+    not idempotent is left for a later move.
     """
     routes = [route for node_id in minority for route in context.fleet.routes(node_id)]
+    routes = [route for route in routes if not _is_in_call(context, route.agent_id)]
     return AgentMover(
         context,
         {route.agent_id: Origin.of(route) for route in routes if route.needs_node},
         excluded=context.fleet.isolated().union(minority),
         claim="steal",
     )
+
+
+def _is_in_call(context: RecoveryContext, agent: str) -> bool:
+    """Only such a call keeps a read-only agent in its step."""
+    report = report_of(context, agent)
+    is_spared = (
+        report is not None and report.state is AgentMode.READ_ONLY and report.step_started_at
+    )
+    return bool(is_spared) and running(context, agent) is not None
 
 
 def move(

@@ -1,7 +1,8 @@
 """PERFORMANCE_DEGRADATION: finds the most likely cause, and acts until a check shows recovery.
 
 The cause follows from the nodes' last heartbeats. One that explains more is preferred: slow
-brokers, then an overloaded node, then a kind that is slow on every node, then one slow node.
+brokers, then an overloaded node, then a kind that is slow on every node, then one slow node. A
+step may be slow because of what it calls, so a node counts as slow only beside faster ones.
 """
 
 from __future__ import annotations
@@ -14,7 +15,13 @@ from typing import Any
 
 from headwater.fleet.latency import quantile_ms
 from headwater.fleet.nodes import FleetNode
-from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
+from headwater.fleet.records import (
+    AgentReport,
+    CommandKind,
+    FailureEvent,
+    FailureType,
+    RecoveryItem,
+)
 from headwater.fleet.slow_brokers import SLOW_BROKER_MS
 
 from .context import RecoveryContext, unanswered
@@ -54,8 +61,11 @@ ACTIONS: dict[Cause, tuple[Action, ...]] = {
     Cause.OVERLOADED_NODE: (Action.MOVE_SOME, Action.THROTTLE),
     Cause.SLOW_NODE: (Action.RESTART, Action.MOVE_ALL),
     Cause.SLOW_KIND: (Action.WAIT, Action.THROTTLE),
-    Cause.UNKNOWN: (Action.WAIT, Action.RESTART),
+    # No kind is known to be affected; a slow one has a failure of its own.
+    Cause.UNKNOWN: (Action.WAIT,),
 }
+_OF_ONE_KIND = (Cause.SLOW_NODE, Cause.SLOW_KIND)
+"""Their actions touch only the slow kind. The other causes affect all agents of their nodes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,15 +107,17 @@ def diagnose(
             nodes=tuple(n.node_id for n, _ in busy),
             evidence="; ".join(f"{n.node_id}: {why}" for n, why in busy),
         )
+    step_ms = {n.node_id: step_ms[n.node_id] for n in live if n.node_id in step_ms}
     if sort == "node":
         others = [ms for node, ms in step_ms.items() if node != name]
-        mine = step_ms.get(name)
-        if others and mine is not None and mine < _FACTOR * median(others):
-            evidence = f"steps take {mine:.0f} ms there and {median(others):.0f} ms elsewhere"
+        if not others or (mine := step_ms.get(name)) is None:
+            evidence = "slower than before, with no other node to compare"
+            return DegradationDiagnosis(cause=Cause.SLOW_KIND, nodes=(name,), evidence=evidence)
+        evidence = f"steps take {mine:.0f} ms there and {median(others):.0f} ms elsewhere"
+        if mine < _FACTOR * median(others):
             return DegradationDiagnosis(
                 cause=Cause.SLOW_KIND, nodes=_names(live), evidence=evidence
             )
-        evidence = "slower than before, and no resource is exhausted"
         return DegradationDiagnosis(cause=Cause.SLOW_NODE, nodes=(name,), evidence=evidence)
     if sort == "kind":
         apart = _outliers(step_ms)
@@ -204,10 +216,9 @@ class PerformanceDegradationStrategy:
         )
 
     def _diagnose(self, failure: FailureEvent, context: RecoveryContext) -> DegradationDiagnosis:
-        figure, _, kind = str(failure.context.get("figure", "")).partition(":")
-        if failure.component.startswith("kind:"):
-            kind = failure.component.removeprefix("kind:")
-        return diagnose(failure.component, figure, context.fleet.nodes(), step_times(context, kind))
+        figure = str(failure.context.get("figure", "")).partition(":")[0]
+        step_ms = step_times(context, _slow_kind(failure))
+        return diagnose(failure.component, figure, context.fleet.nodes(), step_ms)
 
     def _over(self, context: RecoveryContext, wait_s: float) -> bool:
         return context.wait_for(lambda: context.cleared, wait_s)
@@ -217,41 +228,58 @@ class PerformanceDegradationStrategy:
     ) -> list[RecoveryItem]:
         items: list[RecoveryItem] = []
         name = action.value.lower()
+        kind = _slow_kind(context.failure) if diagnosis.cause in _OF_ONE_KIND else ""
         if action is Action.THROTTLE:
-            throttle(context, diagnosis.nodes, _THROTTLED)
+            throttle(context, diagnosis.nodes, _THROTTLED, kind)
         elif action is Action.RESTART:
-            self._restart(context, diagnosis)
+            self._restart(context, diagnosis, kind)
         elif action in (Action.MOVE_SOME, Action.MOVE_ALL):
             shed = _SOME if action is Action.MOVE_SOME else _ALL
             for node_id in diagnosis.nodes:
-                process = context.fleet.process(node_id)
-                chosen = heaviest(process.agents.values() if process else (), 1.0, shed)
+                chosen = heaviest(_agents_on(context, node_id, kind), 1.0, shed)
                 items += move_away(context, f"{name}.{node_id}", node_id, chosen)
         return items
 
     @staticmethod
-    def _restart(context: RecoveryContext, diagnosis: DegradationDiagnosis) -> None:
-        """Restart all agents of the nodes, with new sessions."""
+    def _restart(context: RecoveryContext, diagnosis: DegradationDiagnosis, kind: str) -> None:
+        """Restart the agents of a kind on the nodes, with new sessions."""
 
         def act(detail: dict[str, Any]) -> dict[str, Any]:
             commands = [
                 command
                 for node_id in detail["nodes"]
-                for command in context.command(node_id, CommandKind.RESTART, name="restart")
+                if (
+                    agents := sorted(
+                        (a.agent_id, a.kind) for a in _agents_on(context, node_id, kind)
+                    )
+                )
+                for command in context.command(node_id, CommandKind.RESTART, agents, name="restart")
             ]
             return {**detail, "problem": unanswered(commands, context.ask(commands, _ANSWER_S))}
 
         context.step("restart", act, lambda: {"nodes": list(diagnosis.nodes)})
 
 
+def _slow_kind(failure: FailureEvent) -> str:
+    if failure.component.startswith("kind:"):
+        return failure.component.removeprefix("kind:")
+    return str(failure.context.get("figure", "")).partition(":")[2]
+
+
+def _agents_on(context: RecoveryContext, node_id: str, kind: str) -> list[AgentReport]:
+    """A node's agents of a kind; without a kind, all."""
+    process = context.fleet.process(node_id)
+    return [a for a in (process.agents.values() if process else ()) if kind in ("", a.kind)]
+
+
 def step_times(context: RecoveryContext, kind: str) -> dict[str, float]:
-    """The median step time of a kind on each node, in milliseconds, from the metrics or else from
-    the heartbeats.
+    """The median step time of a kind on each node that has such agents now, in milliseconds, from
+    the metrics or else from the heartbeats.
     """
     found = {}
     for node_id, process in context.fleet.processes().items():
         report = process.kinds.get(kind)
-        if report is None:
+        if report is None or not report.agents:
             continue
         metric = context.fleet.metric("step_ms", f"node:{node_id}")
         if metric is not None and metric.count:

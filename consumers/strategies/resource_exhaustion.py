@@ -45,6 +45,7 @@ class ResourceExhaustionStrategy:
         resource = str(failure.context.get("resource", "memory"))
         context.note("node.closed", f"node {node_id} receives no agents while it lacks {resource}")
         moved: dict[str, RecoveryItem] = {}
+        in_calls: set[str] = set()  # the node moves these later, and may be full before
         for turn in range(1, _ROUNDS + 1):
             if is_well(context, node_id, resource, failure):
                 return self._well(node_id, resource, moved)
@@ -53,11 +54,13 @@ class ResourceExhaustionStrategy:
             if is_filling(failure):
                 # The present share is still low: the prediction counts.
                 share = max(share, _FILLING)
-            chosen = heaviest(process.agents.values() if process else (), share, self._shed)
+            reports = process.agents.values() if process else ()
+            chosen = heaviest((a for a in reports if a.agent_id not in in_calls), share, self._shed)
             name = f"shed.{turn}"
             if not chosen and not context.begun(name):
                 break
-            items = move_away(context, name, node_id, chosen)
+            items = move_away(context, name, node_id, chosen, waits=False)
+            in_calls |= set(chosen) - {item.agent_id for item in items}
             moved |= {item.agent_id: item for item in items}
             if items and not any(item.ok for item in items):
                 break

@@ -31,7 +31,8 @@ from .strategy import StrategyResult
 
 # A restarted agent must complete a step within its deadline and some more time.
 _LEAST_S = 5.0
-_LONGEST_S = 120.0
+_LONG_S = 120.0
+"""During a longer wait, the recovery leaves its place to others."""
 _FIRST_BACK_OFF_S = 2.0
 _LONGEST_BACK_OFF_S = 60.0
 
@@ -69,19 +70,20 @@ class TimeoutStrategy:
         place = ""
         if not in_vain:
             result = send_command(context, "restart", CommandKind.RESTART, agent, route.node_id)
+            if result.get("absent"):  # it may have finished in a call that the node waited for
+                context.wait_for(lambda: self._over(context, agent, before), _LEAST_S)
             place = route.node_id if result["ok"] else ""
             in_vain = not result["ok"]
         if in_vain and (is_done(context, agent) or _awaits_turn(context, agent)):
             return _no_node(agent)
         if in_vain:
-            others = AgentMover(context, {agent: Origin.of(route)}, excluded={route.node_id})
+            avoided = _avoid(context, route.node_id)
+            others = AgentMover(context, {agent: Origin.of(route)}, excluded=avoided)
             if not context.begun("stop") and (refused := others.plan([agent])["refused"]):
                 # It stays on its node, which restarts it after a back-off.
                 return self._back(context, agent, next(iter(refused)))
             context.note("owner.passed_over", f"{agent} is moved away from {route.node_id}")
-            item = start(
-                context, agent, stop(context, agent), excluded=_avoid(context, route.node_id)
-            )
+            item = start(context, agent, stop(context, agent), excluded=avoided)
             if not item.ok:  # its node will claim it again, as an orphan
                 return self._back(context, agent, item.error)
             if (place := item.node_id) in WITHOUT_NODE:
@@ -100,11 +102,10 @@ class TimeoutStrategy:
     def _result(
         self, context: RecoveryContext, agent: str, place: str, before: Mapping[str, Any]
     ) -> StrategyResult:
-        deadline_s = float(before.get("deadline_ms", 0)) / 1000
-        wait_s = min(
-            _LONGEST_S, max(context.patience_s(_LEAST_S), deadline_s + 3 * context.lease_s)
-        )
-        context.wait_for(lambda: self._over(context, agent, before), wait_s)
+        deadline_s = float(before.get("deadline_ms") or _deadline_ms(context, agent, place)) / 1000
+        wait_s = max(context.patience_s(_LEAST_S), deadline_s + 3 * context.lease_s)
+        wait = context.wait_for if wait_s <= _LONG_S else context.wait_for_person
+        wait(lambda: self._over(context, agent, before), wait_s)
         over = self._over(context, agent, before)
         error = "" if over else f"it completed no step in {wait_s:.0f} s"
         return StrategyResult(
@@ -123,6 +124,12 @@ class TimeoutStrategy:
             or _awaits_turn(context, agent)
             or made_progress(report_of(context, agent), before)
         )
+
+
+def _deadline_ms(context: RecoveryContext, agent: str, node_id: str) -> int:
+    route, process = context.fleet.route(agent), context.fleet.process(node_id)
+    kind = process.kinds.get(route.kind) if route is not None and process is not None else None
+    return 0 if kind is None else kind.deadline_ms
 
 
 def _awaits_turn(context: RecoveryContext, agent: str) -> bool:

@@ -25,7 +25,7 @@ from functools import partial
 from msgspec import structs
 
 import headwater
-from consumers.strategies import node_failure, resource_exhaustion
+from consumers.strategies import node_failure, performance_degradation, resource_exhaustion
 from consumers.strategies.app import built_in
 from consumers.strategies.context import RecoveryContext
 from consumers.strategies.fleet_view import FleetView
@@ -289,6 +289,7 @@ def exhaustion(world):
 
 
 def degradation(world):
+    performance_degradation.step_times = lambda *_: {"a": 90.0, "b": 10.0}
     world.hold_at("move_all")
     world.report("PERFORMANCE_DEGRADATION", "node:a", figure="step_ms")
     world.rest_meanwhile()

@@ -129,6 +129,13 @@ def command_results(command: Command, replies: Sequence[CommandReply]) -> Iterat
         )
 
 
+def awaits_calls(replies: Sequence[CommandReply]) -> bool:
+    """Whether a node has executed a command for all agents but those in a call that is not
+    idempotent. It says so by replies without results.
+    """
+    return bool(replies) and not (replies[-1].final or replies[-1].results)
+
+
 class AgentReplies(dict[str, list[CommandReply]]):
     """The replies to commands by command id, and what they say.
 

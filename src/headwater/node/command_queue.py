@@ -1,14 +1,17 @@
 """Receives a node's commands, executes each once, and sends the replies.
 
-Commands about the same agent are executed in order, all others in parallel.
+Commands about the same agent are executed in order, all others in parallel. A command that waits
+for a call leaves that order meanwhile, so that it never delays a person's command.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
@@ -30,6 +33,7 @@ _REMEMBER_S = 3600.0
 _PARALLEL = 64
 _GATHER_S = 0.25
 """Between partial replies to a START: each costs as much as the claims of a whole partition."""
+_POLL_S, _KEEP_ALIVE_S = 0.05, 2.0
 _AUDITED_AGENTS = 20
 _NODE_COMMANDS = (CommandKind.DRAIN, CommandKind.READ_ONLY, CommandKind.READ_WRITE)
 
@@ -56,6 +60,7 @@ class ReplyStream:
         self._cause: Cause | None = None
         self.finished = False
         self.finished_s = suspended_clock()
+        self.wait_aside: Callable[[Callable[[], bool]], None] | None = None
 
     @property
     def ok(self) -> bool:
@@ -74,9 +79,25 @@ class ReplyStream:
             if self._unsent and not self.finished:
                 self._send(final=False)
 
+    def wait_until(self, is_over: Callable[[], bool]) -> None:
+        """Wait for what may take long. The queue executes later commands meanwhile."""
+        (self.wait_aside or self.keep_alive_until)(is_over)
+
+    def keep_alive_until(self, is_over: Callable[[], bool]) -> None:
+        """Wait, and send replies without results, which extend the wait of the sender."""
+        due_s = 0.0
+        while not is_over():
+            if not self.finished and suspended_clock() >= due_s:
+                due_s = suspended_clock() + _KEEP_ALIVE_S
+                self.flush()
+                self._reply([], final=False)
+            time.sleep(_POLL_S)
+
     def finish(self, error: str = "", cause: Cause = ERROR) -> None:
-        """Send the final reply; ``error`` says why the whole command was refused or failed."""
+        """Send the final reply, once; ``error`` says why the command was refused or failed."""
         with self._lock:
+            if self.finished:
+                return
             self.error, self._cause = error, cause if error else None
             self.finished = True
             self.finished_s = suspended_clock()
@@ -100,19 +121,22 @@ class ReplyStream:
             batch = fitting(self._unsent)
             self._unsent = self._unsent[len(batch) :]
             last = final and not self._unsent
-            reply = CommandReply(
-                command_id=self._command_id,
-                node_id=self._node_id,
-                final=last,
-                ok=self.ok,
-                error=self.error,
-                cause=self._cause,
-                results=batch,
-                replied_at=wall_ms(),
-            )
-            self._outbox.reply(reply)
+            self._reply(batch, final=last)
             if last:
                 return
+
+    def _reply(self, results: list[AgentResult], *, final: bool) -> None:
+        reply = CommandReply(
+            command_id=self._command_id,
+            node_id=self._node_id,
+            final=final,
+            ok=self.ok,
+            error=self.error,
+            cause=self._cause,
+            results=results,
+            replied_at=wall_ms(),
+        )
+        self._outbox.reply(reply)
 
 
 @dataclass(slots=True, eq=False)
@@ -125,6 +149,8 @@ class QueuedCommand:
     flushed_s: float = 0.0
     blockers: int = 0
     dependents: list[QueuedCommand] = field(default_factory=list)
+    proceed: Callable[[QueuedCommand], object] = lambda _: None
+    """Called when it has no more blockers."""
 
     @property
     def is_about_node(self) -> bool:
@@ -194,7 +220,11 @@ class CommandQueue:
             return
         agents = frozenset(each.agent_id for each in command.agents)
         queued = QueuedCommand(command, reply, agents, suspended_clock())
+        self._enter(queued, lambda each: self._tasks.submit(partial(self._run, each)))
+
+    def _enter(self, queued: QueuedCommand, proceed: Callable[[QueuedCommand], object]) -> None:
         with self._lock:
+            queued.proceed = proceed
             blockers = [each for each in self._open if queued.must_follow(each)]
             self._open.append(queued)
             queued.blockers = len(blockers)
@@ -202,7 +232,18 @@ class CommandQueue:
                 each.dependents.append(queued)
         self.on_open()
         if not blockers:
-            self._tasks.submit(lambda: self._run(queued))
+            proceed(queued)
+
+    def _wait_aside(self, queued: QueuedCommand, is_over: Callable[[], bool]) -> None:
+        """Take a command out of the order until ``is_over``, and then put it last."""
+        has_turn = threading.Event()
+        self._remove(queued)
+        with self._tasks.spare_thread():
+            try:
+                queued.reply.keep_alive_until(is_over)
+            finally:
+                self._enter(queued, lambda _: has_turn.set())
+            queued.reply.keep_alive_until(has_turn.is_set)
 
     def flush(self) -> None:
         """Send new results. Call this every few milliseconds."""
@@ -233,7 +274,8 @@ class CommandQueue:
             del self._replies[command_id]
 
     def _run(self, queued: QueuedCommand) -> None:
-        error, cause = "", ERROR
+        error, cause, reply = "", ERROR, queued.reply
+        reply.wait_aside = partial(self._wait_aside, queued)
         try:
             self._execute(queued.command, queued.reply)
         except CommandRefused as refusal:
@@ -244,7 +286,8 @@ class CommandQueue:
             log.exception("command %s failed unexpectedly", queued.command.command_id)
             error = f"unexpected error: {error_text(bug)}"
         finally:
-            queued.reply.finish(error, cause)
+            reply.wait_aside = None  # the reply is kept for long, but not the command
+            reply.finish(error, cause)
             self._audit(queued)
             self._remove(queued)
 
@@ -273,8 +316,9 @@ class CommandQueue:
                 each.blockers -= 1
                 if each.blockers == 0:
                     ready.append(each)
+            queued.dependents = []
         for each in ready:
-            self._tasks.submit(lambda each=each: self._run(each))  # type: ignore[misc]
+            each.proceed(each)
 
 
 class CommandFeed:

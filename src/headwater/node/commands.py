@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from hashlib import sha256
 from typing import Any
@@ -35,8 +35,8 @@ from headwater.node.host import AgentHost, ClaimResult
 from headwater.node.hosted import AgentKind
 from headwater.node.replicas import WarmReplicas
 from headwater.node.routing import OTHER_LIFE
+from headwater.node.sparing import as_calls_end, is_in_call
 from headwater.recovery import Recovered
-from headwater.state.life import cancel_reason
 from headwater.state.model import state_hash
 from headwater.text import clean_text
 from headwater.waves import Staged, alone
@@ -132,6 +132,50 @@ class CommandExecutor:
                 reply.add(failed(slot.agent_id, str(error), slot))
 
         self._tasks.run_all([lambda slot=slot: task(slot) for slot in slots], _LONGEST_S)  # type: ignore[misc]
+
+    def _interruptible(
+        self, command: Command, reply: ReplyStream, slots: list[AgentSlot]
+    ) -> Iterator[list[AgentSlot]]:
+        """The agents whose steps a command may interrupt: for a person, all at once. A recovery
+        gets an agent that is in a call when that has ended, unless ``wait_s`` has passed.
+        """
+        if not command.failure_id:
+            yield slots
+            return
+        until_s = suspended_clock() + number(command.arguments, "wait_s", NEVER)
+
+        def is_spared(slot: AgentSlot) -> bool:
+            return is_in_call(slot) and suspended_clock() < until_s
+
+        why = f"a recovery interrupts its step: {command.reason}"
+        for some in as_calls_end(self._host, slots, why, reply.wait_until, is_spared):
+            ready = []
+            for slot in some:
+                if slot.gone:
+                    reply.add(absent(slot.agent_id))
+                elif is_in_call(slot):
+                    reply.add(failed(slot.agent_id, "it is in a call that is not idempotent", slot))
+                else:
+                    ready.append(slot)
+            if ready:
+                yield ready
+
+    @contextmanager
+    def _time_for_step(
+        self, command: Command, reply: ReplyStream, default_s: float
+    ) -> Iterator[float]:
+        """How long the block may wait for a step to end. A recovery that asks about one agent has
+        waited before, and for the whole step if that was in a call: it must not fail for that.
+        """
+        timeout_s, named = number(command.arguments, "timeout_s", default_s), command.agents
+        slot = self._host.slots.get(named[0].agent_id) if len(named) == 1 else None
+        if slot is None or not (command.failure_id and timeout_s):
+            yield timeout_s
+            return
+        with self._host.hold(slot, timeout_s):
+            if is_in_call(slot):
+                reply.wait_until(lambda: not slot.stepping)
+            yield 0.0
 
     # Claiming agents.
 
@@ -237,7 +281,7 @@ class CommandExecutor:
                     node_id,
                     CommandKind.STOP,
                     [(route.agent_id, "") for route in routes],
-                    {"handover": True, "grace_s": 0},
+                    {"handover": True, "grace_s": 0, "wait_s": timeout_s},
                     epochs=epochs_of(routes) | epochs(command.arguments),
                     reason=f"moves to node {command.node_id!r}: {command.reason}",
                     failure_id=command.failure_id,
@@ -256,7 +300,7 @@ class CommandExecutor:
 
         def releasing(slot: AgentSlot) -> Staged[AgentResult]:
             run = slot.run if command.arguments.get("unless_cancelled") else None
-            if run is not None and cancel_reason(run.control.document) is not None:
+            if run is not None and run.cycle.is_cleaning:
                 return done(slot)  # the command is late, and must not interrupt the clean-up
             try:
                 yield from host.releasing(slot, grace_s, status, command.reason, cause_of(command))
@@ -267,27 +311,28 @@ class CommandExecutor:
             return done(slot)
 
         # All are held first, or each would hand its place or its thread to the next.
-        with host.hold_all(slots := self._slots(command, reply), 0.0):
-            if grace_s:
-                self._each(slots, reply, lambda slot: alone(releasing(slot)))
-                return
-            for outcome in host.life.context.waves.together(map(releasing, slots)):
-                reply.add(outcome.result())
+        for slots in self._interruptible(command, reply, self._slots(command, reply)):
+            with host.hold_all(slots, 0.0):
+                if grace_s:
+                    self._each(slots, reply, lambda slot: alone(releasing(slot)))
+                    continue
+                for outcome in host.life.context.waves.together(map(releasing, slots)):
+                    reply.add(outcome.result())
 
     def _migrate(self, command: Command, reply: ReplyStream) -> None:
         target = str(command.arguments.get("target", ""))
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
-        slots = self._slots(command, reply)
-        for result in self._handover.move_to(target, slots, grace_s, command):
-            reply.add(result)
+        for slots in self._interruptible(command, reply, self._slots(command, reply)):
+            for result in self._handover.move_to(target, slots, grace_s, command):
+                reply.add(result)
 
     def _drain(self, command: Command, reply: ReplyStream) -> None:
         """Move all agents to other nodes; then end, unless ``stay`` is given."""
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
         self._host.draining = True
-        slots = list(self._host.slots.values())
-        for result in self._handover.distribute(slots, grace_s, command):
-            reply.add(result)
+        for slots in self._interruptible(command, reply, list(self._host.slots.values())):
+            for result in self._handover.distribute(slots, grace_s, command):
+                reply.add(result)
         if not command.arguments.get("stay"):
             self._end(command.reason or f"DRAIN from {command.issued_by}")
 
@@ -314,9 +359,14 @@ class CommandExecutor:
 
     def _throttle(self, command: Command, reply: ReplyStream) -> None:
         rate = number(command.arguments, "rate", 0.0)
+        only = command.arguments.get("kind")
+        known = self._host.kinds_by_name
+        kinds = {kind.name for name, kind in known.items() if not only or name == only}
         if not command.agents:
-            self._host.step_interval_s = 1 / rate if rate > 0 else 0.0
+            self._host.step_intervals_s |= dict.fromkeys(kinds, 1 / rate if rate > 0 else 0.0)
         for slot in self._slots(command, reply):
+            if slot.kind.name not in kinds:
+                continue
             slot.throttle(rate)
             if command.agents and (run := slot.run) and run.place:  # a release would end it
                 run.place.stays_until_s = NEVER if rate else 0.0
@@ -329,14 +379,25 @@ class CommandExecutor:
         slots = self._slots(command, reply)
         for slot in slots:
             slot.set_mode(read_only=True)
-        for slot in slots:
-            if slot.stepping:
-                # Its unacknowledged changes are discarded.
-                why = f"agent {slot.agent_id!r} is read-only: {command.reason}"
-                self._host.abandon(slot, SessionClosed(why))
             self._host.changed.add(slot)
             reply.add(done(slot))
-        self._wake()
+        stepping = [slot for slot in slots if slot.stepping]
+
+        def wait_until(is_over: Callable[[], bool]) -> None:
+            reply.finish()  # the recovery has other agents to move, or the partition may end
+            reply.wait_until(is_over)
+
+        def is_spared(slot: AgentSlot) -> bool:
+            return bool(command.failure_id) and slot.read_only and is_in_call(slot)
+
+        why = f"it is read-only: {command.reason}"
+        for some in as_calls_end(self._host, stepping, why, wait_until, is_spared):
+            for slot in some:
+                if slot.stepping and slot.read_only:
+                    # Its unacknowledged changes are discarded.
+                    error = SessionClosed(f"agent {slot.agent_id!r} is read-only: {command.reason}")
+                    self._host.abandon(slot, error)
+            self._wake()
 
     def _read_write(self, command: Command, reply: ReplyStream) -> None:
         if not command.agents:
@@ -356,7 +417,10 @@ class CommandExecutor:
         dropped = self._replicas.take(others)
         for agent_id in filter(dropped.__contains__, others):
             reply.add(AgentResult(agent_id=agent_id, ok=True, detail={"replica": True}))
-        slots = self._slots(command, reply, dropped)
+        for slots in self._interruptible(command, reply, self._slots(command, reply, dropped)):
+            self._claim_again(command, reply, slots)
+
+    def _claim_again(self, command: Command, reply: ReplyStream, slots: list[AgentSlot]) -> None:
         for slot in slots:
             why = f"agent {slot.agent_id!r} is restarted: {command.reason}"
             self._host.abandon(slot, SessionClosed(why))
@@ -399,11 +463,11 @@ class CommandExecutor:
         wanted = named or [*slots, *(a for a in self._replicas.agent_ids() if a not in slots)]
         here = [slots[agent_id] for agent_id in wanted if agent_id in slots]
         others = [agent_id for agent_id in wanted if agent_id not in slots]
-        timeout_s = number(command.arguments, "timeout_s", _VERIFY_S)
         for agent_id in others:
             replica = self._replicas.get(agent_id)
             reply.add(absent(agent_id) if replica is None else replica_hash(replica))
-        self._each(here, reply, lambda slot: owned_hash(self._host, slot, timeout_s))
+        with self._time_for_step(command, reply, _VERIFY_S) as timeout_s:
+            self._each(here, reply, lambda slot: owned_hash(self._host, slot, timeout_s))
 
     def _repair(self, command: Command, reply: ReplyStream) -> None:
         """Write states again in full: those of the node's own agents, or from its warm replicas.
@@ -417,7 +481,8 @@ class CommandExecutor:
                 if slot is not None and (refusal := self._wrong_life(slot, known)):
                     reply.add(absent(each.agent_id, refusal))
                 elif slot is not None:
-                    reply.add(self._write_owned(slot, timeout_s))
+                    with self._time_for_step(command, reply, _REPAIR_S) as step_s:
+                        reply.add(self._write_owned(slot, step_s))
                 else:
                     reply.add(self._write_replica(each.agent_id, timeout_s))
             except HeadwaterError as error:
@@ -426,7 +491,7 @@ class CommandExecutor:
     def _write_owned(self, slot: AgentSlot, timeout_s: float) -> AgentResult:
         with self._host.hold(slot, timeout_s) as ended:
             if not ended:
-                raise CommandRefused(f"its step has not ended in {timeout_s:g} s")
+                raise CommandRefused("its step has not ended in time")
             run = slot.run
             if run is None or run.session.ended:
                 return absent(slot.agent_id)
@@ -449,7 +514,7 @@ def owned_hash(host: AgentHost, slot: AgentSlot, timeout_s: float) -> AgentResul
     """Version and hash of an agent's acknowledged state, between two steps."""
     with host.hold(slot, timeout_s) as ended:
         if not ended:
-            raise CommandRefused(f"its step has not ended in {timeout_s:g} s")
+            raise CommandRefused("its step has not ended in time")
         run = slot.run
         if run is None:
             raise CommandRefused("it is being claimed again")

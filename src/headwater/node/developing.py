@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from headwater.agent.session import Session
 from headwater.clock import PolledTimeout, wall_ms
-from headwater.errors import HeadwaterError, SessionClosed, TerminalError
+from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.routes import read_routes
 from headwater.life.selecting import Selection
 from headwater.log.lists import LifeStage
@@ -21,7 +21,7 @@ from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.debugging import is_debugging
 from headwater.node.hosted import by_every_name
 from headwater.node.node import Node
-from headwater.state.ledger import LedgerEntries
+from headwater.node.sparing import abandon_unless_in_call, is_in_call
 from headwater.state.life import StoredWait, cancel_reason, outcome_of, wait_of
 from headwater.state.model import Document
 from headwater.text import Content, age, clean_text, suggested
@@ -134,18 +134,15 @@ class DevelopmentNode:
             log.warning("interrupted %s; `headwater effects` shows how to decide it", effect)
 
     def _interrupt(self, slot: AgentSlot) -> None:
-        if (run := slot.run) is not None and outcome_of(run.control.document) is None:
-            self._host.abandon(slot, SessionClosed("the node is shutting down"))
+        if (run := slot.run) is None or outcome_of(run.control.document) is not None:
+            return
+        if abandon_unless_in_call(self._host, slot, "the node is shutting down"):
             log.info("agent %s: its step is interrupted, and will run again", slot.agent_id)
 
 
 def _open_effect(slot: AgentSlot) -> str:
     """Names an effect that the step has begun, and that must not be repeated; else empty."""
-    if slot.stepping and (run := slot.run) is not None:
-        for each in LedgerEntries(run.control.document["tool_contexts"]).effects(with_result=False):
-            if not each.finished and each.epoch == run.session.epoch:
-                return f"an effect of agent {slot.agent_id}"
-    return ""
+    return f"an effect of agent {slot.agent_id}" if is_in_call(slot) else ""
 
 
 def _awaited(wait: StoredWait, document: Document) -> str:

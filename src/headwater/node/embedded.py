@@ -138,6 +138,8 @@ def _running(
         node = nodes.pop() if nodes else _started(config, kinds, settings)
         while not (node.stopping.is_set() or stop.wait(_CHECK_S)):
             pass
+        if node.fault is not None:
+            node.let_steps_end(stop)
         _drain(node)
         if node.fault is not None:
             raise node.fault

@@ -105,7 +105,7 @@ class AgentHost:
         # The failures for which the node is read-only; "" for a person's command.
         self.frozen_for: set[str] = set()
         self.max_agents = max_agents
-        self.step_interval_s = 0.0
+        self.step_intervals_s: dict[str, float] = {}  # of throttled kinds
         self.slots: dict[str, AgentSlot] = {}
         # For the heartbeats: agents to report as gone, and those to report again.
         self.removed: list[AgentSlot] = []
@@ -203,7 +203,8 @@ class AgentHost:
                     known.append(slot)
                     continue
                 slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind, self.clock)
-                slot.step_interval_s, slot.admit = self.step_interval_s, self.admit
+                slot.step_interval_s = self.step_intervals_s.get(kind.name, 0.0)
+                slot.admit = self.admit
                 slot.held, slot.lease_holds = int(routed_first), self.lease_holds
                 slot.set_mode(read_only=self.read_only)
                 if (why := paused.get(agent_id)) is not None:
@@ -320,7 +321,7 @@ class AgentHost:
     ) -> ClaimResult:
         handle = AsyncSession(session) if slot.kind.is_async else session
         self._count_blocks(slot, session)
-        cycle = slot.kind.cycle(session, slot.failure)
+        cycle = slot.kind.cycle(session, slot.failure_in(session))
         if self._is_for_newer(slot, session):
             return self._leave_to_newer(slot, session)
         run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)

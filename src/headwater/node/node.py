@@ -10,6 +10,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from headwater.client import Client
 from headwater.client.hosting import lifecycle_of, share_heartbeats
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import RetryableError, SessionClosed
+from headwater.errors import HeadwaterError, RetryableError, SessionClosed
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, Route
@@ -48,6 +49,7 @@ from headwater.node.report import HeartbeatReporter
 from headwater.node.resources import ResourceMeter
 from headwater.node.returning import DisplacedAgents
 from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers, release_queued
+from headwater.node.sparing import barring_calls, is_in_call
 from headwater.node.starting import PendingStarts, StolenAgents
 from headwater.node.watchdog import NodeWatchdog
 from headwater.process.endpoint import Monitor
@@ -164,6 +166,7 @@ class Node:
         )
         self.reporter = HeartbeatReporter(self.host, predecessor_killed_by())
         self._loops = LoopThreads(self._thread_failed)
+        self._bars = ExitStack()  # from `let_steps_end` until the node ends
         self._connect_parts()
 
     def _connect_parts(self) -> None:
@@ -346,8 +349,12 @@ class Node:
         self.close()
 
     def let_steps_end(self, stop: threading.Event) -> None:
-        """Before a restart: begin no more steps, and wait for those that can still end."""
-        host, until_s = self.host, suspended_clock() + _RESTART_GRACE_S
+        """Before a drain that no person has asked for: begin no more steps, and wait for calls that
+        are not idempotent. Before a restart, first wait a while for all steps that can still end.
+        """
+        host, grace_s = self.host, self.settings.grace_s
+        host.restarting = True
+        until_s = suspended_clock() + (_RESTART_GRACE_S if self.restart_reason else 0.0)
         for slot in (slots := list(host.slots.values())):
             slot.hold(0.0)
 
@@ -355,8 +362,22 @@ class Node:
             is_held_up = slot.kind.is_async and host.async_steps.loop.is_blocked
             return slot.stepping and not is_held_up
 
+        def is_spared(slot: AgentSlot) -> bool:
+            # A blocked loop suspends deadlines, and the watchdog may be the thread that has failed.
+            blocked_s = host.async_steps.loop.delay_s if slot.kind.is_async else 0.0
+            is_late = blocked_s > slot.kind.deadline_s or slot.is_overdue(host.clock())
+            return is_in_call(slot) and not is_late
+
         while any(map(can_end, slots)) and suspended_clock() < until_s and not stop.wait(0.1):
             pass
+        for slot in slots:
+            self._bars.enter_context(barring_calls(host, slot, "the node is shutting down"))
+        if spared := set(filter(is_spared, slots)):
+            others = [slot for slot in slots if slot not in spared]
+            with suppress(HeadwaterError):  # the drain tries again
+                list(self.handover.distribute(others, grace_s, None, grace_s + _HANDOVER_S))
+            while any(map(is_spared, spared)) and not stop.wait(0.1):
+                pass
 
     def close(self) -> None:
         """Stop at once. Other processes may claim its agents when the lease has expired."""
@@ -451,7 +472,7 @@ def run(node: Node, stop: threading.Event) -> int:
     while not (stop.is_set() or node.stopping.is_set()):
         stop.wait(0.1)
     fault, reason = node.fault, node.restart_reason
-    if reason:
+    if reason or fault is not None:
         node.let_steps_end(stop)
     if fault is not None:
         log.critical("the node shuts down because a thread failed: %s", Content(error_text(fault)))

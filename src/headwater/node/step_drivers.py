@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -119,7 +119,7 @@ class StepLoop:
         self._longest_delay_s = 0.0
         self._arriving: deque[tuple[AgentSlot, AgentRun]] = deque()
         self._retired = self._ended = self._called = False
-        self._kept: AgentRun | None = None
+        self._kept: Collection[AgentRun] = ()
         self._pid = os.getpid()
         self.thread = threading.Thread(
             target=self._run, name=f"headwater-steps-{number}", daemon=True
@@ -178,9 +178,9 @@ class StepLoop:
         """These runs begin no more steps. Thread-safe."""
         call_in(self._loop, _cancel_timers, runs)
 
-    def retire(self, kept: AgentRun | None) -> None:
-        """Begin no more steps. Once the loop runs again, cancel all but the step of ``kept``, and
-        end the loop after that.
+    def retire(self, kept: Collection[AgentRun]) -> None:
+        """Begin no more steps. Once the steps of ``kept`` have ended or are abandoned, cancel all
+        tasks and end the loop. Not before: their calls may depend on any task.
         """
         self._kept, self._retired = kept, True
         call_in(self._loop, self._wind_down)
@@ -238,12 +238,9 @@ class StepLoop:
             self._wind_down()
 
     def _wind_down(self) -> None:
-        current = asyncio.current_task(self._loop)
-        kept = self._kept.task if self._kept is not None else None
-        others = asyncio.all_tasks(self._loop) - {current}
-        for task in others - {kept}:
-            task.cancel()
-        if kept is None:
+        others = asyncio.all_tasks(self._loop) - {asyncio.current_task(self._loop)}
+        if not any(run.task in others and not run.interrupted for run in self._kept):
+            _cancel(others)
             # Cancelled tasks run once more, to handle the cancellation.
             self._loop.call_later(_TICK_S, self._end)
 
@@ -253,8 +250,8 @@ class StepLoop:
 
 
 class AsyncStepDriver:
-    """Runs async steps on ``loop``. Loops that were replaced only run the step that blocked
-    them.
+    """Runs async steps on ``loop``. Loops that were replaced only finish steps that had begun
+    there.
     """
 
     def __init__(self, on_end: OnStepEnd) -> None:
@@ -278,8 +275,8 @@ class AsyncStepDriver:
         """These runs begin no more steps: release their states, whenever the next was due."""
         self.loop.forget(runs)
 
-    def replace(self, kept: AgentRun | None) -> None:
-        """Start a new loop, and leave the old one to ``kept``, whose step blocks it."""
+    def replace(self, *kept: AgentRun) -> None:
+        """Start a new loop, and leave the old one to the steps of ``kept``."""
         old = self.loop
         self.replaced += 1
         self.loop = StepLoop(self._on_end, self.schedule, self.threads, self.replaced)
@@ -287,7 +284,7 @@ class AsyncStepDriver:
 
     def stop(self) -> None:
         """Begin no more steps, and cancel those in progress."""
-        self.loop.retire(None)
+        self.loop.retire(())
 
 
 def _cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:

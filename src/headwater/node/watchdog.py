@@ -25,6 +25,7 @@ from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.debugging import is_debugging
 from headwater.node.fencing import LeaseGuard
 from headwater.node.host import AgentHost
+from headwater.node.sparing import abandon_unless_in_call, barring_calls, is_in_call
 
 log = logging.getLogger("headwater.node")
 
@@ -199,11 +200,16 @@ class NodeWatchdog:
             blocker.yield_loop(delay_s)
         if host.restarting or delay_s <= self._patience_s(blocker, bool(held_up)):
             return
-        reason = self._report_block(blocker, "node.restarting", "the node restarts")
+        if any(delay_s <= slot.kind.deadline_s and is_in_call(slot) for slot in held_up):
+            return
         if blocker is not None:
-            blocker.has_blocked = True
-            host.abandon(blocker, SessionClosed(reason))
-        restart(reason)
+            with barring_calls(host, blocker, "the node restarts"):
+                if is_in_call(blocker):
+                    return  # until its step times out
+                blocker.has_blocked = True
+                why = f"agent {blocker.agent_id!r} blocked the event loop"
+                host.abandon(blocker, SessionClosed(why))
+        restart(self._report_block(blocker, "node.restarting", "the node restarts"))
 
     def _patience_s(self, blocker: AgentSlot | None, holds_up_steps: bool) -> float:
         """A step may block until its deadline, unless other kinds would wait too long for that.
@@ -222,16 +228,17 @@ class NodeWatchdog:
         return what
 
     def _replace_event_loop(self) -> None:
-        """Move all agents to a new event loop, except the one whose step blocks the present one."""
+        """Move all agents to a new event loop. The step that blocks the present one stays there,
+        and so do steps in a call that is not idempotent.
+        """
         driver = self._host.async_steps
         slots = [slot for slot in list(self._host.slots.values()) if slot.kind.is_async]
         blocker, others = find_blocker(slots, driver.loop.current_run())
         self._report_block(blocker, "loop.replaced", "the other agents continue on a new one")
-        driver.replace(blocker.run if blocker is not None else None)
+        driver.replace(*(run for slot in slots if (run := slot.run)))
         for slot in others:
             if slot.stepping:
-                why = f"agent {slot.agent_id!r}: another agent blocked the event loop"
-                self._host.abandon(slot, SessionClosed(why))
+                abandon_unless_in_call(self._host, slot, "another agent blocked the event loop")
             else:
                 self._host.schedule(slot)
 

@@ -11,6 +11,7 @@ import pytest
 from headwater.fleet.records import AgentMode
 from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot, back_off_s
 from headwater.node.hosted import HostedAgent, kind_of
+from headwater.state.ledger import LedgerEntries
 from headwater.state.model import new_document
 
 
@@ -25,6 +26,7 @@ class FakeSession:
     """The fields that a slot reads."""
 
     _document = new_document()
+    _peek_ledger = staticmethod(lambda: (LedgerEntries({}), 0))
 
     def __init__(self, epoch: int = 1, version: int = 0) -> None:
         self.epoch, self.version, self.size_bytes = epoch, version, 100

@@ -18,6 +18,7 @@ from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.fencing import LeaseGuard, save_session
 from headwater.node.hosted import HostedAgent, kind_of
+from headwater.state.ledger import LedgerEntries
 from headwater.state.model import AgentState, new_document
 from headwater.tiers.files import open_files
 from tests.support.processes import eventually
@@ -36,6 +37,7 @@ class FakeSession:
     _hash = bytes(32)
     _sequence = 3
     _document = new_document()
+    _peek_ledger = staticmethod(lambda: (LedgerEntries({}), 0))
     epoch, version, size_bytes = 1, 3, 10
 
     def __init__(self, agent_id: str) -> None:

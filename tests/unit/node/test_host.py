@@ -29,6 +29,7 @@ from headwater.node.commands import CommandExecutor
 from headwater.node.host import AgentHost
 from headwater.node.hosted import HostedAgent, kind_of
 from headwater.node.watchdog import NodeWatchdog
+from headwater.state.ledger import LedgerEntries
 from headwater.state.model import new_document
 
 
@@ -45,6 +46,8 @@ class FakeSession:
     version, size_bytes = 1, 10
     recovered = None
     _document = new_document()
+    _peek_ledger = staticmethod(lambda: (LedgerEntries({}), 0))
+    _effects = SimpleNamespace()
     _blocked = _state_version = _code_version = None
     # It is never loaded, so that no real step runs beside those whose end a test reports.
     _inbox = SimpleNamespace(feed=SimpleNamespace(arrived=list, is_ready=lambda: False))

@@ -12,6 +12,7 @@ from headwater.node.agent_slot import AgentRun, AgentSlot
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.node.places import Places
 from headwater.node.report import HeartbeatReporter
+from headwater.state.ledger import LedgerEntries
 from headwater.state.model import new_document
 from headwater.wire import codec
 
@@ -23,6 +24,7 @@ class Worker(HostedAgent):
 
 class FakeSession:
     _document = new_document()
+    _peek_ledger = staticmethod(lambda: (LedgerEntries({}), 0))
     epoch, size_bytes = 2, 100
 
     def __init__(self, version: int = 5) -> None:

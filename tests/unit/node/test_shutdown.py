@@ -20,6 +20,7 @@ node = SimpleNamespace(
     fault={fault},
     restart_reason="",
     settings=SimpleNamespace(grace_s=0.2),
+    let_steps_end=lambda _: None,
     drain=drain,
 )
 node.stopping.set()

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from consumers.strategies.moving import ShedPolicy, heaviest, weight_of
-from consumers.strategies.performance_degradation import ACTIONS, Cause, diagnose
+from consumers.strategies.performance_degradation import ACTIONS, Action, Cause, diagnose
 from consumers.strategies.timeout import back_off_s
 from headwater.fleet.latency import quantile_ms
 from headwater.fleet.nodes import FleetNode
@@ -65,6 +65,17 @@ def test_a_kind_that_is_slow_everywhere_is_not_a_nodes_fault() -> None:
     found = diagnose("kind:Worker", "step_ms", nodes, {"a": 90.0, "b": 9.0, "c": 10.0})
     assert (found.cause, found.nodes) == (Cause.SLOW_NODE, ("a",))
     assert diagnose("fleet", "step_ms", nodes, {}).cause is Cause.UNKNOWN
+
+
+def test_a_node_is_slow_only_beside_a_faster_live_one() -> None:
+    nodes = [node("a"), node("b"), node("dead", silent_s=9.0)]
+    for times in ({}, {"a": 90.0}, {"b": 10.0}, {"a": 90.0, "dead": 10.0}):
+        found = diagnose("node:a", "step_ms", nodes, times)
+        assert (found.cause, found.nodes) == (Cause.SLOW_KIND, ("a",))
+
+
+def test_only_a_node_that_is_slower_than_others_has_its_agents_restarted() -> None:
+    assert [cause for cause in Cause if Action.RESTART in ACTIONS[cause]] == [Cause.SLOW_NODE]
 
 
 def test_every_cause_has_actions_and_evidence() -> None:
