@@ -8,23 +8,18 @@ from multiprocessing import get_context
 
 from tests.programs import language
 from tests.programs.drawing import draw, shrink
-
-
-def problem_of(case):
-    from tests.programs.on_harness import run  # after the mutation
-
-    return run(case)
+from tests.programs.on_harness import run
 
 
 def fails(seed):
-    return seed if problem_of(draw(seed))[0] else None
+    return seed if run(draw(seed))[0] else None
 
 
 def report(case):
     """The shortest case with an error of the same class, and its story."""
-    kind = type(problem_of(case)[0])
-    case = shrink(case, lambda each: type(problem_of(each)[0]) is kind)
-    error, story = problem_of(case)
+    kind = type(run(case)[0])
+    case = shrink(case, lambda each: type(run(each)[0]) is kind)
+    error, story = run(case)
     shown = traceback.format_exception(error, limit=0 if isinstance(error, AssertionError) else -6)
     return "\n  ".join([repr(case), *story[-40:]]) + "\n" + "".join(shown)
 
@@ -35,20 +30,15 @@ def main():
     parser.add_argument("--count", type=int, default=1000)
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
-    parser.add_argument("--mutation", help="put this defect back first")
     parser.add_argument("--case", help="run this one, as a failure prints it")
     given = parser.parse_args()
-    if given.mutation:
-        from tests.programs.mutations import install
-
-        install(given.mutation)
     if given.case:
-        error, story = problem_of(eval(given.case, vars(language)))
+        error, story = run(eval(given.case, vars(language)))
         print(*story, repr(error), sep="\n")
         return int(error is not None)
     first = random.randrange(10**9) if given.seed is None else given.seed
     seeds, failed, number = range(first, first + given.count), 0, 0
-    problem_of(draw(0))  # imports
+    run(draw(0))  # imports
     with get_context("fork").Pool(given.jobs) as pool:
         for number, seed in enumerate(pool.imap(fails, seeds, 5), 1):  # noqa: B007
             if seed is not None:

@@ -52,6 +52,11 @@ class _Author:
         kills += [each + rng.randint(1, 4) for each in kills if rng.random() < 0.3]
         acts = {what: n for what, n in ACTS.items() if rng.random() < 0.6} or ACTS
         chosen = rng.choices(list(acts), list(acts.values()), k=rng.choice([0, 2, 5, 9]))
+        if rng.random() < (0.5 if program.clean_up else 0.1):
+            chosen += [
+                "finish",
+                rng.choice(["restore", "restore", "fork", "fork with later effects"]),
+            ]
         return Case(program, tuple(errors), tuple(sorted(set(kills))), tuple(map(self.act, chosen)))
 
     def act(self, what):

@@ -242,7 +242,7 @@ class Judge:
         agent.effect.withdraw(CLEAN_UP)
         account.reset_at = agent.version
 
-    def _finish(self):
+    def _finish(self, *_):
         for _ in range(MOST_ROUNDS):
             waiting = [name for name, status in self._settle().items() if status == "waiting"]
             if not waiting:

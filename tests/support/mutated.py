@@ -9,6 +9,7 @@ import runpy
 import sys
 from pathlib import Path
 
+from tests.programs.mutations import OF_PROGRAMS
 from tests.simulation import steps
 from tests.simulation.mutations import MUTATIONS, Mutation
 
@@ -62,7 +63,7 @@ _OUTSIDE_THE_SIMULATOR = (
     ),
 )
 
-ALL = MUTATIONS | {mutation.name: mutation for mutation in _OUTSIDE_THE_SIMULATOR}
+ALL = MUTATIONS | {mutation.name: mutation for mutation in (*_OUTSIDE_THE_SIMULATOR, *OF_PROGRAMS)}
 
 
 def install(name: str) -> None:

@@ -1,0 +1,46 @@
+"""Generated programs keep their accounts right on a Harness, and the search finds known defects."""
+
+import sys
+
+import pytest
+
+from tests.programs import language
+from tests.programs.__main__ import report
+from tests.programs.drawing import draw, shrink
+from tests.programs.language import Case, Error, Pay, Program
+from tests.programs.mutations import OF_PROGRAMS
+from tests.programs.on_harness import run
+from tests.support.processes import run_while_it_prints
+
+BATCH = 50
+
+
+@pytest.mark.parametrize("first", range(1, 301, BATCH))
+def test_the_accounts_stay_right(first):
+    for seed in range(first, first + BATCH):
+        assert run(draw(seed))[0] is None, f"Seed {seed}, shrunk: {report(draw(seed))}"
+
+
+def test_a_case_shrinks_to_what_its_failure_needs_and_prints_as_python():
+    def fails(case):
+        return case.errors and any(getattr(s, "name", "") == "pay3" for s in case.program.body)
+
+    case = next(filter(fails, map(draw, range(100))))
+    assert eval(repr(case), vars(language)) == case
+    small = shrink(case, fails)
+    assert small == Case(Program((Pay("pay3"),)), (Error(small.errors[0].name),))
+
+
+@pytest.mark.parametrize(
+    "mutation",
+    [
+        pytest.param(each, id=each.name, marks=[pytest.mark.long] * (number > 0))
+        for number, each in enumerate(OF_PROGRAMS)
+    ],
+)
+def test_a_defect_that_is_put_back_is_found(mutation):
+    command = [sys.executable, "-m", "tests.support.mutated", mutation.name, "tests.programs"]
+    for seed, count in ((mutation.found_by, 1), (1, mutation.seeds)):
+        if (search := run_while_it_prints([*command, str(seed), "--count", str(count)])).returncode:
+            break
+    assert "WrongAccounts" in search.stdout, search.stdout + search.stderr
