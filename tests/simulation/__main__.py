@@ -18,18 +18,21 @@ from tests.simulation.scenario import (
     BACKLOG,
     FAULTS,
     LIVES,
+    PROGRAMS,
     SILENCE,
     SOURCES,
     STEADY,
     Scenario,
     draw,
     draw_backlog,
+    draw_programs,
     draw_silence,
 )
 
 STORY_LINES = 60
+MODES = ("lives", "backlog", "silence", "programs")
 NAMES = (
-    *{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG, **SILENCE},
+    *{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG, **SILENCE, **PROGRAMS},
     "cancellations",
 )
 
@@ -52,6 +55,7 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--lives", action="store_true", help="only short runs of agents' lives")
     mode.add_argument("--backlog", action="store_true", help="only runs with a backlog")
     mode.add_argument("--silence", action="store_true", help="only runs with lasting losses")
+    mode.add_argument("--programs", action="store_true", help="only runs of generated programs")
     parser.add_argument(
         "--focus",
         metavar="TARGET",
@@ -94,7 +98,7 @@ def tell(finished: Finished, given: argparse.Namespace) -> None:
 
 def replay(seed: int, given: argparse.Namespace) -> str:
     """The command that runs a seed again."""
-    options = " --lives" * given.lives + " --backlog" * given.backlog + " --silence" * given.silence
+    options = "".join(f" --{mode}" for mode in MODES if getattr(given, mode))
     for name in ("only", "without"):
         if (names := getattr(given, name)) is not None:
             options += f" --{name} '{','.join(names)}'"
@@ -169,6 +173,8 @@ def main() -> int:
     scenario_of = draw_backlog if has_backlog else partial(draw, lives=given.lives)
     if given.silence or "silence" in (given.only or ()):
         scenario_of = draw_silence
+    if given.programs or "programs" in (given.only or ()):
+        scenario_of = draw_programs
     return search((scenario_of(seed, given.only, without, given.focus) for seed in seeds), given)
 
 

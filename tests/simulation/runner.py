@@ -84,6 +84,7 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.cancelling import CancellingWorld
     from tests.simulation.expiring import ExpiringWorld
     from tests.simulation.lives import LivesWorld
+    from tests.simulation.programs import ProgramWorld
     from tests.simulation.reopening import ReopeningWorld
     from tests.simulation.silence import SilenceWorld
     from tests.simulation.sources import SourcesWorld
@@ -93,6 +94,7 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     worlds = {
         "backlog": BacklogWorld,
         "silence": SilenceWorld,
+        "programs": ProgramWorld,
         "steady": SteadyWorld,
         "expiries": ExpiringWorld,
         "reopening": ReopeningWorld,

@@ -117,6 +117,13 @@ SILENCE: Mapping[str, float] = {
     "hogs": 0.2,  # an agent keeps its place, and a program its permit
 }
 """What a run with lasting losses has. No seed is one unless it is asked for."""
+PROGRAMS: Mapping[str, float] = {
+    "programs": 1.0,  # a generated program, with its callers and its operator
+    "nodes": 1.0,
+    "sleep": 0.5,
+    "deploys": 0.4,  # a fault: nodes drain, and start again
+}
+"""What a run of a program has besides the usual faults. No seed is one unless it is asked for."""
 
 _LATER = (
     "splits",
@@ -204,6 +211,23 @@ def draw_silence(
         draw(seed, drawn if only is None else {*only, "silence"}, without, focus),
         length_s=rng.uniform(4, 10),
         fault_gap_s=rng.choice([1.5, 4.0]),
+    )
+
+
+def draw_programs(
+    seed: int,
+    only: Collection[str] | None = None,
+    without: Collection[str] = (),
+    focus: str | None = None,
+) -> Scenario:
+    """The faults for the generated program of a seed."""
+    rng = random.Random(f"programs {seed}")
+    drawn = {name for name, share in {**FAULTS, **PROGRAMS}.items() if rng.random() < share}
+    drawn -= {"tiers", "rules", "signals", "cancels", "archives", "clocks"}
+    return replace(
+        draw(seed, drawn if only is None else {*only, "programs", "nodes"}, without, focus),
+        length_s=rng.choice([6.0, 12.0, 20.0]),
+        fault_gap_s=rng.choice([0.5, 1.0, 2.5]),
     )
 
 

@@ -1,0 +1,450 @@
+"""A generated program of `tests/programs` on nodes, with a compactor, a detector and strategies.
+
+The judge of that package plays the callers and the operator, and checks the accounts. Its process
+is never killed, suspended or cut off, but it meets all faults of the brokers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections import Counter, defaultdict
+from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from itertools import count
+
+import headwater
+import headwater.node.node
+import headwater.node.reclaim
+from headwater.errors import (
+    AgentExists,
+    AgentNotFound,
+    EffectUnknown,
+    Fenced,
+    HeadwaterError,
+    ResultTimeout,
+    RetryableError,
+    SessionClosed,
+)
+from headwater.fleet.alerts import firing
+from headwater.fleet.commands import CommandClient
+from headwater.fleet.components import effects_component
+from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.records import (
+    CommandKind,
+    Escalation,
+    FailureEvent,
+    RecoveryResult,
+    RouteStatus,
+)
+from headwater.node.hosted import kind_of
+from tests.programs.drawing import draw
+from tests.programs.judging import CLEAN_UP, KEEP_DAYS, Judge
+from tests.programs.language import IDEMPOTENT, QUERY
+from tests.simulation import family, fleet, kernel, services
+from tests.simulation.ledger import BrokenPromise
+from tests.simulation.world import World
+
+DAY_S = 0.1
+PATIENCE_S = 50.0
+"""For an alert, or for a call of the judge. Much longer than the faults last."""
+TRANSIENT = (RetryableError, Fenced, SessionClosed)
+HOOKS = ("step", "decide_effects", "on_failure")
+DESK = "desk"
+
+
+class ProgramWorld(World):
+    def __init__(self, scenario):
+        super().__init__(scenario)
+        self.kinds, self.is_calm = {}, False
+        self._stops: dict[kernel.Process, threading.Event] = {}
+        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.node.exit_after = lambda _: None
+
+    def config(self, name):
+        keep = timedelta(seconds=KEEP_DAYS * DAY_S)
+        return super().config(name).with_(effects_keep=keep, max_inbox_messages=1000)
+
+    def _populate(self):
+        self.start("compactor", services.run_compactor)
+        self.start("detector", fleet.run_detector)
+        self.start("strategies", fleet.run_strategies)
+        self.sim.process("judge", self._judge)
+
+    def start_nodes(self, kinds):
+        self.kinds = {each.__name__: each for each in kinds}
+        for _ in range(self.sim.rng.choice([2, 2, 3])):
+            self.start("node", ProgramWorld._run_node)
+
+    def _run_node(self, name):
+        proc, kinds = self.sim.running().proc, {n: kind_of(k) for n, k in self.kinds.items()}
+        stop = self._stops[proc] = threading.Event()
+        with suppress(HeadwaterError):
+            node = headwater.node.node.Node(self.config(name), kinds, family.node_settings(self, 2))
+            headwater.node.node.run(node, stop)
+            if node.fault is not None:
+                raise BrokenPromise(f"a thread of {name} died") from node.fault
+        self.say(name, "has ended")
+        self.sim.after(0.3, self.restart, name)
+        self.sim.die()
+
+    # Faults.
+
+    def node(self, name=None):
+        """The live node of that name, or else any; None while all are down."""
+        live = [proc for proc in self._stops if proc.alive]
+        chosen = [proc for proc in live if proc.name == name] or live
+        return self.sim.rng.choice(chosen) if chosen else None
+
+    def kill(self, proc):
+        if proc is not None and proc.alive:
+            self.faults.count += 1
+            self.faults.kill(proc)
+
+    def drain(self, proc):
+        if proc is not None and proc.alive:
+            self.faults.count += 1
+            self.say(proc.name, "FAULT: drains")
+            self._stops[proc].set()
+
+    def _deploy(self):
+        while True:
+            self.sim.sleep(self.sim.rng.expovariate(1 / 4))
+            if self.is_calm:
+                return
+            self.drain(self.node())
+
+    def end_faults(self):
+        if not self.is_calm:
+            self.is_calm = True
+            self.faults.stop()
+            self.say("judge", "all faults have ended")
+
+    def _judge(self):
+        case = draw(self.scenario.seed)
+        self.say("judge", repr(case))
+        judge = NodeJudge(case, stage := NodeStage(self, case))
+        self.faults.start()
+        self.sim.after(self.scenario.length_s, self.end_faults)
+        if self.scenario.has("deploys"):
+            self.sim.process("deployer", self._deploy)
+        judge.run()
+        stage.check_desk()
+        self._check_rights()
+        self.sim.done = True
+
+
+class PersistentClient:
+    """Repeats each call of a client after a transient error.
+
+    The judge's messages have keys. A repeated `restore` or `undo_restore` ends at the restored
+    version or at the one before the restore, and the judge accepts both.
+    """
+
+    def __init__(self, world):
+        self._world = world
+        self.client = self.persist(headwater.Client, world.config("judge"))
+        self.agent = self.client.agent  # only its user can repeat a block
+
+    def __getattr__(self, name):
+        return partial(self.persist, getattr(self.client, name))
+
+    def persist(self, call, *args, **options):
+        sim = self._world.sim
+        deadline_s = sim.now + PATIENCE_S
+        while True:
+            try:
+                return call(*args, **options)
+            except TRANSIENT as error:
+                if isinstance(error, ResultTimeout) or sim.now > deadline_s:
+                    raise
+                self._world.say("judge", f"tries again after {error!r:.160}")
+            sim.sleep(0.3)
+
+    def fork(self, agent_id, at, new_id, **options):
+        self._create(new_id, partial(self.client.fork, agent_id, at, new_id, **options))
+
+    def import_checkpoint(self, data, new_id):
+        self._create(new_id, partial(self.client.import_checkpoint, data, new_id))
+
+    def _create(self, new_id, create):
+        """A failed attempt may leave the agent behind, with or without its state."""
+        attempts = count()
+
+        def attempt():
+            is_repeated = next(attempts)
+            try:
+                create()
+            except AgentExists:
+                if not is_repeated:
+                    raise
+                with suppress(AgentNotFound):
+                    self.client.delete(new_id)
+                create()
+
+        self.persist(attempt)
+
+
+class Desk(headwater.HostedAgent):
+    """Serves the calls of other agents' steps. No two of its replies are equal."""
+
+    def step(self, agent):
+        with agent.change() as state:
+            served = state.data.setdefault("served", [])
+            for call, reply in state.data.get("open", ()):
+                state.inbox.reply(call, reply)
+            state.data["open"] = []
+            for message in state.inbox.take():
+                key, is_deferred = message.payload
+                served.append(key)
+                reply = f"{key} has number {len(served)}"
+                if is_deferred:
+                    state.data["open"].append([state.inbox.defer(message), reply])
+                else:
+                    state.inbox.reply(message, reply)
+        return timedelta(seconds=0.5) if agent.state.data["open"] else headwater.Wait()
+
+
+class NodeStage:
+    """See `tests.programs.judging`."""
+
+    day_s, call_s = DAY_S, 0.02
+
+    def __init__(self, world, case):
+        self.world, self.sim = world, world.sim
+        self._has_desk = "Consult(" in repr(case)
+        self._kills, self._calls = case.kills, count()
+        self._replies: dict[str, str] = {}
+        self._escalations: list[Escalation] = []
+        self.alerted: list[str] = []
+        """The keys of the effects whose alerts the operator has seen."""
+        self._epochs: Counter[str] = Counter()
+        """The latest epoch in which each agent has run."""
+        self._decided: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
+        """For each agent, the names and epochs of the unknown effects that were looked up."""
+        self.active_s = self.sim.now
+        """When the story last got a line."""
+
+    def open(self, kinds):
+        self.world.start_nodes([*map(self._observed, kinds), Desk])
+        self.hw = PersistentClient(self.world)
+        self._feed = None
+        if self._has_desk:
+            self.hw.start(DESK, kind=Desk)
+        self.sim.sleep(1.5)  # faults begin after a second or more
+
+    def now_s(self):
+        return kernel.wall()
+
+    def pass_time(self, seconds):
+        self.sim.sleep(seconds)
+
+    def let_run(self):
+        """Longer while nothing happens, so that the judge's rounds outlast a recovery."""
+        if (idle_s := self.sim.now - self.active_s) > PATIENCE_S:
+            raise BrokenPromise(f"nothing has happened for {idle_s:.0f} s")
+        self.sim.sleep(min(1.0, self.sim.rng.uniform(0.05, 0.4) + idle_s / 10))
+
+    # The operator.
+
+    def _node_of(self, agent_id):
+        return self.world.node(self.hw.recover(agent_id).head.node_id)
+
+    def kill(self, agent_id):
+        self.world.kill(self._node_of(agent_id))
+
+    def drain(self, agent_id):
+        self.world.drain(self._node_of(agent_id))
+
+    def resume(self, agent_id):
+        """If this fails, the judge finds the agent paused again."""
+        with (
+            suppress(*TRANSIENT),
+            closing(CommandClient(self.hw.client.config, "judge")) as control,
+        ):
+            if node_id := self.hw.locate(agent_id).node_id:
+                control.ask([control.command(node_id, CommandKind.RESUME, [(agent_id, "")])], 3)
+
+    def check_alert(self, agent_id, keys):
+        """An open alert names the agent and these effects. The operator then looks them up."""
+        deadline_s = self.sim.now + PATIENCE_S
+        while not any(all(repr(key) in each for key in keys) for each in self._alerts(agent_id)):
+            if self.sim.now > deadline_s:
+                self._describe_reports(agent_id)
+                raise BrokenPromise(f"{agent_id} has stopped for {keys}, and no alert names them")
+        self.alerted += keys
+        self._note_decision(agent_id, headwater.current_agent().effect.pending())
+
+    def _describe_reports(self, agent_id):
+        self.say(f"{agent_id} has the route {self.hw.locate(agent_id)}")
+        for topic, record in (("recovery", FailureEvent), ("outcomes", RecoveryResult)):
+            for message in Feed(self.world.config("judge"), topic).read_all():
+                if (each := decoded(record, message)) and each.component.endswith(agent_id):
+                    self.world.say(topic, str(each))
+
+    def _alerts(self, agent_id):
+        self._feed = self._feed or Feed(self.world.config("judge"), "escalations")
+        for each in filter(None, (decoded(Escalation, m) for m in self._feed.read(0.2))):
+            self._escalations.append(each)
+            self.world.say("alerts", f"{each.status} {each.component}: {each.message}")
+        wanted = "EffectUnknown", effects_component(agent_id)
+        return [a.message for a in firing(self._escalations) if (a.name, a.component) == wanted]
+
+    # Steps.
+
+    def _observed(self, kind):
+        for name in (each for each in HOOKS if each in vars(kind)):
+            setattr(kind, name, self._observed_hook(getattr(kind, name)))
+        return kind
+
+    def _observed_hook(self, hook):
+        def plain(hosted, agent, *effects):
+            with self._attempt(agent, *effects):
+                return hook(hosted, agent, *effects)
+
+        async def awaited(hosted, agent, *effects):
+            with self._attempt(agent, *effects):
+                return await hook(hosted, agent, *effects)
+
+        return awaited if inspect.iscoroutinefunction(hook) else plain
+
+    @contextmanager
+    def _attempt(self, agent, effects=()):
+        name = agent.agent_id
+        if agent.epoch > self._epochs[name]:
+            self._epochs[name] = agent.epoch
+            self.say(f"runs {name} in epoch {agent.epoch}, from version {agent.version}")
+        self._note_decision(name, effects)
+        try:
+            yield
+        except Exception as error:
+            self.say(f"a step of {name} raises {error!r:.160}")
+            if not isinstance(error, (OSError, EffectUnknown, *TRANSIENT)):
+                self.sim.fail(self.sim.running(), error)
+            raise
+
+    def say(self, text):
+        self.active_s = self.sim.now
+        self.world.say(self.sim.running().proc.name, text)
+
+    # Calls of the bank.
+
+    def travel(self):
+        self.sim.sleep(self._depart())
+
+    async def travel_async(self):
+        await asyncio.sleep(self._depart())
+
+    def _depart(self):
+        """The call's duration. The case's crash points become four moments of each call."""
+        number, proc = next(self._calls), self.sim.running().proc
+        seconds = 10 ** self.sim.rng.uniform(-2.5, -0.2)
+        moments = (
+            (seconds / 2, self.world.kill),
+            (seconds + self.world.scenario.latency_s / 2, self.world.kill),
+            (seconds + 4 * self.world.scenario.latency_s, self.world.kill),
+            (0.0, self.world.drain),
+        )
+        for each in self._kills:
+            if each // len(moments) == number:
+                self.sim.after(*moments[each % len(moments)], proc)
+        return seconds
+
+    def _note_decision(self, agent_id, effects):
+        self._decided[agent_id] |= {(each.name, each.epoch) for each in effects}
+
+    def post(self, post, agent_id, version, request):
+        """The bank drops a late call of a former owner, which no log could prevent.
+
+        A call that is not idempotent is late only after its own effect was looked up: the answer
+        "not paid" is true only if the bank then voids the call.
+        """
+        epoch, site = headwater.current_agent().epoch, request.site
+        if request.how in (IDEMPOTENT, QUERY):
+            is_late = epoch < self._epochs[agent_id]
+        else:
+            name = site if site.startswith("undo") else site.partition("/")[2]
+            is_late = (name, epoch) in self._decided[agent_id]
+        if is_late:
+            raise ConnectionError(f"{site} is void, since it is a late call of epoch {epoch}")
+        return post(agent_id, version, request)
+
+    # Calls between steps.
+
+    async def consult(self, attempt, hw, statement):
+        key = f"{attempt.name}/{attempt.run}/{statement.name}"
+        call = hw.call(DESK, [key, statement.is_deferred], key=key, timeout=20)
+        reply = await attempt.result_of(call)
+        self.say(f"the desk replies: {reply}")
+        if not reply.startswith(f"{key} has") or reply != self._replies.setdefault(key, reply):
+            raise BrokenPromise(f"the call {key} got {reply!r}; all replies: {self._replies}")
+
+    def check_desk(self):
+        if self._replies:
+            served = list(self.hw.get(DESK, level=headwater.STRONG).state.data["served"])
+            numbered = {f"{key} has number {number}" for number, key in enumerate(served, 1)}
+            if len(set(served)) < len(served) or not numbered >= set(self._replies.values()):
+                raise BrokenPromise(f"the desk has served {served}, and replied {self._replies}")
+
+
+class _Story(list):
+    def __init__(self, say):
+        self._say = say
+
+    def append(self, line):
+        super().append(line)
+        self._say(line)
+
+
+class NodeJudge(Judge):
+    """Repeats the operator's sessions after transient errors."""
+
+    def __init__(self, case, stage):
+        super().__init__(case, stage)
+        self.story = self.bank.story = _Story(stage.say)
+        self.bank.post = partial(stage.post, self.bank.post)
+
+    def _kill(self, name, _):
+        self.stage.kill(name)
+
+    def _replace(self, name, share):
+        self.hw.persist(super()._replace, name, share)
+
+    def _attend(self, name, status):
+        """Between the record that runs a finished agent again and its new route, the status is
+        "stopped", as after a restore. That is no stop, and must end without the operator.
+        """
+        if status == "stopped" and self.hw.locate(name).status is not RouteStatus.STOPPED:
+            return True
+        return super()._attend(name, status)
+
+    def _decide(self, name, account):
+        """An attempt that raised may have decided the effects."""
+        alerted, decide = self.stage.alerted, super()._decide
+        alerted.clear()
+
+        def is_decided():
+            with self.hw.agent(name) as agent:
+                if CLEAN_UP in alerted:
+                    account.reset_at = agent.version
+                return not agent.effect.pending()
+
+        def attempt():
+            if alerted and is_decided():
+                self.hw.start(name, kind=self.agents.kind(account.program))
+            else:
+                decide(name, account)
+
+        self.hw.persist(attempt)
+
+    def _settle(self):
+        """Once all agents have ended, the callers get the time to learn that."""
+        statuses = super()._settle()
+        if set(statuses.values()) == {"done"} and self.calls:
+            deadline_s = self.stage.sim.now + PATIENCE_S
+            while self.calls and self.stage.sim.now < deadline_s:
+                self.stage.let_run()
+                self._check()
+        return statuses
