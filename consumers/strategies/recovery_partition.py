@@ -12,6 +12,7 @@ import msgspec
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.fleet.alerts import condition_name
+from headwater.fleet.components import agent_with_effects
 from headwater.fleet.feed import partition_for
 from headwater.fleet.records import (
     UNDER_WAY,
@@ -391,6 +392,8 @@ class RecoveryPartition:
         """Whether automation waits, because a person handles the same failure of the component."""
         if failure.type in _NEVER_HELD:
             return False
+        if agent_with_effects(failure.component) is not None:
+            return False  # the open alert names other effects, and lasts while the agent is stopped
         for result in self._fleet.outcomes(self.number):
             if (
                 result.component == failure.component

@@ -52,6 +52,8 @@ class Outbox:
         self._in_flight: deque[tuple[DeliveryReport, str, str, _Send]] = deque(maxlen=_MOST)
         self._newest: dict[tuple[str, str], _Send] = {}
         """By topic and agent, the last note or route in flight: an older one must not follow it."""
+        self._stop_reports: dict[str, DeliveryReport] = {}
+        """By agent, the report of its unknown effects, until its status is noted."""
         self.address = ""
 
     def route(
@@ -74,6 +76,7 @@ class Outbox:
         """
         if status is slot.noted:
             return partial(self.route, slot, status, reason, cause)
+        self._await_stop_report(slot.agent_id)
         route = self._route_of(slot, status, reason, cause)
         try:
             self._sender.settle(*filter(None, [self._note(slot, route)]))
@@ -81,6 +84,14 @@ class Outbox:
             log.warning("agent %s: its status may not be in its log: %s", slot.agent_id, error)
             route = replace(route, updated_at=route.updated_at + 1)
         return lambda: self._publish(replace(route, epoch=slot.epoch), is_act=True)
+
+    def _await_stop_report(self, agent_id: str) -> None:
+        """No node claims a stopped agent, so none would repeat a report that dies with this one."""
+        try:
+            self._sender.settle(*filter(None, [self._stop_reports.get(agent_id)]))
+        except HeadwaterError as error:  # `poll` sends it again
+            log.warning("agent %s: its unknown effects are not reported yet: %s", agent_id, error)
+        self._stop_reports.pop(agent_id, None)  # only now: a second release may be under way
 
     def _note(self, slot: AgentSlot, route: Route) -> DeliveryReport | None:
         slot.noted, note = route.status, status_note(route, by_owner=True)
@@ -231,7 +242,8 @@ class Outbox:
             kind=slot.kind.name,
             epoch=slot.epoch,
         )
-        self._send("recovery", failure.failure_id, failure, by=failure.component)
+        if sent := self._send("recovery", failure.failure_id, failure, by=failure.component):
+            self._stop_reports[slot.agent_id] = sent
 
     def poll(self) -> None:
         """Handle delivery reports, and send failed records again. Call this a few times a
@@ -260,8 +272,8 @@ class Outbox:
             return False
         return True
 
-    def _send(self, topic: str, key: str, record: Any, *, by: str = "") -> None:
-        self._dispatch(topic, key, partial(self._sender.send, topic, key, record, by=by))
+    def _send(self, topic: str, key: str, record: Any, *, by: str = "") -> DeliveryReport | None:
+        return self._dispatch(topic, key, partial(self._sender.send, topic, key, record, by=by))
 
     def _dispatch(self, topic: str, key: str, send: _Send) -> DeliveryReport | None:
         if topic in _ORDERED:
