@@ -301,6 +301,9 @@ def test_a_repair_repeats_the_reports_of_the_changes_that_it_leaves_out(headwate
             state.step += 1
         lost_until = hw._recovery.events_range(0)[1]
         assert family.take() == ["A"]
+        hw.send(family.id, 30, topic="refund", key="order-17")
+        with hw.agent(family.id) as agent, agent.change() as state:
+            state.data["call"] = state.inbox.defer(*state.inbox.take("refund"))
         with compacting(config):  # one commit, which replaces no snapshot of these changes
             await_compacted(config, 1)
         later = {each.snapshot_id for each in hw.snapshots(family.id)} - sound
@@ -309,6 +312,8 @@ def test_a_repair_repeats_the_reports_of_the_changes_that_it_leaves_out(headwate
     with headwater.connect(config) as family.hw:
         assert family.hw.repair(family.id).dropped
         assert family.take() == ["A"]
+        with pytest.raises(headwater.CallFailed, match="without the call"):
+            family.hw.call(family.id, 30, key="order-17", timeout=10)
 
 
 def test_a_quarantined_child_is_reported_again(hw):

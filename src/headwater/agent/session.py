@@ -219,7 +219,7 @@ class Session(WritingSession):
         """Replace the whole state, but for the ledger of effects, by ``document``: one RESTORE,
         which depends on nothing before it. Returns the bytes of its patch.
         """
-        return self._in_turn(self._replacing, self._put_in_turn, document)
+        return int(self._in_turn(self._replacing, self._put_in_turn, document))
 
     def _put_repaired(self, document: Document) -> int:
         """:meth:`_put` for a session without a proved state: runtime entries are the document's."""

@@ -106,7 +106,6 @@ class WritingSession(SessionBase, ABC):
 
     def _replacing(self, write: Callable[..., T], *args: Any) -> T:
         """With the turn: write a whole state, and let senders know if it has shifted the ids."""
-        self._prepare()
         before, result = runtime_of(self._document).get(SHIFT), write(*args)
         if runtime_of(self._document).get(SHIFT) != before:
             self._continue_inbox({})

@@ -283,7 +283,8 @@ class InboxChange:
         taken = (each for each in stored if not cursor.is_unread(each.id))
         self._taken_keys = {m.key: m.id for m in taken if m.key and self._held.includes(m.id)}
         self._returned_keys: dict[str, list[int]] = {}
-        self._keys = {each.key: each.id for each in unread} | self._taken_keys
+        self._keys = {each.key: each.id for each in unread}
+        self._keys.update(self._taken_keys.items())
         self._unread = unread
         self._topics = {_topic_in(each) for each in inbox.document["metadata"].get(_SOURCES, ())}
         self._added: list[StoredMessage] = []

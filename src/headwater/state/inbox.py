@@ -260,16 +260,14 @@ class Inbox:
         if DEFERRER not in runtime:
             life = pack([source.agent_id, message_id, source.reply_terms().now_ms])
             set_runtime(self._draft, DEFERRER, sha256(life).hexdigest()[:16])
-        return message.id if isinstance(message, Message) else message
+        return _shown_id(message)
 
     def _awaiting(self, message: object) -> tuple[int, bool | None]:
         """A message's stored id, and whether it has a key; None if no call can get its reply."""
         draft = self._draft
         if draft.refusal is not None:
             raise ChangeRejected(draft.refusal)
-        shown_id = message.id if isinstance(message, Message) else message
-        if type(shown_id) is not int:
-            raise ConfigError(f"expected a message or its id, not {describe(message)}")
+        shown_id = _shown_id(message)
         reinstate_runtime(draft)
         runtime = runtime_of(draft.document)
         if (message_id := deferred_message(runtime, shown_id)) is not None:
@@ -311,6 +309,13 @@ class Inbox:
             return []
         sound = list(takewhile(lambda each: cursor.attempts.get(each.id, 0) < suspect, found))
         return sound if sound or before else found[:1]
+
+
+def _shown_id(message: object) -> int:
+    shown_id = message.id if isinstance(message, Message) else message
+    if type(shown_id) is not int:
+        raise ConfigError(f"expected a message or its id, not {describe(message)}")
+    return shown_id
 
 
 def _has_finished(document: Document) -> bool:
