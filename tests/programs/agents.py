@@ -45,7 +45,7 @@ class Agents:
         if program not in self.kinds:
             name = f"Program{len(self.kinds)}"
             self.kinds[program] = type(name, (HostedAgent,), self._members(program))
-            for each in _children(program.body):
+            for each in _within(program.body, Child):
                 self.kind(each.program)
         return self.kinds[program]
 
@@ -73,14 +73,17 @@ class Agents:
         }
 
 
-def _children(statements):
+def _within(statements, kinds):
     for each in statements:
-        yield from [each] if isinstance(each, Child) else _children(getattr(each, "handler", ()))
+        yield from (
+            [each] if isinstance(each, kinds) else _within(getattr(each, "handler", ()), kinds)
+        )
 
 
 def site_of(effect, run):
     """The bank's name for a recorded effect."""
-    return effect.name if effect.name.startswith("undo") else f"{run}/{effect.name}"
+    name = effect.name.removesuffix(" again")
+    return name if name.startswith("undo") else f"{run}/{name}"
 
 
 def reset(state, run):
@@ -233,7 +236,9 @@ class Attempt:
     async def book(self, pay, *, is_retry=False):
         site = f"{self.run}/{pay.name}"
         request = Request(site, pay.how, pay.refusals, is_retry, because=tuple(self.refused))
-        receipt = await self.outcome(pay.name, request)
+        # A repetition may begin at a change between the two tries, and so take one for the other.
+        has_change = any(_within(pay.handler, (Sleep, Child)))
+        receipt = await self.outcome(pay.name + " again" * (is_retry and has_change), request)
         if receipt and pay.how != QUERY:
             self.bookings[site] = receipt
         if pay.withdraws == "first":

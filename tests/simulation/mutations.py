@@ -103,7 +103,7 @@ _ALL = (
         name="intent-not-awaited",
         # A call with effects outside begins before the log has its intent.
         module="headwater.agent.effect_blocks",
-        replace={"WEAK if idempotent else EVENTUAL": "WEAK"},
+        replace={"WEAK if self._idempotent and not is_first else EVENTUAL": "WEAK"},
         seeds=90,
         found_by=31,
         only=("effects", "kills", "crashes"),

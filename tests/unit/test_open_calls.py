@@ -1,5 +1,6 @@
 """How long a call's key lasts, and what a copy or a replacement of a state does to open calls."""
 
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -252,14 +253,23 @@ def test_undoing_a_restore_opens_an_old_call_again(harness):
     assert (refund(harness, "A"), opened(harness)) == ("paid", ["A"])
 
 
-def test_undoing_a_deletion_returns_the_keys_of_calls(harness):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_undoing_a_deletion_returns_the_keys_of_calls(harness, monkeypatch, is_interrupted):
+    def write_and_die(session, document):
+        monkeypatch.undo()
+        session._write_restore(document)
+        raise SystemExit
+
     refund(harness, "A")
     refund(harness, "B")
     decide(harness, "B", "paid")
     harness.stop("desk")
     before = version(harness)
     harness.hw.delete("desk")
-    harness.hw.restore("desk", before)
+    if is_interrupted:
+        monkeypatch.setattr("headwater.agent.session.Session._write_restore", write_and_die)
+    with suppress(SystemExit):
+        harness.hw.restore("desk", before)
     harness.start("desk", kind=Desk)
     assert [refund(harness, order) for order in "AB"] == ["open", "paid"]
     decide(harness, "A", "paid")

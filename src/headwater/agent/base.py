@@ -35,7 +35,7 @@ from headwater.state.inbox import has_set_aside, has_taken
 from headwater.state.ledger import LEDGER, LedgerEntries
 from headwater.state.life import OUTBOX, StepOrigin, seal_next
 from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
-from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime
+from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime, runtime_of
 from headwater.state.types import Stored
 from headwater.state.values import copy_value, heaviest, pack
 from headwater.state.version import STATE_VERSION, version_of
@@ -435,6 +435,9 @@ class SessionBase(FormerSession):
     def _seal_ledger(self, tool_contexts: MapView, follows: bool) -> None:
         if self._document["tool_contexts"].get(LEDGER) is not self._ledger:
             self._keep_ledger(tool_contexts)
+        following = runtime_of(self._document).get(NEXT)
+        if self._effects is not None and following is not None and "at" not in following:
+            self._effects.attempt.failures.end_step()
         if follows:
             self._follow_calls(tool_contexts)
 

@@ -169,8 +169,14 @@ class FailedCalls:
                 each.is_followed = True
             self._note(new)
 
+    def end_step(self) -> None:
+        """A hosted step has returned, or stored what follows it: it is not repeated."""
+        with self._lock:
+            lists = (*self._raised.values(), *self._to_replay.values())
+            self._forget([each for own in lists for each in own])
+
     def end(self, error: Exception | None, *, keeps_replayed: bool = False) -> None:
-        """The step has returned, or raised."""
+        """The attempt has ended. What it did not ask for stays: it may have been a reader's."""
         causes = set() if error is None else {id(each) for each in causes_of(error)}
 
         def is_over(failure: CallFailure) -> bool:

@@ -339,6 +339,7 @@ class StepCycle:
             return None, no_pause  # if it is reopened
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
+        self._session._effects.attempt.failures.end_step()
         if is_failing(document) and not self.calls_on_failure:
             return None, no_pause  # by state.then()
         is_empty = result is None and not self._pause and self._session.version == self._version

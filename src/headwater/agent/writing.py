@@ -107,17 +107,12 @@ class WritingSession(SessionBase, ABC):
     def _replacing(self, write: Callable[..., T], *args: Any) -> T:
         """With the turn: write a whole state, and let senders know if it has shifted the ids."""
         before, result = runtime_of(self._document).get(SHIFT), write(*args)
-        if runtime_of(self._document).get(SHIFT) != before:
-            self._continue_inbox({})
-        return result
-
-    def _continue_inbox(self, keys: Mapping[str, list[int]]) -> None:
-        """See `InboxRequest.to_continue`. The state is written, so an error is only logged."""
         try:
-            if (shift := runtime_of(self._document).get(SHIFT, 0)) or keys:
-                self._context.inboxes.request(self.agent_id, InboxRequest.to_continue(shift, keys))
-        except HeadwaterError as error:
-            log.warning("agent %s: its inbox lacks its new ids or keys: %s", self.agent_id, error)
+            if (shift := runtime_of(self._document).get(SHIFT)) and shift != before:
+                self._context.inboxes.request(self.agent_id, InboxRequest.to_continue(shift, {}))
+        except HeadwaterError as error:  # the state is written
+            log.warning("agent %s: its inbox lacks its new ids: %s", self.agent_id, error)
+        return result
 
     def _take_runtime(
         self,

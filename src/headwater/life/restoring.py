@@ -23,7 +23,7 @@ from headwater.fleet.deriving import derived_routes
 from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.life.reporting import inbox_of, send_owed_reports, try_owed_reports
 from headwater.log.deletions import WITH_OWNER
-from headwater.log.inboxes import id_of_key, inbox_id, messages_of
+from headwater.log.inboxes import InboxRequest, id_of_key, inbox_id, messages_of
 from headwater.log.lives import NO_LIFE, LifeNote, UndoNote, after_deletion, after_restore
 from headwater.log.notes import CheckpointType
 from headwater.recovery import Recovered
@@ -73,11 +73,10 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
     label = f"before version {target.version} was restored"
     kept, _ = session._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
-    keys = _keys_of_calls(session._context, agent_id, document) if was_deleted else {}
+    if was_deleted:
+        _return_keys(session, target, document)
     size_bytes = session._replacing(session._write_restore, document)
     if was_deleted:
-        if keys:
-            session._continue_inbox(keys)
         _derive_routes(session, document)
     try_owed_reports(session._context, agent_id, document, session.version)
     return Restored(
@@ -90,11 +89,22 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     )
 
 
-def _keys_of_calls(context: Context, agent_id: str, document: Document) -> dict[str, list[int]]:
-    """Those that a deleted inbox would still hold for this state, so that no call is made twice."""
+def _return_keys(session: Session, target: Recovered, document: Document) -> None:
+    """Those that the deleted inbox would still hold. They precede the state, or a caller who
+    repeats a key in between would make its call twice.
+    """
+    context, agent_id = session._context, session.agent_id
     held = HeldKeys.of(runtime_of(document), context.now_ms())
     keys = _deleted_inbox(context, agent_id)["data"] if held.ids else {}
-    return {digest: entry for digest, entry in keys.items() if held.includes(entry[0])}
+    if keys := {digest: entry for digest, entry in keys.items() if held.includes(entry[0])}:
+        _note_undo(session, target)
+        context.inboxes.request(agent_id, InboxRequest.to_continue(0, keys))
+
+
+def _note_undo(session: Session, target: Recovered) -> None:
+    """From here on, the compactor completes the undoing of a deletion."""
+    undo = UndoNote(version=session.version, target=target.version)
+    session._context.directory.write(session.agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
 
 
 def _deleted_inbox(context: Context, agent_id: str) -> Document:
@@ -148,8 +158,7 @@ def _restored_state(session: Session, target: Recovered) -> Document:
         if any(belongings_of(agent_id, present)):
             if last is not None and any(belongings_of(agent_id, last.agent.document)):
                 _check_same_life(agent_id, target.version, past, last.agent.document)
-            undo = UndoNote(version=session.version, target=target.version)
-            context.directory.write(agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
+            _note_undo(session, target)
         _restore_belongings(session, present, version)
         if labels := thread_labels(agent_id, past):
             context.directory.set_labels(agent_id, labels)

@@ -39,7 +39,7 @@ class FaultPlan:
     def __init__(self, faults: Iterable[str]) -> None:
         self.names = [faults] if isinstance(faults, str) else list(faults)
         for each in self.names:
-            if not (isinstance(each, str) and _FAULT.fullmatch(each)):
+            if not _FAULT.fullmatch(str(each)):
                 like = f"'{CRASH} 7', '{BEFORE} 0' or '{AFTER} 2'"
                 raise ConfigError(f"a fault must be like {like}, not {describe(each)}")
         self.counts = dict.fromkeys((CRASH, BEFORE, AFTER), 0)

@@ -1,6 +1,7 @@
 """A step's refusals and payments outlast its repetitions, and users' tests can show it."""
 
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -118,6 +119,32 @@ def test_a_refusal_precedes_the_result_of_its_key_if_another_call_lay_between():
         harness.start("trip", kind=kind)
         harness.advance("1m")
         assert harness.result("trip") == ["top up", "charge"]
+
+
+@pytest.mark.parametrize("by_then", [False, True])
+def test_a_refusal_that_the_state_holds_is_not_replayed_after_the_wait(by_then):
+    def step(agent):
+        if "retry at" not in agent.state.data:
+            with suppress(ValueError):
+                make(agent, int, "declined", name="charge", key="charge")
+            agent.effect.withdraw("charge")
+            make(agent, bank.post, "notice", name="notice", key="notice")
+            with agent.change() as state:
+                state.data["retry at"] = until = agent.now() + timedelta(hours=1)
+                if by_then:
+                    state.then(Wait(until=until))
+        if agent.now() < (until := agent.state.data["retry at"]):
+            return None if by_then else Wait(until=until)
+        return Done(make(agent, bank.post, "charge", name="charge", key="charge"))
+
+    def scenario(harness):
+        bank.made.clear()
+        harness.start("trip", kind=kind)
+        harness.advance("1h")
+        assert (harness.status("trip"), bank.made) == ("done", {"notice": 1, "charge": 1})
+
+    kind = hosted(step, bank := Bank())
+    crash_at_every_point(scenario, kind)
 
 
 def test_withdrawing_an_effect_that_was_made_names_the_remedy():
