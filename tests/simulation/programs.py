@@ -16,6 +16,7 @@ from functools import partial
 from itertools import count
 
 import headwater
+import headwater.node.agent_slot
 import headwater.node.node
 import headwater.node.reclaim
 from headwater.errors import (
@@ -47,7 +48,7 @@ from tests.simulation import family, fleet, kernel, services
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.world import World
 
-DAY_S = 0.1
+DAY_S = 0.05
 PATIENCE_S = 50.0
 """For an alert, or for a call of the judge. Much longer than the faults last."""
 TRANSIENT = (RetryableError, Fenced, SessionClosed)
@@ -61,6 +62,7 @@ class ProgramWorld(World):
         self.kinds, self.is_calm = {}, False
         self._stops: dict[kernel.Process, threading.Event] = {}
         headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.agent_slot._FIRST_BACK_OFF_S = 0.15
         headwater.node.node.exit_after = lambda _: None
 
     def config(self, name):

@@ -226,7 +226,7 @@ def draw_programs(
     drawn -= {"tiers", "rules", "signals", "cancels", "archives", "clocks"}
     return replace(
         draw(seed, drawn if only is None else {*only, "programs", "nodes"}, without, focus),
-        length_s=rng.choice([6.0, 12.0, 20.0]),
+        length_s=rng.choice([5.0, 9.0, 15.0]),
         fault_gap_s=rng.choice([0.5, 1.0, 2.5]),
     )
 
