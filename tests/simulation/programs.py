@@ -149,6 +149,8 @@ class PersistentClient:
         self._world = world
         self.client = self.persist(headwater.Client, world.config("judge"))
         self.agent = self.client.agent  # only its user can repeat a block
+        self.first_versions: dict[str, int] = {}
+        """Of copies. Earlier versions belong to failed attempts."""
 
     def __getattr__(self, name):
         return partial(self.persist, getattr(self.client, name))
@@ -178,15 +180,15 @@ class PersistentClient:
         def attempt():
             is_repeated = next(attempts)
             try:
-                create()
+                return create()
             except AgentExists:
                 if not is_repeated:
                     raise
                 with suppress(AgentNotFound):
                     self.client.delete(new_id)
-                create()
+                return create()
 
-        self.persist(attempt)
+        self.first_versions[new_id] = self.persist(attempt).version
 
 
 class Desk(headwater.HostedAgent):
@@ -413,6 +415,10 @@ class NodeJudge(Judge):
 
     def _replace(self, name, share):
         self.hw.persist(super()._replace, name, share)
+
+    def _start_copy(self, name, copy, version):
+        super()._start_copy(name, copy, version)
+        self.bank.accounts[copy].reset_at = self.hw.first_versions[copy]
 
     def _attend(self, name, status):
         """Between the record that runs a finished agent again and its new route, the status is
