@@ -57,13 +57,14 @@ class Trip(HostedAgent):
     def on_failure(self, agent):
         """Refund what this run has booked, and give the next run new keys."""
         for part in reversed(PARTS):
-            if agent.effect.find(self.key(agent, "book", part)):
+            booking = agent.effect.find(self.key(agent, "book", part))
+            if booking and booking.finished:
                 key = self.key(agent, "refund", part)
                 with agent.effect("refund", key=key) as effect:
                     effect.run(self.supplier.refund, key)
         with agent.change() as state:
             state.step += 1
-            state.then(Done())
+            state.then(Done())  # in the same change, or a crash would raise the step twice
 
     def decide_effects(self, agent, effects):
         """After a crash or a timeout, ask the supplier what happened."""

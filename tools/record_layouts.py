@@ -134,10 +134,20 @@ class RuntimeEntries(TypedDict, total=False):
     blocks: about(int, "How many steps in a row have blocked a node's event loop.")
     reopened: about(int, "The id of the last message or redelivery that removed the outcome.")
     cleans: about(bool, "Its kind has `on_cancel`.")
+    undoes: about(bool, "Its kind has `on_failure`.")
+    failing: about(str, "Why it has failed, until its `on_failure` has ended.")
     replies: about(dict[str, ReplyEntry], "By the id of a message with a key, oldest first.")
     brief_replies: about(dict[str, ReplyEntry], "The same for calls without a key.")
     deferred: about(dict[str, bool], "Ids of messages that are answered later. True: with a key.")
-    forgotten: about(dict[str, int], "For both entries of replies, the highest removed id.")
+    forgotten: about(
+        dict[str, int],
+        "For both entries of replies, the highest removed id. `at`: when the last reply was made "
+        "that had to make room.",
+    )
+    id_shift: about(int, "What is added to a stored message id for programs.")
+    deferred_as: about(dict[str, int], "The id that a program got for a deferred message.")
+    deferrer: about(str, "Names this life, from its first deferral on.")
+    undone: about(dict[str, int], "By id, when a call ended that a replaced state does not know.")
     restored_run: about(tuple[str, int], "Run id and step to which a hosted graph was restored.")
     graph_life: about(str, "A random id that distinguishes the lives of a hosted graph.")
     graph_work: GraphWork
@@ -213,6 +223,7 @@ InboxMetadata = optional_fields(
     {
         "wake": WakeRequest,
         "redeliver": about(dict[str, int], "By message id, its failed attempts at its redelivery."),
+        "shift": about(int, "A copy of the agent's `id_shift`."),
         "reused": about(bool, "The id had an inbox or another life before."),
         "runs": about(
             dict[str, bool | int],

@@ -1,12 +1,22 @@
 """An agent that ends as failed cleans up first, and never continues on refunded bookings."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
 from examples import trip
-from headwater import AgentCancelled, AgentFailed, ConfigError, Done, Failed, HostedAgent, Wait
+from headwater import (
+    AgentCancelled,
+    AgentFailed,
+    ChangeRejected,
+    ConfigError,
+    Done,
+    Failed,
+    HostedAgent,
+    Wait,
+)
 from headwater.state.ledger import CLEAN_UP
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.agent.test_effect_promises import make
@@ -183,7 +193,7 @@ def test_a_run_after_a_clean_up_stops_until_a_person_decides(again, decision, fl
         name = again(harness)
         harness.start(name, kind=kind)  # decide_effects must not get it either
         assert harness.status(name) == "stopped"
-        assert "on_failure made send ('undo flight')" in str(harness.errors[-1])
+        assert "on_failure began send ('undo flight')" in str(harness.errors[-1])
         harness.call(name, lambda agent: getattr(agent.effect, decision)(CLEAN_UP))
         harness.start(name, kind=kind)
         assert (harness.result(name), bank.count("flight")) == ("booked", flights)
@@ -202,6 +212,57 @@ def test_a_kind_that_continues_stops_if_its_clean_up_has_not_left_the_state(agai
     with Harness(Parent, kind, retry=True) as harness:
         harness.start("parent", kind=Parent)
         assert harness.status(again(harness)) == "stopped"
+
+
+def test_a_restored_result_from_before_a_clean_up_is_withheld_until_that_is_decided():
+    kind = booker(bank := ["mended"])
+    with Harness(kind, retry=True) as harness:
+        harness.start("a", kind=kind)
+        done = harness.hw.get("a").version
+        bank.remove("mended")
+        harness.send("a", None, start=kind)
+        harness.hw.restore("a", done)
+        assert harness.status("a") == "stopped"
+        harness.call("a", lambda agent: agent.effect.withdraw(CLEAN_UP))
+        bank.append("mended")
+        harness.start("a", kind=kind)
+        assert harness.result("a") == "booked"
+        assert bank == ["flight", "undo flight", "mended", "flight"]
+
+
+def test_cancelling_an_agent_that_has_not_run_since_its_clean_up_refunds_nothing_more():
+    def refund(self, agent):
+        make(agent, bank.append, "undo flight", name="refund")
+
+    kind = booker(bank := [], on_failure=refund, on_cancel=refund)
+    with Harness(kind, retry=True) as harness:
+        harness.start("a", kind=kind)
+        harness.send("a", None, start=kind)
+        harness.cancel("a")
+        assert (harness.status("a"), bank) == ("cancelled", ["flight", "undo flight"])
+
+
+def test_a_clean_up_finds_old_bookings_and_none_that_decide_effects_has_withdrawn():
+    def step(self, agent):
+        if not agent.state.step:
+            make(agent, str, key="flight")
+            with agent.change() as state:
+                state.step = 1
+            return Wait(until="30d")
+        with suppress(ValueError):
+            make(agent, int, "sold out", key="car")
+        return Failed("no car")
+
+    def on_failure(self, agent):
+        found.extend(key for key in ("flight", "car") if agent.effect.find(key))
+        with pytest.raises(ChangeRejected, match="spawns no children"), agent.change() as state:
+            state.spawn("refunder", kind="Booker")
+
+    found, kind = [], booker([], step=step, on_failure=on_failure)
+    with Harness(kind) as harness:
+        harness.start("a", kind=kind)
+        harness.advance("30d")
+    assert found == ["flight"]
 
 
 def test_replacing_the_state_does_not_end_a_clean_up():

@@ -393,7 +393,7 @@ class LedgerWriter:
                     continue
                 if not effect.finished or age_of(entries, effect) != age:
                     continue
-                if entries.kept_for(effect) >= step and self._is_in_step(state):
+                if entries.is_kept(effect, step) and self._is_in_step(state):
                     mine.overdue.append((age, key, len(pack((key, key, effect.entry())))))
                     mine.overdue_at = entries.rounds.current, step
                 else:

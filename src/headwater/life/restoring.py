@@ -38,7 +38,7 @@ from headwater.state.belongings import (
 )
 from headwater.state.calls import HeldKeys, keep_calls
 from headwater.state.inbox import CURSOR, InboxCursor
-from headwater.state.ledger import restore_ledger
+from headwater.state.ledger import LedgerEntries, restore_ledger
 from headwater.state.life import (
     CHILDREN,
     REPORTED,
@@ -171,9 +171,17 @@ def _restored_state(session: Session, target: Recovered) -> Document:
     note_restored_run(agent_id, document, present)
     if NEXT in runtime_of(past) and CANCELLED not in runtime_of(present):
         _entries(document)[NEXT] = copy_value(runtime_of(past)[NEXT])
+    _stop_if_undone(document)
     _keep_own_report(context, agent_id, document, present, was_deleted)
     owe_reports(context, agent_id, document, past, session.version + 1, was_deleted=was_deleted)
     return document
+
+
+def _stop_if_undone(document: Document) -> None:
+    """A result or a wait from before a clean-up would present refunded work as standing."""
+    cleaned, runtime = LedgerEntries(document["tool_contexts"]).clean_up, runtime_of(document)
+    if cleaned is not None and cleaned.is_rewound and "error" not in runtime.get(NEXT, ("error",)):
+        del _entries(document)[NEXT]
 
 
 def _restore_belongings(owner: Session, document: Document, version: int) -> None:

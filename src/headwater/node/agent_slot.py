@@ -63,8 +63,8 @@ class AgentRun:
     """
 
     __slots__ = (
-        "_agent", "_make", "check", "control", "cycle", "handle", "interrupted", "is_built_in",
-        "place", "session", "task", "timer",
+        "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle", "interrupted",
+        "is_built_in", "place", "session", "task", "timer",
     )  # fmt: skip
 
     def __init__(
@@ -78,7 +78,7 @@ class AgentRun:
         self.session = session
         self.control = SessionControl(session)
         self.handle = handle
-        self.interrupted = self.is_built_in = False
+        self.interrupted = self.is_built_in = self._is_cleaning = False
         self.place: RunningPlace | None = None
         self.check: Callable[[AgentRun], None] | None = None
         """Raises if the step that has begun may no longer be called."""
@@ -120,8 +120,9 @@ class AgentRun:
     def _call_step(self) -> Any:
         if (stop := self.cycle.undecided_clean_up()) is not None:
             raise unknown_effects(self.session.agent_id, [stop])
-        if self._agent is None:
-            self._agent = self._make()
+        if self._agent is None or self.cycle.calls_on_failure != self._is_cleaning:
+            self._agent = self._make() if self._agent is None else self._agent
+            self._is_cleaning = self.cycle.calls_on_failure
             if effects := [each for each in self.session.effect.pending() if each.key != CLEAN_UP]:
                 return self._step_after_decision(self._agent, effects)
         return self._call(self._agent)

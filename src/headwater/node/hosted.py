@@ -30,7 +30,6 @@ from headwater.state.ledger import RecordedEffect
 from headwater.state.life import (
     CLEANS,
     STRICT,
-    UNDOES,
     as_selector,
     cancel_reason,
     former_names,
@@ -38,7 +37,7 @@ from headwater.state.life import (
     outcome_of,
 )
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime import UNDOES, runtime_of
 from headwater.text import clean_text
 
 log = logging.getLogger("headwater.node")

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, Self
 from headwater.errors import EffectUnknown, InvalidState
 from headwater.state.model import Document
 from headwater.state.patch import SET, Op, PatchError, apply_patch
-from headwater.state.runtime import CANCELLED, FAILING, RUNTIME
+from headwater.state.runtime import CANCELLED, FAILING, RUNTIME, UNDOES
 from headwater.state.types import NO_TYPES, Stored
 from headwater.state.values import copy_value
 from headwater.state.views import MapView, unwrap
@@ -293,6 +293,14 @@ class LedgerEntries:
         entry = self._entries.get(f"{NOTE}:{effect.key}")
         return entry[_STEP] if entry and effect.step is None and entry[1:3] == effect.token else -1
 
+    def is_kept(self, effect: RecordedEffect, step: int) -> bool:
+        """Whether this step keeps an effect, or an ``on_failure`` that may have to undo it."""
+        return self.kept_for(effect) >= (0 if self._has_on_failure else step)
+
+    @property
+    def _has_on_failure(self) -> bool:
+        return UNDOES in unwrap(self._contexts).get(RUNTIME, ())
+
     def attempt_note(self, key: str) -> AttemptNote | None:
         """The note on the calls of a key, of whichever step."""
         if (entry := self._entries.get(_ATTEMPT + key)) is None:
@@ -373,7 +381,7 @@ class LedgerEntries:
         """The program has lowered the step: the effects that follow are new ones."""
         keyed = (key for key, entry in self._scan() if entry[_STEP] is None)
         kept = [name for key in keyed if (name := f"{NOTE}:{key}") in self._entries]
-        for name in kept:
+        for name in () if self._has_on_failure else kept:
             self._delete(name)
         if kept or NOTE in self._entries or self.keyless():
             self.enter_round(self.rounds.current + 1)
@@ -530,12 +538,15 @@ class LedgerEntries:
     def _rewind_clean_up(self, past: LedgerEntries, step: int) -> None:
         """The state is restored to one with the ledger ``past``."""
         if (note := self.clean_up) is not None:
-            self._delete(CLEAN_UP)
             known = past.clean_up
-            is_known = known is not None and known.token == note.token
-            self._set_clean_up(
-                known if known and is_known else note._replace(is_open=True, is_rewound=True)
-            )
+            if known is None or known.token != note.token:
+                known = note._replace(is_open=True, is_rewound=True)
+            self._set_clean_up(known)
+            if known.is_rewound or past.get(CLEAN_UP):
+                began_at = max((each.began_at for each in self.effects()), default=0)
+                self.stop_for_clean_up(known.token, began_at)
+            else:
+                self._delete(CLEAN_UP)
         if past.cancelled_step is not None and self.cancelled_step is None:
             # The end of the clean-up has removed its effects without a key.
             self._forget_through((past.rounds.current, step))
@@ -634,6 +645,8 @@ def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
 def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectUnknown:
     """The error for effects that must be decided before the agent continues."""
     reasons = [divergence_of(effect) for effect in effects if effect.unused]
+    if [effect.key for effect in effects] == [CLEAN_UP]:
+        return EffectUnknown(f"agent {agent_id!r}: {reasons[0]}; see `headwater effects`", effects)
     if keys := ", ".join(repr(effect.key) for effect in effects if not effect.unused):
         reasons.append(f"it is not known whether {keys} took place")
     return EffectUnknown(
@@ -649,7 +662,7 @@ def divergence_of(effect: RecordedEffect) -> str:
     named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
     if effect.key == CLEAN_UP:
         return (
-            f"it runs again after on_failure made {named}, so its state and its recorded effects "
+            f"it runs again after on_failure began {named}, so its state and its recorded effects "
             f"may describe work that was undone. Correct its state, then withdraw {CLEAN_UP!r} to "
             "have every recorded effect made again, or confirm it to keep them all"
         )

@@ -54,6 +54,7 @@ from headwater.state.runtime import (
     FAILING,
     NEXT,
     RUNTIME,
+    UNDOES,
     RuntimeDraft,
     reinstate_runtime,
     runtime_of,
@@ -65,7 +66,7 @@ from headwater.state.types import NO_TYPES, Stored
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
-REOPENED, STARTED_AT, UNDOES = "reopened", "started_at", "undoes"
+REOPENED, STARTED_AT = "reopened", "started_at"
 
 NODES_VERSION = 0
 """As the state version of a new agent: that of the node that takes its first step."""
@@ -283,7 +284,10 @@ def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
         if ledger.cancelled_step is None:
             ledger.cancel(draft.document["step"], cleans_up=CLEANS in runtime_of(draft.document))
         set_runtime(draft, FAILING, None)
-    if not (cleans_up and CLEANS in runtime_of(draft.document)):
+    # An agent that has taken no step since its `on_failure` would only refund a second time.
+    cleaned = LedgerEntries(draft.document["tool_contexts"]).clean_up
+    is_clean = cleaned is not None and cleaned.is_open and cleaned.is_complete
+    if is_clean or not (cleans_up and CLEANS in runtime_of(draft.document)):
         set_next(draft, Done())
 
 
@@ -369,8 +373,9 @@ def add_child(
     reinstate_runtime(draft)
     kind = runtime_of(draft.document).get(CHILDREN, {}).get(agent_id)
     if kind is None or (retry and may_retry(draft.document, agent_id)):
-        if cancel_reason(draft.document) is not None:
-            raise ChangeRejected("a cancelled agent spawns no children; use hw.start() instead")
+        if is_cleaning(draft.document):
+            what = "failed" if is_failing(draft.document) else "cancelled"
+            raise ChangeRejected(f"a {what} agent spawns no children; use hw.start() instead")
         entries = {OUTBOX: [start._asdict(), task], CHILDREN: kind or start.kind}
         for name, value in (entries if version is None else {**entries, VERSIONS: version}).items():
             put_entry(draft, name, agent_id, value)
