@@ -292,8 +292,7 @@ def _pin(agent: AgentRecords, chains: Sequence[StoredChain], verdict: AgentReten
             for record in (*needed, *_path(chains, checkpoint.version), *stones):
                 verdict.keep.setdefault(record.key, "checkpoint")
         if not _path(chains, checkpoint.version):
-            since = _before(chains, checkpoint.version)
-            verdict.needs = since if verdict.needs is None else min(since, verdict.needs)
+            _keep_events(chains, checkpoint.version, verdict)
 
 
 def _await_backup(
@@ -305,8 +304,7 @@ def _await_backup(
     copied = {v for v, record in held(agent.snapshots).items() if record.offset < backup.snapshots}
     for version in {verdict.live[key].version for key in verdict.held} - copied:
         if not _path(chains, version):
-            since = _before(chains, version)
-            verdict.needs = since if verdict.needs is None else min(since, verdict.needs)
+            _keep_events(chains, version, verdict)
 
 
 def _place(chains: Sequence[StoredChain], version: int) -> int | None:
@@ -327,15 +325,16 @@ def _path(chains: Sequence[StoredChain], version: int) -> tuple[Stored, ...]:
     return newest.path(version) or chain.path(version)
 
 
-def _before(chains: Sequence[StoredChain], version: int) -> int:
-    """The offset from which events lead to ``version``; 0 if no older snapshot exists."""
-    offsets = [
-        path[-1].events_offset
-        for chain in chains
-        for end, path in chain.steps().items()
-        if end <= version
-    ]
-    return max(offsets, default=0)
+def _keep_events(chains: Sequence[StoredChain], version: int, verdict: AgentRetention) -> None:
+    """Keep the events that lead to ``version``, and the snapshots that they begin from. A merge
+    may have replaced those, and has no state at their end.
+    """
+    paths = (path for chain in chains for end, path in chain.steps().items() if end <= version)
+    base = max(paths, key=lambda path: path[-1].events_offset, default=())
+    for record in base:
+        verdict.keep.setdefault(record.key, "checkpoint")
+    since = base[-1].events_offset if base else 0
+    verdict.needs = since if verdict.needs is None else min(since, verdict.needs)
 
 
 def reachable(

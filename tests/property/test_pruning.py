@@ -106,6 +106,13 @@ def deleted_after_pruning(*before):
     return example(policy=policy, steps=[*before, *after])
 
 
+@example(  # only events lead to the checkpoint, from an increment that a merge has replaced
+    policy=RetentionPolicy(history=timedelta(0), grace=timedelta(0), listed=0),
+    steps=[
+        *[("work", "ada", 2), ("work", "ben", 2), ("idle", "ben", 3), ("wait", "", 1)],
+        *[("mark", "ben", "automatic"), ("work", "ben", 1)],
+    ],
+)
 @deleted_after_pruning(("delete", "ben", 0))
 @deleted_after_pruning(("work", "ben", 1), ("release", "ben", 0))
 @settings(max_examples=examples(150))
