@@ -600,7 +600,7 @@ class Client:
         self._check()
         names = wake_ids(agent_ids, kind)
         if kind is None:
-            return acting_on(self._context, names, self._life.lives.wake_all)
+            return self._life.lives.wake_all(names)
         unfinished = LifeStage.ROUTED, LifeStage.ASLEEP
         selection = Selection(kinds={kind_name(kind), *former_names(kind)}, stages=unfinished)
         found = list(self._life.statuses.finder.sorted(selection))

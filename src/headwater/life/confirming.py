@@ -64,7 +64,9 @@ def ask_again(
 def acting_on(
     context: Context, agent_ids: Sequence[str], act: Callable[[Sequence[str]], list[str]]
 ) -> list[str]:
-    """Call ``act``, which returns the ids that have not finished, and again for the others."""
+    """Call ``act``, which returns the ids that have not finished, and again for the others. After
+    :class:`AgentNotFound` these are all, so a repetition must do no harm.
+    """
     acted: set[str] = set()
     with suppress(AgentNotFound):
         acted.update(act(agent_ids))

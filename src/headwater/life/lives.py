@@ -7,6 +7,7 @@ a route without a node, which nodes pick up, are derived from that.
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -45,6 +46,7 @@ from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes import LABELS
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.children import Children, ParentVersion
+from headwater.life.confirming import confirmed
 from headwater.life.selecting import resting
 from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
@@ -349,11 +351,16 @@ class AgentLives:
         """:meth:`wake` for several at once. A terminal error of one is raised after the others."""
         woken: list[str] = []
         errors: list[TerminalError] = []
+
+        def wake_confirmed(name: str) -> bool:
+            return confirmed(self._context(), name, partial(self.wake, name), operator.not_)
+
+        wake = self.wake if missing_ok else wake_confirmed
         with ThreadPoolExecutor(_WAKES_AT_ONCE, "headwater-wake") as threads:
             for first in range(0, len(agent_ids), _WAKES_AT_ONCE):
                 check_cancelled()
                 batch = agent_ids[first : first + _WAKES_AT_ONCE]
-                for name, call in [(name, threads.submit(self.wake, name)) for name in batch]:
+                for name, call in [(name, threads.submit(wake, name)) for name in batch]:
                     try:
                         woken += [name] * call.result()
                     except TerminalError as error:
