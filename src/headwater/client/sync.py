@@ -772,7 +772,6 @@ class Client:
         """
         confirmed(self._context, agent_of(name), partial(self._schedules.delete, name))
 
-    @_confirming
     def predict(self, agent_id: IdLike) -> Prediction:
         """What recovering the agent now would read, and the time that this predicts.
 
@@ -780,7 +779,12 @@ class Client:
         its rates. Raises :class:`AgentNotFound`.
         """
         self._check()
-        return self._predictor.predict(check_agent_id(agent_id))
+        agent_id = check_agent_id(agent_id)
+        try:
+            return self._predictor.predict(agent_id)
+        except AgentNotFound:  # by its head, since the barrier makes a tail that could have it
+            ask_again(self._context, [agent_id], partial(head_of, self._recovery, agent_id))
+            return self._predictor.predict(agent_id)
 
     def predict_fleet(self) -> FleetPrediction:
         """The prediction for each agent in the index, and for recovering all of them at once."""
