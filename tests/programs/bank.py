@@ -66,7 +66,11 @@ class Account:
 
     def since(self, run):
         """The first version of this run that is past all refusals which a posting has followed."""
-        acted = [each.version for each in self.postings() if each.request.because]
+        acted, is_refused = [], False
+        for each in self.answers:
+            if each.receipt and each.request.how != QUERY and (is_refused or each.request.because):
+                acted.append(each.version)
+            is_refused = not each.receipt or (is_refused and each.request.how == QUERY)
         own = [each.version for each in self.answers if each.request.site.startswith(f"{run}/")]
         return max([*acted, min(own, default=math.inf) if run else 0])
 

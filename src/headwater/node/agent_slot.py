@@ -35,6 +35,7 @@ from headwater.state.ids import is_built_in
 from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
 from headwater.state.life import is_failing, parent_of
 from headwater.text import clean_text
+from headwater.waves import Staged, apart
 
 NEVER = math.inf
 
@@ -167,6 +168,7 @@ class AgentSlot:
         "_clock",
         "_lock",
         "_position",
+        "_releasing",
         "_retry_s",
         "_waits",
         "abandoned",
@@ -217,7 +219,7 @@ class AgentSlot:
         self.agent_id = agent_id
         self.kind = kind
         self._clock = clock
-        self._lock = threading.Condition()
+        self._lock, self._releasing = threading.Condition(), threading.Lock()
         self._position = (0, 0, 0)
         self._retry_s = 0.0
         self._waits: PermitWaits | None = None
@@ -358,6 +360,19 @@ class AgentSlot:
         with self._lock:
             ended = self._lock.wait_for(lambda: not self.claiming, timeout_s)
             return ended and not self.gone
+
+    def one_release_at_a_time(self, release: Staged[None]) -> Staged[None]:
+        """Wait for another release first. Two at once would each claim the agent again after the
+        other's record, and could leave it owned by a node that has forgotten it.
+        """
+        if not self._releasing.acquire(blocking=False):
+            yield from apart()
+            self._releasing.acquire()
+        try:
+            if not self.gone:
+                yield from release
+        finally:
+            self._releasing.release()
 
     def needs_claim(self, now_s: float) -> bool:
         """Whether it is time to claim the agent again."""

@@ -463,11 +463,14 @@ class AgentHost:
                     raise Unavailable(f"agent {slot.agent_id!r} is being claimed; try again")
                 self.remove(slot)  # if the claim succeeds, it is released at once
                 return
-            publish = None if status is None else self.outbox.ending(slot, status, reason, cause)
-            yield from self._release(slot)
-            if publish is not None:
-                publish()
-            self.remove(slot)
+            yield from slot.one_release_at_a_time(self._leave(slot, status, reason, cause))
+
+    def _leave(self, slot: AgentSlot, status: RouteStatus | None, *why: Any) -> Staged[None]:
+        publish = None if status is None else self.outbox.ending(slot, status, *why)
+        yield from self._release(slot)
+        if publish is not None:
+            publish()
+        self.remove(slot)
 
     def _release(self, slot: AgentSlot) -> Staged[None]:
         run = slot.run

@@ -244,3 +244,21 @@ def test_no_step_begins_between_the_end_of_the_lease_and_the_fencing(slot):
     assert slot.begin_step(run) > 0 and not slot.stepping
     slot.lease_holds = lambda: True
     assert slot.begin_step(run) == 0
+
+
+def test_a_second_release_waits_for_the_first_and_then_has_nothing_to_do(slot):
+    releases = []
+
+    def release(name):
+        releases.append(name)
+        yield
+        slot.remove()
+
+    first, second = (slot.one_release_at_a_time(release(name)) for name in ("first", "second"))
+    next(first)
+    next(second)  # it leaves its wave before it waits
+    waiting = threading.Thread(target=list, args=[second])
+    waiting.start()
+    list(first)
+    waiting.join()
+    assert releases == ["first"]
