@@ -207,7 +207,9 @@ class Judge:
             self.stage.resume(name)
         elif status == "failed" and name in self.roots:
             try:
-                self.hw.result(name, timeout=60)
+                self.hw.result(name, timeout=5)
+            except headwater.ResultTimeout:  # a message is reopening it
+                return True
             except headwater.AgentFailed as error:
                 self.story.append(f"{name} has failed: {error.reason}")
                 if not account.is_rewound:  # else the restore may have brought back the failure
