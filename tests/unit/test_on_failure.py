@@ -265,6 +265,24 @@ def test_a_clean_up_finds_old_bookings_and_none_that_decide_effects_has_withdraw
     assert found == ["flight"]
 
 
+def test_a_parent_that_is_restored_during_a_retry_gets_the_outcome_of_that_retry():
+    def step(self, agent):
+        with agent.change() as state:
+            state.step += 1
+        return {1: Failed("no car"), 2: Wait(until="1d")}.get(agent.state.step, Done())
+
+    with Harness(Parent, booker([], step=step, on_failure=HostedAgent.on_failure)) as harness:
+        harness.start("parent", kind=Parent)
+        failed = harness.hw.get("parent").version
+        retry(harness)
+        harness.stop("parent")
+        harness.hw.restore("parent", failed)
+        harness.start("parent", kind=Parent)
+        retry(harness)
+        harness.advance("1d")
+        assert harness.state("parent").messages == ["no car", None]
+
+
 def test_replacing_the_state_does_not_end_a_clean_up():
     kind = booker([], on_failure=waits_for_refund)
     with Harness(kind) as harness:

@@ -304,6 +304,8 @@ def _rounds(
         is_to_come = id_of_key(inbox, key) is None and (round_ or child in running)
         if _has_taken(past, child, inbox):
             withdrawn += [unread[key]] if key in unread else []
+            if round_ < 0 and is_to_come:  # a later retry still runs, and cannot be begun again
+                rounds[child] = round_
         else:
             rounds[child] = round_ if key in unread or is_to_come else version
     if withdrawn:
