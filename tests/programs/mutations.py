@@ -14,7 +14,7 @@ OF_PROGRAMS = (
     Mutation(
         name="deposit-expires",
         module="headwater.agent.ledger_writer",
-        replace={"if entries.is_kept(effect, step) and self._is_in_step(state):": "if False:"},
+        replace={"is_reused or (entries.is_kept(effect, step) and self._is_in_step(state))": "0"},
         seeds=1000,
         found_by=23,
     ),

@@ -191,6 +191,10 @@ class StepAttempt:
         with self._lock:
             self._reused.add(key)
 
+    def has_reused(self, key: str, position: StepPosition) -> bool:
+        """Whether a step has had that result, and the ledger may not say so yet."""
+        return key in self._reused and position == self._position
+
     def _not_kept(self, entries: LedgerEntries) -> Iterator[tuple[RecordedEffect, int]]:
         """The reused effects that the ledger does not keep for this step; as `_differences`."""
         number, step = self._position or (0, 0)

@@ -393,7 +393,8 @@ class LedgerWriter:
                     continue
                 if not effect.finished or age_of(entries, effect) != age:
                     continue
-                if entries.is_kept(effect, step) and self._is_in_step(state):
+                is_reused = mine.attempt.has_reused(key, (entries.rounds.current, step))
+                if is_reused or (entries.is_kept(effect, step) and self._is_in_step(state)):
                     mine.overdue.append((age, key, len(pack((key, key, effect.entry())))))
                     mine.overdue_at = entries.rounds.current, step
                 else:

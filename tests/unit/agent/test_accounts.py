@@ -194,6 +194,15 @@ def test_a_step_keeps_the_payments_that_it_has_made_or_reused(before, again, mem
     assert bank.made["deposit"] == times
 
 
+def test_a_payment_that_is_reused_after_its_time_outlasts_the_next_effect():
+    with Harness(kind := paying(bank := Bank())) as harness:
+        harness.send("trip", ["deposit", 1], start=kind)
+        harness.advance("30d")
+        harness.send("trip", ["deposit", "balance"])
+        harness.send("trip", ["tip", "deposit"])
+    assert bank.made["deposit"] == 1
+
+
 def test_a_payment_that_was_kept_expires_once_the_step_has_moved_on():
     with Harness(kind := paying(bank := Bank()), sleep_after=None) as harness:
         harness.send("trip", ["deposit"], start=kind)
