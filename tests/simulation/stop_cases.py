@@ -53,14 +53,25 @@ def second_stop(world, stage):
         decide(stage, key)
 
 
-def lost_report(world, stage):
+def lost_report(world, stage, outage_s=5, kills=True):
     """Its node dies before the brokers have the report."""
     for partition in brokers.cluster.topics[world.topic("recovery")]:
-        partition.lose_leader(5)
+        partition.lose_leader(outage_s)
     stage.hw.start("payer", kind=Payer)
-    world.sim.sleep(2.5)  # the step has raised, and its repetition has found the effect
-    world.kill(world.node(stage.hw.locate("payer").node_id))
+    world.sim.sleep(outage_s - 2.5)  # the step has raised, and its repetition has found the effect
+    if kills:
+        world.kill(world.node(stage.hw.locate("payer").node_id))
     decide(stage, "first")
+
+
+def lost_after_timeout(world, stage):
+    """The same, when the node has waited for longer than ``send_timeout``."""
+    lost_report(world, stage, outage_s=25)
+
+
+def late_report(world, stage):
+    """The node outlasts that outage."""
+    lost_report(world, stage, outage_s=25, kills=False)
 
 
 def has_failed(case):

@@ -24,4 +24,5 @@ def test_the_accounts_stay_right_whatever_fails():
 
 
 def test_an_alert_names_the_effect_after_a_second_stop_and_after_the_nodes_death():
-    run("tests.simulation.stop_cases", "second_stop", "lost_report")
+    cases = "second_stop", "lost_report", "lost_after_timeout", "late_report"
+    run("tests.simulation.stop_cases", *cases)

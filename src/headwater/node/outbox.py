@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
 from headwater.fleet.deriving import DERIVED_HEADERS, route_without_node, status_note
 from headwater.fleet.directory import NoteWriter
 from headwater.fleet.effects import unknown_effects_failure
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import Command, CommandReply, Route, RouteStatus
+from headwater.fleet.records import Command, CommandReply, FailureEvent, Route, RouteStatus
 from headwater.kafka.delivery import DeliveryReport
 from headwater.log.causes import NEWER_STATE, NODE, QUEUED, Cause
 from headwater.log.lives import SleepNote
@@ -52,7 +52,7 @@ class Outbox:
         self._in_flight: deque[tuple[DeliveryReport, str, str, _Send]] = deque(maxlen=_MOST)
         self._newest: dict[tuple[str, str], _Send] = {}
         """By topic and agent, the last note or route in flight: an older one must not follow it."""
-        self._stop_reports: dict[str, DeliveryReport] = {}
+        self._stop_reports: dict[str, tuple[FailureEvent, DeliveryReport | None]] = {}
         """By agent, the report of its unknown effects, until its status is noted."""
         self.address = ""
 
@@ -86,10 +86,20 @@ class Outbox:
         return lambda: self._publish(replace(route, epoch=slot.epoch), is_act=True)
 
     def _await_stop_report(self, agent_id: str) -> None:
-        """No node claims a stopped agent, so none would repeat a report that dies with this one."""
+        """No node claims a stopped agent, so none would repeat a report that dies with this one.
+        The node therefore keeps the agent while this raises, and tries its release again.
+        """
+        if (report := self._stop_reports.get(agent_id)) is None:
+            return
+        failure, sent = report
         try:
-            self._sender.settle(*filter(None, [self._stop_reports.get(agent_id)]))
-        except HeadwaterError as error:  # `poll` sends it again
+            if sent is None or sent.error is not None:
+                self._sender.put("recovery", failure.failure_id, failure, by=failure.component)
+            else:
+                self._sender.settle(sent)
+        except RetryableError:
+            raise
+        except HeadwaterError as error:  # such as a missing right; `poll` sends it again
             log.warning("agent %s: its unknown effects are not reported yet: %s", agent_id, error)
         self._stop_reports.pop(agent_id, None)  # only now: a second release may be under way
 
@@ -242,8 +252,8 @@ class Outbox:
             kind=slot.kind.name,
             epoch=slot.epoch,
         )
-        if sent := self._send("recovery", failure.failure_id, failure, by=failure.component):
-            self._stop_reports[slot.agent_id] = sent
+        sent = self._send("recovery", failure.failure_id, failure, by=failure.component)
+        self._stop_reports[slot.agent_id] = failure, sent
 
     def poll(self) -> None:
         """Handle delivery reports, and send failed records again. Call this a few times a
