@@ -1,7 +1,9 @@
 """Searches generated programs on the Harness: `./dev run python -m tests.programs`."""
 
 import argparse
+import gc
 import random
+import signal
 import sys
 import traceback
 from multiprocessing import get_context
@@ -10,9 +12,22 @@ from tests.programs import language
 from tests.programs.drawing import draw, shrink
 from tests.programs.on_harness import run
 
+MOST_CPU_S = 120
+
 
 def fails(seed):
-    return seed if run(draw(seed))[0] else None
+    signal.signal(signal.SIGVTALRM, give_up)
+    signal.setitimer(signal.ITIMER_VIRTUAL, MOST_CPU_S)
+    try:
+        return f"Seed {seed}, shrunk: {report(draw(seed))}" if run(draw(seed))[0] else None
+    except KeyboardInterrupt:
+        return f"Seed {seed} did not end, or its failure was not shrunk, in {MOST_CPU_S} s"
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+
+
+def give_up(*_):
+    raise KeyboardInterrupt  # a Harness would take another error for a failed step
 
 
 def report(case):
@@ -39,10 +54,14 @@ def main():
     first = random.randrange(10**9) if given.seed is None else given.seed
     seeds, failed, number = range(first, first + given.count), 0, 0
     run(draw(0))  # imports
+    gc.freeze()
+    gc.set_threshold(50_000)  # a sixth faster
     with get_context("fork").Pool(given.jobs) as pool:
-        for number, seed in enumerate(pool.imap(fails, seeds, 5), 1):  # noqa: B007
-            if seed is not None:
-                print(f"Seed {seed}, shrunk: {report(draw(seed))}", flush=True)
+        for number, failure in enumerate(pool.imap(fails, seeds, 5), 1):
+            if number % 500 == 0:
+                print(f"{number:,} programs", file=sys.stderr)
+            if failure is not None:
+                print(failure, flush=True)
                 if (failed := failed + 1) >= given.failures:
                     break
     print(f"{number:,} programs from seed {first}, {failed} failures")

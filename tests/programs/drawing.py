@@ -114,7 +114,7 @@ class _Author:
         if rng.random() < 0.35:
             pay = replace(pay, refusals=rng.choice([1, 1, 2]))
         if pay.refusals and may_handle:
-            then = rng.choice(["go on", "go on", "retry", "give up"])
+            then = rng.choice(["continue", "continue", "retry", "give up"])
             withdraws = rng.choice(["first", "first", "last", *["never"] * (then != "retry")])
             handler = self.block(rng.randint(0, 3), booked, depth)
             pay = replace(pay, handler=handler, then=then, withdraws=withdraws)

@@ -257,7 +257,7 @@ class Judge:
             raise WrongAccounts(f"all agents have finished, and callers still wait: {self.calls}")
 
     def _help(self, waiting):
-        """Give the agents what they wait for: an approval, a message to go on, or time."""
+        """Give the agents what they wait for: an approval, a message to continue, or time."""
         ends = []
         for name in waiting:
             data = self._state(name).data

@@ -27,14 +27,14 @@ part = dataclass(frozen=True, repr=False)
 @part
 class Pay(Part):
     """A booking, which the bank refuses the first `refusals` times that it is asked. The program
-    then runs `handler`, and goes on, tries once more under the same key, or gives up.
+    then runs `handler`, and continues, tries once more under the same key, or gives up.
     """
 
     name: str
     how: str = KEYED
     refusals: int = 0
     handler: tuple = ()
-    then: str = "go on"
+    then: str = "continue"
     withdraws: str = "first"
     """Before its handler, after it ("last"), or "never"."""
 
@@ -74,7 +74,7 @@ class Sleep(Part):
 
 @part
 class Serve(Part):
-    """Answers calls until a message tells it to go on."""
+    """Answers calls until a message tells it to continue."""
 
     name: str
 
