@@ -26,6 +26,7 @@ from headwater.node.hosted import HostedAgent
 from headwater.recovery.travel import PastState
 from headwater.state.ledger import (
     LEDGER,
+    LedgerEntries,
     RecordedEffect,
     expired,
     keep_ledger,
@@ -34,6 +35,7 @@ from headwater.state.ledger import (
 )
 from headwater.state.model import new_document
 from headwater.state.patch import REMOVE, SET, Op
+from headwater.state.runtime import RUNTIME, UNDOES
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 
@@ -372,8 +374,12 @@ def test_what_expires() -> None:
         recorded("past@1", ended_at=100, step=1),
         recorded("present@2", ended_at=0, step=2),
     ]
-    ledger = with_ledger(*effects)["tool_contexts"][LEDGER]
-    assert expired(ledger, 2, 110, 10) == ["old", "past@1"]
+    contexts = with_ledger(*effects)["tool_contexts"]
+    assert expired(contexts, 2, 110, 10) == ["old", "past@1"]
+    LedgerEntries(contexts).keep(effects[2], 1)
+    assert expired(contexts, 1, 110, 10) == []
+    assert expired(contexts, 2, 110, 10) == ["old", "past@1"]
+    assert expired(contexts | {RUNTIME: {UNDOES: True}}, 2, 110, 10) == ["past@1"]
 
 
 def test_a_repair_brings_the_ledger_up_to_date() -> None:

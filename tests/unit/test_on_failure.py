@@ -214,6 +214,26 @@ def test_a_kind_that_continues_stops_if_its_clean_up_has_not_left_the_state(agai
         assert harness.status(again(harness)) == "stopped"
 
 
+def test_a_fork_tells_its_own_clean_up_from_the_one_that_it_has_inherited():
+    def step(self, agent):
+        make(agent, str, key=f"flight {agent.agent_id}")
+        booked.append(agent.version)
+        return Failed("no car")
+
+    def on_failure(self, agent):
+        make(agent, str, key=f"undo {agent.agent_id}")
+
+    booked, kind = [], booker([], step=step, on_failure=on_failure, continues_after_clean_up=True)
+    with Harness(kind, retry=True) as harness:
+        harness.start("a", kind=kind)
+        for origin, copy in ("ab", "bc"):  # both make their refunds at the same version
+            harness.hw.fork(origin, harness.hw.get(origin).version, copy)
+            harness.start(copy, kind=kind)
+        harness.hw.restore("c", booked[-1])
+        harness.start("c", kind=kind)
+        assert harness.status("c") == "stopped"
+
+
 def test_a_restored_result_from_before_a_clean_up_is_withheld_until_that_is_decided():
     kind = booker(bank := ["mended"])
     with Harness(kind, retry=True) as harness:

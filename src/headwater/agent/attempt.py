@@ -213,8 +213,7 @@ class StepAttempt:
     def _edit(self, key: str, **fields: Any) -> None:
         assert self._position is not None
         before = self._notes.get(key)
-        note = (before or AttemptNote(self._position))._replace(**fields)
-        after = note if note.token is not None or note.failures else None
+        after = (before or AttemptNote(self._position)).with_(**fields)
         if after != before:
             self._notes[key] = after
             self._unwritten.add(key)
@@ -226,7 +225,7 @@ class StepAttempt:
     @property
     def awaits_change(self) -> bool:
         """Whether :meth:`follow` may have anything to do."""
-        return bool(self._notes or self._reused or self.failures.count)
+        return bool(self._notes or self._reused or self.failures.awaits_change)
 
     def follow(self, entries: LedgerEntries) -> None:
         """Within a change of the program, which a later attempt may begin from."""
@@ -242,6 +241,15 @@ class StepAttempt:
                 entries.put_attempt_note(key, self._notes[key])
             for effect, step in self._not_kept(entries):
                 entries.keep(effect, step)
+
+    def write_end(self, entries: LedgerEntries) -> None:
+        """Remove the failures from a draft that ends the step. The attempt keeps them, since that
+        draft may yet be taken back.
+        """
+        with self._lock:
+            for key, note in self._notes.items():
+                if note is not None and note.failures:
+                    entries.put_attempt_note(key, note.with_(failures=(), reliance=()))
 
     def is_written(self, entries: LedgerEntries) -> bool:
         """With the turn: whether the ledger has all notes."""

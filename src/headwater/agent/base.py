@@ -70,6 +70,7 @@ class SessionBase(FormerSession):
         "_drafter",
         "_edition",
         "_ended_wait",
+        "_ends_step",
         "_folding",
         "_has_follow_up",
         "_has_ids",
@@ -127,6 +128,8 @@ class SessionBase(FormerSession):
         self._now_ms = context.now_ms
         self._ended_wait: object = None
         """The stored wait that the step in progress follows."""
+        self._ends_step = False
+        """Whether the sealed draft stores what follows the step."""
         self._origin: StepOrigin | None = None
         self._step_marks = StepMarks()
         self._provisional: tuple[str, ...] = ()
@@ -358,6 +361,7 @@ class SessionBase(FormerSession):
         """Take an open draft back. Where an exception ends that early, it can be done again."""
         if self._open:
             self._edition += 1
+            self._ends_step = False
             self._recorder.rollback()
             self._read_identity()
             self._close_draft()
@@ -368,6 +372,9 @@ class SessionBase(FormerSession):
         self._open = False
         if self._before:
             self._before = {}
+        if self._ends_step and self._effects is not None:
+            self._ends_step = False
+            self._effects.attempt.failures.end_step()
 
     def _seal(self) -> bytes | None:
         """The draft's patch, or None if it changes nothing; :class:`InvalidState` if it breaks a
@@ -435,11 +442,12 @@ class SessionBase(FormerSession):
     def _seal_ledger(self, tool_contexts: MapView, follows: bool) -> None:
         if self._document["tool_contexts"].get(LEDGER) is not self._ledger:
             self._keep_ledger(tool_contexts)
-        following = runtime_of(self._document).get(NEXT)
-        if self._effects is not None and following is not None and "at" not in following:
-            self._effects.attempt.failures.end_step()
         if follows:
             self._follow_calls(tool_contexts)
+        following = runtime_of(self._document).get(NEXT)
+        if self._effects is not None and following is not None and "at" not in following:
+            self._effects.attempt.write_end(LedgerEntries(tool_contexts))
+            self._ends_step = True
 
     def _keep_ledger(self, tool_contexts: MapView) -> None:
         """Undo it where a change replaced or removed the ledger as a whole."""

@@ -114,8 +114,9 @@ def _lineage(cls: type) -> list[str]:
 
 
 def load_error(text: str, *, or_any: bool = False) -> Exception | None:
-    """If no such class is loaded, or it cannot be made without its constructor: None, or with
-    ``or_any`` a plain ``Exception``, which the handlers catch that can have caught the original.
+    """Rebuild a stored error. Returns None if its class is not loaded, or needs its constructor.
+
+    With ``or_any``, it returns a plain ``Exception`` instead, which ``except Exception`` catches.
     """
     fields = json.loads(text)
     with suppress(Exception):

@@ -161,6 +161,11 @@ class FailedCalls:
             own = (*self._raised.get(key, ()), *self._to_replay.get(key, ()))
             self._forget([each for each in own if each.call[:2] == token])
 
+    @property
+    def awaits_change(self) -> bool:
+        """Whether :meth:`follow` has anything to do."""
+        return bool(self._unfollowed)
+
     def follow(self) -> None:
         """The program changes the state."""
         with self._lock:

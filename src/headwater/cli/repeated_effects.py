@@ -139,7 +139,7 @@ class _CopiedLedger:
         self._entries = LedgerEntries(contexts)
         self._position = self._entries.rounds.current, step
         # An idle agent keeps overdue effects. Its copy removes them before its first call.
-        self._overdue = set(expired(contexts.get(LEDGER, {}), step, wall_ms(), keep_ms))
+        self._overdue = set(expired(contexts, step, wall_ms(), keep_ms))
 
     def comes_to(self, made: _Made) -> bool:
         return made.position is None or made.position >= self._position
@@ -155,7 +155,7 @@ class _CopiedLedger:
 
 
 class _MadeEffects:
-    """The effects of an agent after a past state. Only its events have those that have expired."""
+    """The effects that an agent has made since a past state. Expired ones are read from events."""
 
     def __init__(self, past: Recovered) -> None:
         self._past = past

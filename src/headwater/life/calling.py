@@ -180,7 +180,9 @@ class AgentCall:
         send = partial(context.inboxes.calling, agent_id, self._payload, self._topic, self.key)
         try:
             self.message_id = yield from send(self.life, self.released)
-        except AgentNotFound:  # that life may have ended before the call began
+        except AgentNotFound:
+            # The life may have come from a stale read. Nothing is stored yet, so the call belongs
+            # to the life that the id has now.
             yield from apart()
             read = partial(head_of, context.recovery, agent_id)
             self.life = ask_again(context, [agent_id], read).version
@@ -288,7 +290,7 @@ class ReplyReader(FollowedAgent):
         return [each for each in list(self.calls) if each.outcome is None]
 
     def _read(self, calls: list[AgentCall], *, to_end: bool = False) -> dict[AgentCall, Exception]:
-        """Admit new calls, and give replies. Returns the errors of those that will get none."""
+        """Admit new calls, and give replies. Returns an error for each call that cannot get one."""
         self._owner.check()
         new, sent = [c for c in calls if c.life is None], [c for c in calls if c.message_id]
         if to_end or any(each.end is None for each in new):

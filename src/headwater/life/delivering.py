@@ -179,8 +179,8 @@ class Deliveries:
         return with_runtime(life, runtime_of(found.agent.document)).kind
 
     def _redeliverable(self, found: Recovered, failed: Iterable[Message]) -> dict[int, int]:
-        """By stored id, the attempts of the messages that are set aside, and of those that were
-        redelivered if the agent has finished without taking them.
+        """The messages to redeliver, as a map from stored id to attempts. A message qualifies if it
+        is set aside, or if it was redelivered and the agent has finished without taking it.
         """
         agent_id, document = found.agent_id, found.agent.document
         has_ended = outcome_of(document) is not None and not is_asked_again(

@@ -90,8 +90,8 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
 
 
 def _return_keys(session: Session, target: Recovered, document: Document) -> None:
-    """Those that the deleted inbox would still hold. They precede the state, or a caller who
-    repeats a key in between would make its call twice.
+    """Give a restored agent the call keys that its deleted inbox would still hold. They are written
+    before the state; otherwise a caller who repeats a key in between would make its call twice.
     """
     context, agent_id = session._context, session.agent_id
     held = HeldKeys.of(runtime_of(document), context.now_ms())

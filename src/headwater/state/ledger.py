@@ -188,6 +188,11 @@ class AttemptNote(NamedTuple):
     reliance: tuple[int, ...] = ()
     """The `Reliance` on each failure. Releases up to 0.10.0 write none."""
 
+    def with_(self, **fields: Any) -> AttemptNote | None:
+        """A changed copy; None if that has nothing to tell."""
+        note = self._replace(**fields)
+        return note if note.token is not None or note.failures else None
+
 
 class CancelledStep(NamedTuple):
     """The note on the step that a clean-up has interrupted, and that a fork continues."""
@@ -210,6 +215,8 @@ class CleanUpNote(NamedTuple):
     """Whether it has ended, and has not failed."""
     is_rewound: bool = False
     """Whether the state was restored to one from before it."""
+    number: int = 0
+    """Counts the clean-ups, since a fork's token can equal the one that it has inherited."""
 
 
 class LedgerEntries:
@@ -514,9 +521,9 @@ class LedgerEntries:
     def note_clean_up(self, effect: RecordedEffect) -> None:
         """``on_failure`` begins an effect."""
         if (note := self.clean_up) is None or not note.is_open:
-            note = CleanUpNote(effect.token, ())
+            note = CleanUpNote(effect.token, (), number=0 if note is None else note.number + 1)
         elif note.is_rewound:  # this is another clean-up than the one that the restore has undone
-            note = note._replace(token=effect.token)
+            note = note._replace(token=effect.token, number=note.number + 1)
         effects = dict.fromkeys((*note.effects, (effect.key, effect.name)))
         self._set_clean_up(note._replace(effects=tuple(effects)[:_MOST_NAMED]))
 
@@ -539,7 +546,7 @@ class LedgerEntries:
         """The state is restored to one with the ledger ``past``."""
         if (note := self.clean_up) is not None:
             known = past.clean_up
-            if known is None or known.token != note.token:
+            if known is None or (known.number, known.token) != (note.number, note.token):
                 known = note._replace(is_open=True, is_rewound=True)
             self._set_clean_up(known)
             if known.is_rewound or past.get(CLEAN_UP):
@@ -564,17 +571,17 @@ def recorded_effects(
             yield replace(effect, result=NO_TYPES.load(effect.result))
 
 
-def expired(ledger: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> list[str]:
+def expired(tool_contexts: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> list[str]:
     """The keys of finished effects that are no longer needed: those of earlier steps with a key
     made from the step, and others that ended ``keep_ms`` ago, unless this step keeps them.
     """
-    entries = LedgerEntries({LEDGER: ledger})
+    entries = LedgerEntries(tool_contexts)
     limits = expiry_limits(entries, step, now_ms - keep_ms)
     return [
         effect.key
         for effect in entries.effects()
         if effect.finished and age_of(entries, effect) < limits[effect.step is None]
-        if entries.kept_for(effect) < step
+        if not entries.is_kept(effect, step)
     ]
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from headwater import ConfigError, Done, HostedAgent, PointNotFound, Wait
+from headwater import ConfigError, Done, HostedAgent, PointNotFound, TooLarge, Wait
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.agent.test_effect_promises import make
 
@@ -145,6 +145,28 @@ def test_a_refusal_that_the_state_holds_is_not_replayed_after_the_wait(by_then):
 
     kind = hosted(step, bank := Bank())
     crash_at_every_point(scenario, kind)
+
+
+def test_a_refusal_is_replayed_if_the_change_that_would_end_its_step_is_taken_back():
+    def step(agent):
+        try:
+            make(agent, bank.post, "car", key="car")
+        except SoldOut:
+            agent.effect.withdraw("car")
+            make(agent, bank.post, "refund", key="refund")
+        try:
+            with agent.change() as state:
+                state.data["text"] = state.data["copy"] = "x" * next(sizes)
+                state.then(Done(list(bank.made)))
+        except TooLarge:
+            make(agent, str, key="complaint")
+            raise
+
+    bank, sizes = Bank("car"), iter([600_000, 1])
+    with Harness(kind := hosted(step), retry=True, max_state_bytes=1 << 20) as harness:
+        harness.start("trip", kind=kind)
+        harness.advance("1m")
+        assert (harness.result("trip"), type(harness.errors[0])) == (["refund"], TooLarge)
 
 
 def test_withdrawing_an_effect_that_was_made_names_the_remedy():
