@@ -161,6 +161,30 @@ def test_a_retry_after_a_clean_up_without_effects_finds_the_calls_of_its_step():
         assert (harness.status("child"), bank) == ("done", ["flight", "mended"])
 
 
+@pytest.mark.parametrize("members", [{}, {"on_failure": lambda self, agent: None}])
+def test_a_retry_finds_the_calls_of_a_step_that_raised_after_an_earlier_one_had_returned(members):
+    def step(self, agent):
+        if "offer" not in bank:
+            make(agent, bank.append, "offer", name="offer")
+            return None
+        try:
+            make(agent, raises if "mended" not in bank else bank.append, "car", key="car")
+        except OSError:
+            agent.effect.withdraw("car")
+            make(agent, bank.append, "train", name="train")
+        if "mended" not in bank:
+            raise ValueError
+        return Done()
+
+    bank, kind = [], type("Booker", (HostedAgent,), {"step": step, "max_attempts": 1} | members)
+    with Harness(Parent, kind, retry=True) as harness:
+        harness.start("parent", kind=Parent)
+        harness.advance("1m")
+        bank.append("mended")
+        harness.send("parent", None, topic="again")
+        assert (harness.status("child"), bank) == ("done", ["offer", "train", "mended"])
+
+
 def retry(harness):
     harness.send("parent", None, topic="again")
     return "child"

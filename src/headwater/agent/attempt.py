@@ -14,14 +14,8 @@ from typing import Any
 
 from headwater.agent.failed_calls import FailedCalls
 from headwater.state.belongings import ATTACHED
-from headwater.state.ledger import (
-    LEDGER,
-    AttemptNote,
-    FailedCall,
-    LedgerEntries,
-    RecordedEffect,
-    StepPosition,
-)
+from headwater.state.ledger import LEDGER, LedgerEntries, RecordedEffect
+from headwater.state.ledger_notes import AttemptNote, FailedCall, StepPosition
 from headwater.state.runtime import RUNTIME
 from headwater.text import Content
 from headwater.threads import Caller, current_caller
@@ -51,6 +45,8 @@ class StepAttempt:
         """The open calls that the program's next change follows."""
         self._reused: set[str] = set()
         self._reported = False
+        self._counts_rounds = False
+        """Whether `LedgerEntries.count_rounds` is due."""
         self.failures = FailedCalls(agent_id, self._lock, self._note_failures)
 
     # The attempt.
@@ -94,6 +90,7 @@ class StepAttempt:
         """After a restore: the program repeats the step, as after a restart."""
         with self._lock:
             self._position, self._notes, self._unwritten = None, {}, set()
+            self._counts_rounds = False
             self._forget_all()
 
     def _forget_all(self) -> None:
@@ -131,6 +128,7 @@ class StepAttempt:
     def use(self, key: str) -> None:
         """The program has a call's outcome, and so those of the calls inside of it."""
         with self._lock:
+            self._counts_rounds = True
             self.use_nested(key)
             if (note := self._notes.get(key)) is not None and note.token is not None:
                 self._unused.discard(key)
@@ -225,7 +223,9 @@ class StepAttempt:
     @property
     def awaits_change(self) -> bool:
         """Whether :meth:`follow` may have anything to do."""
-        return bool(self._notes or self._reused or self.failures.awaits_change)
+        return bool(
+            self._notes or self._reused or self._counts_rounds or self.failures.awaits_change
+        )
 
     def follow(self, entries: LedgerEntries) -> None:
         """Within a change of the program, which a later attempt may begin from."""
@@ -241,6 +241,8 @@ class StepAttempt:
                 entries.put_attempt_note(key, self._notes[key])
             for effect, step in self._not_kept(entries):
                 entries.keep(effect, step)
+            if self._counts_rounds:  # it stays due while this draft may be taken back
+                self._counts_rounds = entries.count_rounds()
 
     def write_end(self, entries: LedgerEntries) -> None:
         """Remove the failures from a draft that ends the step. The attempt keeps them, since that

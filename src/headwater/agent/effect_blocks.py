@@ -37,15 +37,11 @@ from headwater.state.ledger import (
     LEDGER,
     MAX_RESULT_BYTES,
     NOTE,
-    FailedCall,
     LedgerEntries,
     RecordedEffect,
-    Reliance,
-    StepCall,
-    StepPosition,
-    Token,
     unknown_effects,
 )
+from headwater.state.ledger_notes import FailedCall, Reliance, StepCall, StepPosition, Token
 from headwater.state.model import broken_rule, invalid_state
 from headwater.state.objects import StoredObject, not_named
 from headwater.state.types import NO_TYPES, Types, needs_format_3

@@ -22,13 +22,8 @@ from headwater.errors import (
 )
 from headwater.log.records import IdLike
 from headwater.state.draft import StateView
-from headwater.state.ledger import (
-    CLEAN_UP,
-    LedgerEntries,
-    RecordedEffect,
-    StepCall,
-    Token,
-)
+from headwater.state.ledger import CLEAN_UP, LedgerEntries, RecordedEffect
+from headwater.state.ledger_notes import StepCall, Token
 from headwater.state.types import Types
 
 

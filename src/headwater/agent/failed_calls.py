@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import repeat
 
 from headwater.agent.call_errors import causes_of, is_alike
-from headwater.state.ledger import AttemptNote, FailedCall, Reliance, Token
+from headwater.state.ledger_notes import AttemptNote, FailedCall, Reliance, Token
 from headwater.text import Content
 
 log = logging.getLogger("headwater.effects")

@@ -29,12 +29,10 @@ from headwater.state.ledger import (
     MAX_RESULT_BYTES,
     LedgerEntries,
     RecordedEffect,
-    StepCall,
-    StepPosition,
-    Token,
     age_of,
     expiry_limits,
 )
+from headwater.state.ledger_notes import StepCall, StepPosition, Token
 from headwater.state.life import outcome_of
 from headwater.state.values import pack
 from headwater.state.views import unwrap

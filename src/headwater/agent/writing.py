@@ -38,7 +38,7 @@ from headwater.state.calls import keep_calls
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
 from headwater.state.inbox import WakeRequest, as_topics, has_set_aside, note_failure
-from headwater.state.ledger import replace_ledger
+from headwater.state.ledger import LedgerEntries, keep_ledger
 from headwater.state.model import AgentState, Document, document_of
 from headwater.state.patch import encode_patch
 from headwater.state.replies import SHIFT
@@ -130,8 +130,10 @@ class WritingSession(SessionBase, ABC):
         document = document_of(state, self._types)
         document["session_id"], document["request_id"] = self.session_id, self._who.request_id
         self._stamp(document["metadata"])
-        replace_ledger(document, self._document)
+        keep_ledger(document, self._document)
         self._follow_calls(document["tool_contexts"])
+        if document["step"] < self._document["step"]:
+            LedgerEntries(document["tool_contexts"]).begin_round()
         self._take_runtime(document, keep_runtime, state.agent_id != self.agent_id)
         self._check_rules(document)
         ops = diff(self._document, document)

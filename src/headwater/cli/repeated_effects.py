@@ -15,14 +15,8 @@ from headwater.log.fold import Admission
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.replay import PartitionReplay, Replay
 from headwater.recovery.travel import past_of
-from headwater.state.ledger import (
-    LEDGER,
-    LedgerEntries,
-    RecordedEffect,
-    StepPosition,
-    expired,
-    restore_ledger,
-)
+from headwater.state.ledger import LEDGER, LedgerEntries, RecordedEffect, expired, restore_ledger
+from headwater.state.ledger_notes import StepPosition
 from headwater.state.life import start_of
 from headwater.state.model import Document
 from headwater.state.patch import decode_patch

@@ -13,9 +13,9 @@ result     what the call returned; ``(ended_at, reason)`` if that could not be s
 A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
 those before them are lost.
 
-The notes are `StepCall`, `Rounds`, `AttemptNote`, `CancelledStep`, `CleanUpNote`, and the step that
-keeps an effect with a key. Readers of format 2 reject any other shape of entry, so a note is stored
-as the result of a finished effect named `NOTE`.
+The notes are those of `ledger_notes`, the step that keeps an effect with a key, and the mark of
+`count_rounds`. Readers of format 2 reject any other shape of entry, so a note is stored as the
+result of a finished effect named `NOTE`.
 """
 
 from __future__ import annotations
@@ -23,10 +23,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from enum import IntEnum
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 from headwater.errors import EffectUnknown, InvalidState
+from headwater.state.ledger_notes import (
+    AttemptNote,
+    CancelledStep,
+    CleanUpNote,
+    FailedCall,
+    Rounds,
+    StepCall,
+    StepPosition,
+    Token,
+)
 from headwater.state.model import Document
 from headwater.state.patch import SET, Op, PatchError, apply_patch
 from headwater.state.runtime import CANCELLED, FAILING, RUNTIME, UNDOES
@@ -45,16 +54,13 @@ CLEAN_UP = "headwater.clean-up"
 
 MAX_RESULT_BYTES = 16 << 20
 
-Token = tuple[int, int]
-StepPosition = tuple[int, int]
-"""Round and step. It decreases only by a restore: a change that lowers the step begins a round."""
-
 _FIELD = "tool_contexts"
 _ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
 _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
 _ATTEMPT = f"{NOTE}.attempt:"
 _CANCELLED = f"{NOTE}.cancelled"
 _CLEANED = f"{NOTE}.cleaned"
+_UNCOUNTED = f"{NOTE}.uncounted"
 _MOST_NAMED = 5
 _LAST_STEP = 2**63 - 1  # an entry of this step never expires
 
@@ -122,101 +128,6 @@ def _checked(key: str, entry: Any) -> tuple[Any, ...]:
         where = f"{_FIELD}[{LEDGER!r}][{key!r}]"
         raise InvalidState(f"{where} is not an effect: {entry!r}; remove it", "effects")
     return entry
-
-
-class StepCall(NamedTuple):
-    """The note on an effect without a key, which tells its repetition from another call."""
-
-    round: int
-    idempotent: bool = False
-    inputs: bytes | None = None
-    """The digest of the call's inputs; None matches any."""
-    outputs: tuple[str, ...] = ()
-    """The values that are not in that digest, because they changed during the call."""
-    spent: bool = False
-    """Whether the program has continued past it: asking for it again is no repetition."""
-
-
-class Rounds(NamedTuple):
-    """The note on the agent's steps."""
-
-    current: int = 0
-    forgotten: StepPosition = (0, -1)
-    """The last step of which an effect was removed that must not be repeated."""
-    highest_step: int = -1
-    """The highest such step of any round."""
-
-    def has_forgotten(self, position: StepPosition) -> bool:
-        """Whether such an effect of this step may have been removed."""
-        return position <= self.forgotten and position[1] <= self.highest_step
-
-
-class FailedCall(NamedTuple):
-    """A call that raised, with its token and, as in `StepCall`, its inputs."""
-
-    epoch: int
-    version: int
-    inputs: bytes | None
-    outputs: tuple[str, ...]
-    error: str
-
-
-class Reliance(IntEnum):
-    """How much a step has built on a recorded failure."""
-
-    NONE = 0
-    """It is forgotten if its replay fails the step again."""
-    ACTED = 1
-    """A later call may have changed something outside, so every repetition gets the failure."""
-    ACTED_ELSEWHERE = 2
-    """That call had another key: the failure also precedes a later result of its own key."""
-
-
-class AttemptNote(NamedTuple):
-    """What a repetition of the step needs to know about the calls of one key."""
-
-    position: StepPosition
-    token: Token | None = None
-    """Of a call that must not be repeated, until a change of the program has followed it."""
-    in_branch: bool = False
-    """Whether a thread or task other than the step's own made that call."""
-    within: tuple[str, ...] = ()
-    """The keys of the effects whose calls made it."""
-    unused: tuple[tuple[str, str], ...] = ()
-    """See `RecordedEffect.unused`."""
-    failures: tuple[FailedCall, ...] = ()
-    reliance: tuple[int, ...] = ()
-    """The `Reliance` on each failure. Releases up to 0.10.0 write none."""
-
-    def with_(self, **fields: Any) -> AttemptNote | None:
-        """A changed copy; None if that has nothing to tell."""
-        note = self._replace(**fields)
-        return note if note.token is not None or note.failures else None
-
-
-class CancelledStep(NamedTuple):
-    """The note on the step that a clean-up has interrupted, and that a fork continues."""
-
-    position: StepPosition
-    attempts: tuple[tuple[str, tuple[Any, ...]], ...] = ()
-    """Keys and entries of its attempt notes, which a clean-up drops."""
-
-
-class CleanUpNote(NamedTuple):
-    """The note on the last ``on_failure`` that made effects. It outlasts restores, as they do."""
-
-    token: Token
-    """Of its first effect."""
-    effects: tuple[tuple[str, str], ...]
-    """Key and name of the first few."""
-    is_open: bool = True
-    """Whether it has yet to be decided that the agent may take steps again."""
-    is_complete: bool = False
-    """Whether it has ended, and has not failed."""
-    is_rewound: bool = False
-    """Whether the state was restored to one from before it."""
-    number: int = 0
-    """Counts the clean-ups, since a fork's token can equal the one that it has inherited."""
 
 
 class LedgerEntries:
@@ -329,16 +240,29 @@ class LedgerEntries:
             stored = tuple(note._replace(failures=tuple(map(tuple, note.failures))))  # type: ignore[arg-type]
             self._set(_ATTEMPT + key, (NOTE, 0, 0, 0, note.position[1], 0, stored))
 
+    def _rewind_failures(self, past: LedgerEntries) -> None:
+        """The state is restored to one with the ledger ``past``, whose failures are replayed again.
+        What an earlier restore has recalled belongs to another state, and is forgotten.
+        """
+        for key, note in self.attempt_notes():
+            if note.is_recalled:
+                self.put_attempt_note(key, note.with_(failures=(), reliance=(), is_recalled=False))
+        for key, note in past.attempt_notes():
+            self._recall_failures(key, note)
+
     def _recall_failures(self, key: str, past: AttemptNote) -> None:
-        """Replay them again, unless one of these calls was confirmed since."""
         note, effect = self.attempt_note(key), self.get(key)
         if note is None or note.position != past.position:
             note = AttemptNote(past.position)
-        is_made = effect and effect.finished and effect.token in (f[:2] for f in past.failures)
-        if len(past.failures) > len(note.failures) and not is_made:
-            self.put_attempt_note(
-                key, note._replace(failures=past.failures, reliance=past.reliance)
-            )
+        if effect and effect.finished and effect.token in (f[:2] for f in past.failures):
+            return  # that call was confirmed since
+        if len(past.failures) > len(note.failures):
+            note = note._replace(failures=past.failures, reliance=past.reliance, is_recalled=True)
+            self.put_attempt_note(key, note)
+        elif past.reliance and note.failures[: len(past.failures)] == past.failures:
+            # A change of the program lowers the reliance, and the restore may undo that change.
+            reliance = past.reliance + note.reliance[len(past.reliance) :]
+            self.put_attempt_note(key, note._replace(reliance=reliance))
 
     def position_of(self, effect: RecordedEffect) -> StepPosition | None:
         """The step that an effect belongs to; None for one with a key."""
@@ -386,12 +310,49 @@ class LedgerEntries:
 
     def begin_round(self) -> None:
         """The program has lowered the step: the effects that follow are new ones."""
+        if not self._counts_rounds:
+            return
         keyed = (key for key, entry in self._scan() if entry[_STEP] is None)
         kept = [name for key in keyed if (name := f"{NOTE}:{key}") in self._entries]
         for name in () if self._has_on_failure else kept:
             self._delete(name)
-        if kept or NOTE in self._entries or self.keyless():
-            self.enter_round(self.rounds.current + 1)
+        self.enter_round(self.rounds.current + 1)
+
+    @property
+    def _counts_rounds(self) -> bool:
+        return LEDGER in unwrap(self._contexts) and _UNCOUNTED not in self._entries
+
+    def count_rounds(self) -> bool:
+        """The program has had an effect's outcome. Returns whether that changes the ledger.
+
+        Rounds count from an agent's first effect on, since it has no ledger before. A state that is
+        restored to before that effect is marked, so that its steps get their former rounds again.
+        """
+        is_marked = _UNCOUNTED in self._entries
+        self._delete(_UNCOUNTED)
+        return is_marked
+
+    def _rewind_counting(self, past: LedgerEntries) -> None:
+        if past._counts_rounds:
+            self._delete(_UNCOUNTED)
+        elif self._counts_rounds:
+            self._set(_UNCOUNTED, (NOTE, 0, 0, 0, _LAST_STEP, 0, ()))
+
+    def renew_step(self, step: int) -> None:
+        """For a retry: what a returned step has made is made anew, in another round. A step that
+        raised is repeated, so its calls move to that round.
+        """
+        old, new = (self.rounds.current, step), (self.rounds.current + 1, step)
+        calls = [(each, self.call_of(each)) for each in self._at(old)]
+        if not any(call.spent for _, call in calls):
+            return
+        self.enter_round(new[0])
+        for effect, call in calls:
+            if not call.spent:
+                self.note(effect, call._replace(round=new[0]))
+        for key, note in self.attempt_notes():
+            if note.position == old:
+                self.put_attempt_note(key, note._replace(position=new))
 
     def enter_round(self, number: int) -> None:
         """Continue in another round, or at another step of this one."""
@@ -619,19 +580,12 @@ def restore_ledger(document: Document, current: Document) -> None:
             entries.put(effect)
         if (found := entries.get(effect.key)) and entries.kept_for(found) < own.kept_for(effect):
             entries.keep(found, own.kept_for(effect))
-    for key, note in own.attempt_notes():
-        entries._recall_failures(key, note)
+    entries._rewind_failures(own)
+    entries._rewind_counting(own)
     if CANCELLED not in current[_FIELD].get(RUNTIME, ()):
         entries._rewind_clean_up(own, document["step"])
     if (number, document["step"]) != (entries.rounds.current, current["step"]):
         entries.enter_round(number)
-
-
-def replace_ledger(document: Document, current: Document) -> None:
-    """`keep_ledger` for a state from the program: with a lower step, it begins a round."""
-    keep_ledger(document, current)
-    if document["step"] < current["step"]:
-        LedgerEntries(document[_FIELD]).begin_round()
 
 
 def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:

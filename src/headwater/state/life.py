@@ -390,11 +390,7 @@ def run_again(draft: RuntimeDraft, retry: int, topic: str) -> None:
     set_runtime(draft, RETRY, retry)
     if topic != (start := runtime_of(draft.document)[START])["topic"]:
         set_runtime(draft, START, Stored({**start, "topic": topic}))
-    # A step that has returned makes its effects anew. One that raised is repeated, and finds them.
-    ledger = LedgerEntries(draft.view.tool_contexts)
-    now = ledger.rounds.current, draft.document["step"]
-    if any(ledger.position_of(e) == now and ledger.call_of(e).spent for e in ledger.keyless()):
-        ledger.enter_round(now[0] + 1)
+    LedgerEntries(draft.view.tool_contexts).renew_step(draft.document["step"])
 
 
 def _entries(draft: RuntimeDraft) -> Any:

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from headwater import ConfigError, Done, HostedAgent, PointNotFound, TooLarge, Wait
+from headwater import ConfigError, Done, EffectUnknown, HostedAgent, PointNotFound, TooLarge, Wait
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.agent.test_effect_promises import make
 
@@ -167,6 +167,79 @@ def test_a_refusal_is_replayed_if_the_change_that_would_end_its_step_is_taken_ba
         harness.start("trip", kind=kind)
         harness.advance("1m")
         assert (harness.result("trip"), type(harness.errors[0])) == (["refund"], TooLarge)
+
+
+def charging(bank):
+    """Charges, tops up after a refusal, and charges again."""
+
+    def step(agent):
+        path = []
+        for name in ("charge", "top up", "charge")[2 * ("paid" in agent.state.data) :]:
+            try:
+                make(agent, bank.post, name, key=name)
+                path.append(name)
+            except SoldOut:
+                agent.effect.withdraw(name)
+        bank.version = getattr(bank, "version", agent.version)
+        with agent.change() as state:
+            state.data.setdefault("paid", path)
+        bank.fail()
+        return Done(path) if agent.state.data.get("is asked") else Wait()
+
+    return hosted(step, max_attempts=1)
+
+
+def test_undoing_a_restore_forgets_the_refusal_that_the_restore_has_brought_back():
+    with Harness(kind := charging(bank := Bank("charge"))) as harness:
+        harness.start("trip", kind=kind)
+        harness.hw.stop("trip")
+        harness.hw.restore("trip", bank.version)
+        harness.hw.undo_restore("trip")
+        harness.call("trip", ask)
+        harness.start("trip", kind=kind)
+        harness.send("trip", None)
+        assert harness.result("trip") == ["charge"]
+
+
+def ask(agent):
+    with agent.change() as state:
+        state.data["is asked"] = True
+
+
+def test_a_restore_to_before_a_change_replays_the_refusal_that_the_change_had_passed():
+    with Harness(kind := charging(bank := Bank("charge", outages=1)), retry=True) as harness:
+        harness.start("trip", kind=kind)
+        harness.hw.stop("trip")
+        harness.hw.restore("trip", bank.version)
+        harness.start("trip", kind=kind)
+        harness.resume("trip")
+        assert harness.hw.get("trip").state.data["paid"] == ["top up", "charge"]
+
+
+@pytest.mark.parametrize("first", [[], ["idempotent balance"], ["keyless fee"]])
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_restored_agent_finds_its_payments_after_it_has_lowered_its_step(first, version):
+    def program(agent):
+        for number, action in enumerate(actions):
+            if number < agent.state.data.get("done", 0):
+                continue
+            if isinstance(action, str):
+                how, name = action.split()
+                with suppress(EffectUnknown):  # it has expired with its step
+                    make(agent, bank.post, name, **WAYS[how](name))
+                for each in agent.effect.pending():
+                    agent.effect.confirm(each.key)
+            with agent.change() as state:
+                state.data["done"] = number + 1
+                state.step = action if isinstance(action, int) else state.step
+
+    bank, actions = Bank(), [1, *first, 0, "keyless rent", 1, 0, "keyless tip"]
+    with Harness() as harness:
+        harness.call("trip", ask)
+        harness.call("trip", program)
+        harness.hw.restore("trip", version)
+        harness.call("trip", program)
+    assert (bank.made["rent"], bank.made["tip"], bank.made.get("fee", 1)) == (1, 1, 1)
 
 
 def test_withdrawing_an_effect_that_was_made_names_the_remedy():
