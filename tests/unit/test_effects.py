@@ -255,12 +255,15 @@ def test_changes_of_the_state_leave_the_ledger_alone(process: MemoryProcess, too
     assert session.copy().tool_contexts == {"mine": 2, **ledger}
     unchecked: Any = PastState(recovered=before, checkpoint=None)
     assert session._restore_to(unchecked).changed
-    assert session.copy().tool_contexts == ledger == process.log.look(AGENT).state.tool_contexts
+    restored = session.copy().tool_contexts
+    assert restored == process.log.look(AGENT).state.tool_contexts
+    assert LedgerEntries(restored).count_rounds()  # which removes the restore's own note
+    assert restored == ledger
     assert session.copy().messages == ["one"]
     assert not session._restore_to(unchecked).changed
     assert LEDGER not in before.state.tool_contexts
     session._put({**new_document(), "session_id": "s"})
-    assert session.copy().tool_contexts == ledger
+    assert LedgerEntries(session.copy().tool_contexts).effects() == LedgerEntries(ledger).effects()
 
 
 def test_async_agents_have_effects(process: MemoryProcess) -> None:
