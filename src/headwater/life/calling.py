@@ -339,7 +339,9 @@ class ReplyReader(FollowedAgent):
         is_open = is_unread or str(message_id) in runtime.get(DEFERRED, ())
         if (call.life or 0) < self._deleted_version:
             return AgentNotFound(f"agent {agent_id!r} was deleted before it replied")
-        if not is_open and may_be_forgotten(runtime, message_id, has_key=bool(call.key)):
+        is_undone = not is_open and str(message_id) in runtime.get(UNDONE, ())
+        is_answered = not (is_open or is_undone)
+        if is_answered and may_be_forgotten(runtime, message_id, has_key=bool(call.key)):
             return ReplyExpired(
                 f"agent {agent_id!r} has taken the message, and no longer keeps its reply"
             )
@@ -347,7 +349,7 @@ class ReplyReader(FollowedAgent):
             return ending
         if is_unread and call.is_slow and self._has_left_inbox(message_id):
             return CallFailed(agent_id, "the change that took the message was lost")
-        if not is_open and str(message_id) in runtime.get(UNDONE, ()):
+        if is_undone:
             return CallFailed(
                 agent_id, "its state was restored or replaced by one without the call"
             )

@@ -244,10 +244,11 @@ class LedgerEntries:
         """The state is restored to one with the ledger ``past``, whose failures are replayed again.
         What an earlier restore has recalled belongs to another state, and is forgotten.
         """
+        recalled = past.attempt_notes()  # first: in a new agent, both are the same ledger
         for key, note in self.attempt_notes():
             if note.is_recalled:
                 self.put_attempt_note(key, note.with_(failures=(), reliance=(), is_recalled=False))
-        for key, note in past.attempt_notes():
+        for key, note in recalled:
             self._recall_failures(key, note)
 
     def _recall_failures(self, key: str, past: AttemptNote) -> None:

@@ -201,6 +201,14 @@ def test_undoing_a_restore_forgets_the_refusal_that_the_restore_has_brought_back
         assert harness.result("trip") == ["charge"]
 
 
+def test_a_fork_with_later_effects_replays_the_refusals_of_its_version():
+    with Harness(kind := charging(bank := Bank("charge"))) as harness:
+        harness.start("trip", kind=kind)
+        harness.hw.fork("trip", bank.version, "copy", later_effects=True)
+        harness.start("copy", kind=kind)
+        assert harness.hw.get("copy").state.data["paid"] == ["top up", "charge"]
+
+
 def ask(agent):
     with agent.change() as state:
         state.data["is asked"] = True
