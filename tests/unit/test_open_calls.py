@@ -211,6 +211,18 @@ def test_the_state_of_another_agent_ends_open_calls_until_that_is_undone(harness
     assert refund(harness, "C") == "C is paid"
 
 
+def test_an_undone_call_is_not_taken_for_answered_when_a_later_reply_has_expired(harness):
+    before = version(harness)
+    for order in "ABC":
+        refund(harness, order)
+    decide(harness, "C", "C is paid")
+    harness.advance("30d")
+    decide(harness, "A", "A is paid")  # which removes the other reply
+    restore(harness, before)
+    with pytest.raises(CallFailed, match="restored or replaced"):
+        refund(harness, "B")
+
+
 def test_a_state_of_an_earlier_life_answers_no_call_of_this_one(harness):
     refund(harness, "A")
     earlier = harness.hw.get("desk").copy()
