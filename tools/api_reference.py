@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import timedelta
+from enum import Enum
 from functools import cache
 from importlib import import_module
 from itertools import pairwise
@@ -33,7 +34,8 @@ calls that need `await` or `async for` there."""
 
 SECTIONS = {
     "Connections": "connect Connection Client Config Level ReadOptions checkpoint_on_signals",
-    "Agents": "Session Change StateView AgentState StoredObject plain Migrations HostedAgent",
+    "Agents": "Session Change StateView AgentState StoredObject plain Migrations",
+    "Hosted agents": "HostedAgent host EmbeddedNode",
     "Waits and messages": "Wait Done Failed Inbox Message Schedule Source SourceRecord",
     "Watches": "WatchedState Update WatchOutcome",
     "Effects": "EffectLedger Effect RecordedEffect current_agent",
@@ -47,6 +49,7 @@ SECTIONS = {
 }
 PACKAGES = ("", ".states", ".tiers", ".local", ".checking", ".testing")
 """Where users import from, below `headwater`."""
+APPS = (".consumers.strategies", ".consumers.detectors")
 
 INTERNAL = {
     "AgentState": "from_document to_document",
@@ -302,10 +305,34 @@ def describe_parsed(path: str, wanted: str) -> Iterator[str]:
             yield markdown(docstring)
 
 
+def other_names() -> Iterator[str]:
+    """A list item for each exported name without a heading or a place among the errors."""
+    described = {*" ".join(SECTIONS.values()).split(), *STRATEGIES, *DETECTORS}
+    described |= set(re.findall(r"\w+", inspect.getdoc(headwater.errors)))
+    for package in (*PACKAGES, *APPS):
+        module = import_module(f"headwater{package}")
+        names = set(getattr(module, "__all__", ())) & set(dir(module))
+        for name in sorted(names - described):
+            yield f"- `{module.__name__}.{name}` {summary(name, getattr(module, name))}".rstrip()
+
+
+def summary(name: str, value: Any) -> str:
+    """The first sentence about a name."""
+    if isinstance(value, Enum):
+        return f"The same as `{type(value).__name__}.{value.name}`."
+    if inspect.isclass(value) or inspect.isfunction(value):
+        text = inspect.getdoc(value) if value.__name__ == name else f"Now ``{value.__name__}``."
+    else:
+        modules = [m for path, m in sorted(sys.modules.items()) if path.startswith("headwater.")]
+        sources = [inspect.getsource(m) for m in modules if vars(m).get(name) is value]
+        text = max(members_in(ast.parse(each)).get(name, (None, ""))[1] for each in sources)
+    return re.split(r"(?<=\.) (?=[A-Z`])", " ".join(markdown(text).split()))[0]
+
+
 def paragraphs() -> Iterator[str]:
     """The page, with some empty paragraphs."""
     yield INTRODUCTION
-    titles = [*SECTIONS, "Adapters", "Strategies", "Detectors", "Errors"]
+    titles = [*SECTIONS, "Adapters", "Strategies", "Detectors", "Errors", "Other names"]
     yield "\n".join(f"- [{title}](#{title.lower().replace(' ', '-')})" for title in titles)
     for title, names in SECTIONS.items():
         yield f"## {title}"
@@ -323,6 +350,7 @@ def paragraphs() -> Iterator[str]:
     yield "## Errors"
     yield "Import them from `headwater`. [What to do](agents.md#errors-and-what-to-do)."
     yield markdown(inspect.getdoc(headwater.errors))
+    yield from ("## Other names", "\n".join(other_names()))
 
 
 def main(arguments: list[str], page: Path = PAGE) -> str | None:

@@ -7,9 +7,11 @@ import sys
 import traceback
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
@@ -72,9 +74,53 @@ def _make_importable(path: Path) -> str:
     if "." in path.stem:
         raise ConfigError(f"cannot import {path.name}: a module's name has no dots; rename it")
     root = next(each for each in path.parents if not (each / "__init__.py").is_file())
-    if sys.path[:1] != [str(root)]:
-        sys.path.insert(0, str(root))
+    add_project_folder(root)
     return ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+
+
+def add_project_folder(folder: Path) -> None:
+    """Let the application import from ``folder`` first, as a script in it would."""
+    if sys.path[:1] != [str(folder)]:
+        sys.path.insert(0, str(folder))
+    _standard_modules.folders.add(str(folder))
+    if _standard_modules not in sys.meta_path:
+        sys.meta_path.insert(0, _standard_modules)
+
+
+class _StandardModules:
+    """An import hook that gives Python's own modules to libraries, even if a project has a file of
+    the same name, such as ``email.py``. Libraries import many of them only when they need them.
+    """
+
+    def __init__(self) -> None:
+        self.folders: set[str] = set()
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name not in sys.stdlib_module_names or name in sys.builtin_module_names:
+            return None
+        if PathFinder.find_spec(name, list(self.folders)) is None or _application_imports():
+            return None
+        return PathFinder.find_spec(name, [each for each in sys.path if each not in self.folders])
+
+
+_standard_modules = _StandardModules()
+
+
+def _application_imports() -> bool:
+    """Whether the import in progress is the application's own, or that of :func:`load_module`."""
+    for frame, _ in traceback.walk_stack(sys._getframe(2)):
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith("importlib._") and module not in ("importlib", "importlib.util"):
+            return module == __name__ or is_application(module, frame.f_code.co_filename)
+    return False
+
+
+def load_named(spec: str) -> Any:
+    """The object that a setting names as ``module:name``. The current folder is searched last."""
+    top = spec.partition(":")[0].partition(".")[0]
+    if top not in sys.modules and find_spec(top) is None and str(Path.cwd()) not in sys.path:
+        sys.path.append(str(Path.cwd()))
+    return resolve_name(spec)
 
 
 def is_application(module: str, filename: str) -> bool:

@@ -222,6 +222,17 @@ def log_to_stderr() -> None:
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
 
 
+def keep_loggers_enabled() -> None:
+    """Exempt Headwater's present loggers from ``disable_existing_loggers``, which ``dictConfig``
+    and ``fileConfig`` apply by default. A node's log is the only sign of a failing step.
+    """
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        is_ours = name.partition(".")[0] == "headwater" and isinstance(logger, logging.Logger)
+        if is_ours and "disabled" not in vars(type(logger)):
+            never = property(lambda _: False, lambda *_: None)
+            logger.__class__ = type("Logger", (type(logger),), {"disabled": never})
+
+
 class Throttle:
     """Allows one message in ``interval_s`` seconds, and counts the others."""
 

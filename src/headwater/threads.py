@@ -231,6 +231,21 @@ async def in_session_thread(
     return await _run(_of_loop(CallThreads).sessions, call, args, options, undo)
 
 
+async def close_in_thread(close: Callable[[], object]) -> None:
+    """Make a blocking call to its end even if the task is cancelled, and raise that afterwards.
+    Within a cancelled scope, anyio cancels every ``await``, also that of a block's exit.
+    """
+    ended = _of_loop(CallThreads).sessions.submit(copy_context().run, close)
+    anyio = sys.modules.get("anyio")
+    # Without the shield, anyio would cancel the wait again in each turn of the loop.
+    with contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+        stopped = await _finished(ended, None)
+    retire_threads()
+    if stopped is not None:
+        raise stopped from ended.exception()
+    ended.result()
+
+
 async def in_watch_thread(call: Callable[..., T], *args: Any, **options: Any) -> T:
     """Like :func:`in_thread`, for the reads of watches."""
     return await _run(_of_loop(CallThreads).watches, call, args, options)

@@ -1,10 +1,10 @@
 """The generator of `docs/api.md`."""
 
 import re
+from importlib import import_module
 
 import pytest
 
-import headwater
 from tools import api_reference
 
 
@@ -22,11 +22,16 @@ def test_a_stale_page_fails_the_check_and_is_left_alone(page):
     assert page.read_text() == "stale"
 
 
-def test_every_exported_name_is_on_the_page(page):
-    words = set(re.findall(r"\w+", page.read_text()))
-    assert (set(headwater.__all__) & set(dir(headwater))) - words == {
-        "SchemaTooNew"
-    }  # a former spelling
+@pytest.mark.parametrize("package", api_reference.PACKAGES + api_reference.APPS)
+def test_every_exported_name_has_an_entry(page, package):
+    entry = r"(?m)^### `(?:[\w.]+\.)?(\w+)`|^- `headwater[\w.]*\.(\w+)` \S|(?:── |^    )(\w+)  "
+    entries = {"".join(each) for each in re.findall(entry, page.read_text())}
+    module = import_module(f"headwater{package}")
+    assert set(getattr(module, "__all__", ())) & set(dir(module)) <= entries
+
+
+def test_host_is_shown_with_its_arguments(page):
+    assert re.search(r"### `headwater.host`\n\n```text\nhost\([^`]*sleep_after", page.read_text())
 
 
 def test_every_adapter_is_on_the_page_with_its_arguments(page):

@@ -153,6 +153,7 @@ def test_children_are_of_the_same_installation() -> None:
     """The command that is started is this very Python's headwater."""
     assert headwater_command("-v", "compact") == [
         sys.executable,
+        "-P",
         "-m",
         "headwater",
         "-v",

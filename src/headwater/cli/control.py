@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater.cli.app_settings import variables
 from headwater.cli.connection import (
     audit_request,
     fleet_config,
@@ -486,6 +487,7 @@ def node() -> None:
 
 node.add_command(run)
 node.add_command(develop)
+node.add_command(variables)
 
 _node_argument = click.argument("node_id", metavar="NODE", shell_complete=complete_node_ids)
 

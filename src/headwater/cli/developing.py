@@ -6,6 +6,7 @@ import fcntl
 import logging
 import os
 import signal
+import sys
 import termios
 import threading
 import time
@@ -16,15 +17,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from headwater.cli.app_settings import keeping_settings
 from headwater.cli.connection import child_command, load_config
 from headwater.cli.errors import Exit
 from headwater.cli.node_process import SILENCE_S, exit_now
 from headwater.cli.output import say
 from headwater.errors import ConfigError
 from headwater.process.signals import STOPS, handling
-from headwater.text import LogFormatter, printable
+from headwater.text import LogFormatter, keep_loggers_enabled, printable
 
 if TYPE_CHECKING:
+    from headwater.node.hosted import AgentKind
     from headwater.node.node import Node
 
 log = logging.getLogger("headwater.up")
@@ -129,13 +132,31 @@ class _TerminalLines(LogFormatter):
 
 
 def _log_to_terminal() -> None:
-    handler, ours = logging.StreamHandler(), logging.getLogger("headwater")
-    handler.setFormatter(_TerminalLines())
-    ours.handlers, ours.propagate = [handler], False
+    """Show Headwater's log. Call it again when the application may have configured logging: that
+    removes the handlers and levels below each logger that it names.
+    """
+    ours, shown = logging.getLogger("headwater"), (sys.stdout, sys.stderr)
+    if not any(getattr(each, "stream", None) in shown for each in ours.handlers):
+        handler = logging.StreamHandler()
+        handler.setFormatter(_TerminalLines())
+        ours.addHandler(handler)
+    ours.propagate = False
+    for each in (log, logging.getLogger("headwater.node.retries")):
+        if each.level == logging.NOTSET:
+            each.setLevel(logging.INFO)
+    keep_loggers_enabled()
+
+
+def _load_app(specs: Sequence[str]) -> dict[str, AgentKind]:
+    from headwater.node.hosted import load_kinds
+
     logging.getLogger().handlers.clear()  # so that the application's basicConfig() applies
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
-    log.setLevel(logging.INFO)
-    logging.getLogger("headwater.node.retries").setLevel(logging.INFO)
+    with keeping_settings():
+        try:
+            return load_kinds(specs)
+        finally:
+            _log_to_terminal()
 
 
 class _Ending:
@@ -167,7 +188,6 @@ def develop(specs: tuple[str, ...], input_fd: int, reload: bool, wake: bool) -> 
     """Run the node of `headwater up APP`."""
     from headwater.kafka.checked import checking_once
     from headwater.node.debugging import allowing_breakpoints
-    from headwater.node.hosted import load_kinds
     from headwater.node.node import NodeSettings, connect_node
     from headwater.process.logs import withholding_content
     from headwater.process.program import settled
@@ -187,7 +207,7 @@ def develop(specs: tuple[str, ...], input_fd: int, reload: bool, wake: bool) -> 
     settings = NodeSettings(grace_s=0.0, replicas=0, leaves_agents=True)
     with handling(STOPS, ending.on_signal), allowing_breakpoints():
         try:
-            kinds, config = load_kinds(specs), load_config()
+            kinds, config = _load_app(specs), load_config()
             with checking_once():
                 node = connect_node(config, kinds, settings, alive, ending.stop)
         except ConfigError as error:

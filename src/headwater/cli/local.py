@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import sys
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from headwater.cli import apps
+from headwater.cli.app_settings import AppSettings
 from headwater.cli.connection import (
     NO_SERVER,
     VARIABLES,
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
 _BROKERS = click.Choice(["1", "3"])
 _CHECK_INTERVAL_S = 0.2
 _SERVICES = [name for name in SERVICES if name != "compactor"]
+_ANNOUNCED = ("HEADWATER_BOOTSTRAP_SERVERS", "HEADWATER_PREFIX", "HEADWATER_NODE_ID")
 _SILENCE_S = 60.0
 """The services' process is killed if its main thread cannot run for this long."""
 
@@ -106,7 +109,8 @@ def up(
     """Start a local Kafka and all services.
 
     With APP, such as app.py or MODULE:CLASS, it also runs a node for development. That node prints
-    what its agents do, and stops at breakpoint().
+    what its agents do, and stops at breakpoint(). Variables that APP sets when it is imported, as
+    by load_dotenv(), apply to everything that this command starts.
 
     The services are the compactor, retention, a detector, the recovery strategies, a backup and
     insights. If another Kafka is configured (--bootstrap-servers, HEADWATER_BOOTSTRAP_SERVERS, the
@@ -119,12 +123,14 @@ def up(
     from headwater.backup.discover import restore_advice
     from headwater.process.supervise import Supervisor
 
+    settings = _prepare_app(specs, reload)
     load_config(bootstrap_servers=NO_SERVER)  # reports wrong settings before anything starts
     check_strategy()
     check_webhooks()
-    _prepare_app(specs, reload)
+    console = console or os.environ.get(LISTEN_VARIABLE)
     size = None if brokers is None else int(brokers)
-    with stop_signals(), _kafka(existing_kafka(size, temporary), size or 1, temporary) as kafka:
+    existing = existing_kafka(size, temporary, from_app=settings.names_kafka)
+    with stop_signals(), _kafka(existing, size or 1, temporary) as kafka:
         config = load_config(
             bootstrap_servers=kafka.address,
             partitions=partitions,
@@ -149,26 +155,35 @@ def up(
             # This process keeps the socket, so that the address holds across restarts.
             listening = console_socket(console) if wants_console else None
             _add_services(supervisor, config, names, listening)
-            _announce(config, compactors, missing, has_node=bool(specs))
-            environ = _service_environment(config, f"{config.node_id}-node")
+            _announce(config, compactors, missing, settings.names, has_node=bool(specs))
+            chosen = _service_environment(config, f"{config.node_id}-node")
+            environ = settings.node_environment(chosen)
             app = last.enter_context(closing(AppProcess(specs, environ, reload))) if specs else None
             _supervise(supervisor, kafka.started, app)
     return Exit.OK
 
 
-def _prepare_app(specs: tuple[str, ...], reload: bool) -> None:
-    """Report mistakes before anything starts, and set the variables for development."""
+def _prepare_app(specs: tuple[str, ...], reload: bool) -> AppSettings:
+    """Report mistakes before anything starts. Set the application's variables, and those for
+    development.
+    """
     if not specs:
         if reload:
             raise click.UsageError("--reload needs your agents: headwater up app.py --reload")
-        return
+        return AppSettings(specs)
     for spec in specs:
         source_path(spec.partition(":")[0])
     for package in ("aiohttp", "fsspec", "psutil", *["watchfiles"] * reload):
         if not is_installed(package):
             raise ConfigError(f"this command needs {package}: {install_hint('cli,local')}")
+    say(f"Importing {', '.join(specs)} ...")
+    with stop_signals():
+        settings = AppSettings(specs)
+    if settings.names:
+        say(f"The application sets {', '.join(settings.names)}.")
     variables = click.get_current_context().meta.setdefault(VARIABLES, {})
     variables |= {name: value for name, value in PATIENT.items() if name not in os.environ}
+    return settings
 
 
 @dataclass(slots=True)
@@ -179,15 +194,19 @@ class _Kafka:
     started: LocalKafka | None = None
 
 
-def existing_kafka(brokers: int | None, temporary: bool) -> str | None:
+def existing_kafka(brokers: int | None, temporary: bool, *, from_app: bool = False) -> str | None:
     """The address of the Kafka to use; None if a local one is to be started.
 
     A configured Kafka comes first, then a local one that is running, unless the options require
-    another: a temporary one, or one with another number of ``brokers``.
+    another: a temporary one, or one with another number of ``brokers``. An address ``from_app``
+    gives way to these options. It may also be that of the local Kafka, which has yet to start.
     """
     from headwater.local import SIZES, running_bootstrap_servers
 
-    if address := named_servers(environment()):
+    address = named_servers(environment())
+    if address and from_app and (brokers or temporary or _is_vacant(address)):
+        say(f"Using a local Kafka in place of the application's {address}.")
+    elif address:
         if brokers or temporary:
             raise click.UsageError(
                 f"--brokers and --temporary start a local Kafka, but {address} is configured; omit "
@@ -195,6 +214,21 @@ def existing_kafka(brokers: int | None, temporary: bool) -> str | None:
             )
         return address
     return None if temporary else running_bootstrap_servers([brokers] if brokers else SIZES)
+
+
+def _is_vacant(address: str) -> bool:
+    """Whether these brokers are all on this machine, and none of them is running."""
+    from headwater.local.settings import LOOPBACK
+
+    for each in address.split(","):
+        found = re.fullmatch(
+            rf"(?:\w+://)?(localhost|{re.escape(LOOPBACK)})(?::(\d{{1,5}}))?", each
+        )
+        if found is None:
+            return False
+        with suppress(OSError), socket.create_connection((found[1], int(found[2] or 9092)), 1.0):
+            return False
+    return True
 
 
 @contextmanager
@@ -294,7 +328,12 @@ def _service_environment(config: Config, node_id: str) -> dict[str, str]:
 
 
 def _announce(
-    config: Config, compactors: int, missing: Mapping[str, str], *, has_node: bool
+    config: Config,
+    compactors: int,
+    missing: Mapping[str, str],
+    of_app: list[str],
+    *,
+    has_node: bool,
 ) -> None:
     running = [name for name in _SERVICES if name not in missing]
     services = [counted(compactors, "compactor"), *running] if compactors else ["no services"]
@@ -310,6 +349,10 @@ def _announce(
     if config.prefix != "headwater.":
         echo(f"export HEADWATER_PREFIX={shell_word(config.prefix or EMPTY)}")
     say("")
+    # Only their names: the values may be secrets.
+    if others := [name for name in of_app if name not in _ANNOUNCED]:
+        say(f"It also needs the application's {', '.join(others)}.")
+        say("If they are in .env, put `dotenv run --` before each command.")
     first = "start ID --kind KIND" if has_node else "demo"
     say(f"and try:  headwater {first}   |   headwater agents   |   headwater doctor")
 

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 import click
 
 from headwater.cli.connection import (
+    NO_SERVER,
     child_command,
     environment,
     load_config,
@@ -27,7 +28,7 @@ from headwater.cli.options import (
 )
 from headwater.cli.output import say
 from headwater.errors import ConfigError
-from headwater.text import install_hint
+from headwater.text import install_hint, keep_loggers_enabled
 
 log = logging.getLogger("headwater.node")
 
@@ -97,7 +98,8 @@ def run(
 
     alive = connect_to_supervisor()
     if supervise and alive is None:
-        node_id = load_config(node_id=node_id).node_id
+        # Only the node imports the application, which may set the address of Kafka.
+        node_id = load_config(node_id=node_id, bootstrap_servers=NO_SERVER).node_id
         return _supervise(classes, node_id, grace.total_seconds(), options)
     try:
         from headwater.kafka.checked import checking_once
@@ -119,6 +121,7 @@ def run(
         click.get_current_context().with_resource(allowing_breakpoints())
     else:
         skip_breakpoints()
+    keep_loggers_enabled()
     kinds = load_kinds(classes)
     config = load_config(node_id=node_id)
     sleep_after_s = options.pop("sleep_after").total_seconds()

@@ -45,7 +45,7 @@ from headwater.shared import LAST_WRITER_WINS, AsyncSharedState, Custom, Resolut
 from headwater.state.compare import Difference
 from headwater.state.inbox import Message
 from headwater.state.life import KindLike, LabelsLike
-from headwater.threads import in_session_thread, in_thread, retire_threads, stepped
+from headwater.threads import close_in_thread, in_thread, stepped
 
 log = logging.getLogger("headwater.client")
 
@@ -584,5 +584,4 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Wait for what is in flight, and disconnect."""
-        await in_session_thread(self._client.close)
-        retire_threads()
+        await close_in_thread(self._client.close)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.inboxes import BULK_FROM
 from headwater.agent.session import Opened
+from headwater.client.migrations import Migrations
 from headwater.client.sync import Client
 from headwater.life.lifecycle import Lifecycle
 from headwater.state.inbox import CURSOR
@@ -17,6 +18,11 @@ from headwater.state.runtime import runtime_of
 def lifecycle_of(client: Client) -> Lifecycle:
     """The lifecycle objects of a connection."""
     return client._life
+
+
+def use_migrations(client: Client, by_kind: Mapping[str, Migrations | None]) -> None:
+    """Let a connection upgrade the agents of these kinds when it reads or opens them."""
+    client._upgrades.by_kind = {name: each for name, each in by_kind.items() if each is not None}
 
 
 def claim_many(
@@ -35,7 +41,8 @@ def claim_many(
     loaded = dict.fromkeys([*receivers, *(older if len(older) >= BULK_FROM else ())])
     # They are kept while this reference exists.
     _inboxes = client._inboxes.prefetch(loaded, young, options.get("replicas", {}))
-    for each in client._open_many(names, **options):
+    # The node upgrades a state only before its next step, and leaves a newer one to other nodes.
+    for each in client._open_many(names, upgrade=False, **options):
         session = each.session
         if session and each.agent_id in loaded and CURSOR in runtime_of(session._document):
             session._inbox.feed.arrived()  # it has taken messages before, so it keeps the inbox

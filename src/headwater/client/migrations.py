@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from headwater.agent.session import Session
@@ -19,10 +19,10 @@ from headwater.errors import (
 )
 from headwater.recovery.recover import Failed, Recovered
 from headwater.state.draft import StateView, plain
-from headwater.state.life import FRESH
+from headwater.state.life import FRESH, start_of
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime import NEXT, runtime_of
 from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION, version_of
 
@@ -139,12 +139,55 @@ class Migrations:
 
     def upgraded_or_failed(self, found: Recovered | Failed) -> Recovered | Failed:
         """The same for one of many."""
-        if isinstance(found, Failed):
-            return found
-        try:
-            return self.upgraded(found)
-        except HeadwaterError as error:
-            return Failed(agent_id=found.agent_id, error=error)
+        return _or_failed(self.upgraded, found)
+
+
+class StateUpgrades:
+    """Chooses the migrations for each state that a connection loads: those of its kind, if the
+    process hosts that, or else the connection's ``own``. ``routed_kind`` looks a kind up by an id.
+    """
+
+    def __init__(self, own: Migrations | None, routed_kind: Callable[[str], str]) -> None:
+        self._own, self._routed_kind = own, routed_kind
+        self.by_kind: Mapping[str, Migrations] = {}
+
+    @property
+    def exist(self) -> bool:
+        """Whether any state may need an upgrade."""
+        return self._own is not None or bool(self.by_kind)
+
+    def _of(self, agent_id: str, document: Document, kind: str = "") -> Migrations | None:
+        if not self.by_kind:
+            return self._own
+        if (start := start_of(document)) is not None:
+            kind = start.kind
+        elif not kind and NEXT in runtime_of(document):  # a node has taken it over from a program
+            kind = self._routed_kind(agent_id)
+        return self.by_kind.get(kind, self._own)
+
+    def upgraded(self, recovered: Recovered) -> Recovered:
+        """See :meth:`Migrations.upgraded`."""
+        migrations = self._of(recovered.agent_id, recovered.agent.document)
+        return recovered if migrations is None else migrations.upgraded(recovered)
+
+    def upgraded_or_failed(self, found: Recovered | Failed) -> Recovered | Failed:
+        """The same for one of many."""
+        return _or_failed(self.upgraded, found)
+
+    def publish(self, session: Session | UnclaimedSession, kind: str = "") -> None:
+        """See :func:`upgrade_session`. ``kind`` applies to an agent that was never started."""
+        if (migrations := self._of(session.agent_id, session._document, kind)) is not None:
+            session._use_code_version(migrations.current)
+            upgrade_session(session, migrations)
+
+
+def _or_failed(
+    upgraded: Callable[[Recovered], Recovered], found: Recovered | Failed
+) -> Recovered | Failed:
+    try:
+        return found if isinstance(found, Failed) else upgraded(found)
+    except HeadwaterError as error:
+        return Failed(agent_id=found.agent_id, error=error)
 
 
 def is_fresh(document: Document, version: int) -> bool:

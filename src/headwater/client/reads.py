@@ -17,7 +17,7 @@ from typing import TypedDict, cast
 from headwater._compat import FormerRead
 from headwater.agent.barriers import Barriers
 from headwater.agent.context import Context
-from headwater.client.migrations import Migrations
+from headwater.client.migrations import StateUpgrades
 from headwater.clock import suspended_clock
 from headwater.config.convert import DurationLike, LevelLike, as_duration, as_level
 from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
@@ -90,12 +90,12 @@ class Reads:
     agent yet.
     """
 
-    def __init__(self, context: Context, migrations: Migrations | None) -> None:
+    def __init__(self, context: Context, upgrades: StateUpgrades | None) -> None:
         self._config = context.config
         self._recovery = context.recovery
         self._causality = context.causality
         self._operations = context.operations
-        self._migrations = migrations
+        self._upgrades = upgrades
         self._barriers = Barriers(context)
         self.replica = context.replica
         self._adopted: dict[int, CausalPast] = {}
@@ -231,9 +231,9 @@ class Reads:
             self._causality.add(held.past)
             self._adopted[partition] = held.past
         self._causality.saw(partition, held.next_offset)
-        if self._migrations is None:
+        if self._upgrades is None or not self._upgrades.exist:
             return held.agent, held.end
-        return self._migrations.upgraded(held.recovered).agent, held.end
+        return self._upgrades.upgraded(held.recovered).agent, held.end
 
     def _recover(self, agent_id: str, offset: int, deadline_s: float) -> Recovered:
         """Recover an agent in a thread, which finishes even if this call times out."""
@@ -264,7 +264,7 @@ class Reads:
         if not found.head.exists:
             why = "was deleted" if found.head.deleted else "is not in the log"
             raise AgentNotFound(f"agent {found.agent_id!r} {why}")
-        return found if self._migrations is None else self._migrations.upgraded(found)
+        return found if self._upgrades is None else self._upgrades.upgraded(found)
 
     def _result(self, level: Level, staleness: Staleness | None, agent: Agent) -> ReadResult:
         return ReadResult(

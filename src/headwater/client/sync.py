@@ -32,7 +32,7 @@ from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.green import check_real_threads
 from headwater.client.history import AgentHistories
 from headwater.client.lifetime import WeakRegistry, follow_process, never_free
-from headwater.client.migrations import Migrations, upgrade_session
+from headwater.client.migrations import Migrations, StateUpgrades
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch, WatchedState
 from headwater.config import Config
@@ -198,7 +198,8 @@ class Client:
         )
         self._context.claimer.before_revival = self._inboxes.renew
         self._writers = TransactionWriters(self._context)
-        self._reads = Reads(self._context, migrations)
+        self._upgrades = StateUpgrades(migrations, self._routed_kind)
+        self._reads = Reads(self._context, self._upgrades)
         self._recovery.rebuild = self._life.repairer.rebuild
         self._history = AgentHistories(self._context, partial(self._own, timeout=None))
         self._sessions = WeakRegistry[Session | UnclaimedSession]()
@@ -230,13 +231,16 @@ class Client:
         instead is released in the background.
         """
         opened = self._open(claimant(agent_id, session, request, kind), claim, timeout)
-        if self._migrations is not None:
-            try:
-                upgrade_session(opened, self._migrations)
-            except BaseException:
-                release_or_log(opened)
-                raise
+        try:
+            self._upgrades.publish(opened, kind)
+        except BaseException:
+            release_or_log(opened)
+            raise
         return opened
+
+    def _routed_kind(self, agent_id: str) -> str:
+        route = self._life.statuses.finder.route(agent_id)
+        return "" if route is None else route.kind
 
     def _open(
         self, who: Claimant, claim: ClaimPolicy | None, timeout: DurationLike
@@ -279,6 +283,7 @@ class Client:
         ours: bool = False,
         owner: bytes = b"",
         objection: Callable[[Head], str] | None = None,
+        upgrade: bool = True,
     ) -> Iterator[Opened]:
         """For nodes. ``replicas`` were read before; this call takes them over. ``heartbeats`` is a
         tracker that the caller feeds; without one, the owners' leases count from now. ``ours``:
@@ -292,14 +297,14 @@ class Client:
         with closing(taken):
             for each in taken:
                 try:
-                    opened = self._opened(each)
+                    opened = self._opened(each, upgrade)
                 except BaseException:
                     if each.claim is not None:
                         self._claims.give_up(each.who.agent_id, (each.claim.nonce,))
                     raise
                 yield opened
 
-    def _opened(self, taken: Taken) -> Opened:
+    def _opened(self, taken: Taken, upgrade: bool) -> Opened:
         agent_id = taken.who.agent_id
         if taken.claim is None:
             return Opened(agent_id=agent_id, error=taken.error)
@@ -307,8 +312,8 @@ class Client:
         self._sessions.add(session)
         try:
             delete_inherited_inbox(self._context, session.recovered)
-            if self._migrations is not None:
-                upgrade_session(session, self._migrations)
+            if upgrade:
+                self._upgrades.publish(session)
         except HeadwaterError as error:
             release_or_log(session)
             return Opened(agent_id=agent_id, error=error)
@@ -462,7 +467,7 @@ class Client:
         the offsets of an input, all or nothing; see :class:`Transaction`.
         """
         self._check()
-        upgrade = None if self._migrations is None else partial(self.open, claim=None)
+        upgrade = partial(self.open, claim=None) if self._upgrades.exist else None
         return Transaction(self._context, self._writers, upgrade)
 
     def shared(
@@ -537,18 +542,17 @@ class Client:
 
     def _upgraded(self, recovered: Recovered) -> Recovered:
         self._context.causality.recovered(recovered.partition, recovered.next_offset)
-        return recovered if self._migrations is None else self._migrations.upgraded(recovered)
+        return self._upgrades.upgraded(recovered)
 
     def recover_many(
         self, agent_ids: Iterable[IdLike] | None = None
     ) -> Iterator[Recovered | Failed]:
         """Recover ``agent_ids`` (None: all) in the log's order; upgraded as in :meth:`recover`."""
         self._check()
-        migrations = self._migrations
         found = self._context.causality.noting(
             recover_confirmed(self._context, optional_ids(agent_ids))
         )
-        return found if migrations is None else (migrations.upgraded_or_failed(f) for f in found)
+        return (self._upgrades.upgraded_or_failed(each) for each in found)
 
     def start(
         self,

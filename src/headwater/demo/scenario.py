@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -34,7 +33,7 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.kafka.topics import connect_fleet
-from headwater.process.supervise import ChildProcesses, child_environment
+from headwater.process.supervise import ChildProcesses, child_environment, headwater_command
 from headwater.text import counted
 
 FIRST_COMPACTOR, SECOND_COMPACTOR = "compactor-1", "compactor-2"
@@ -111,8 +110,7 @@ class Scenario:
             "DEMO_PAUSE_MS": "0",
             DIRECTORY: str(self._directory),
         }
-        # -P: modules of the current folder do not shadow installed ones.
-        command = [sys.executable, "-P", "-m", "headwater", *words]
+        command = headwater_command(*words)
         return f"{name} [{self._processes.spawn(name, command, environment).pid}]"
 
     def _ready(self) -> bool:

@@ -41,7 +41,7 @@ from headwater.fleet.tables import read_tables
 from headwater.life.selecting import Selection
 from headwater.local.ports import choose_nodes
 from headwater.local.process import Child, Identity
-from headwater.process.supervise import ChildProcesses
+from headwater.process.supervise import ChildProcesses, headwater_command
 from headwater.recovery import Recovered
 
 log = logging.getLogger("headwater.drill")
@@ -116,7 +116,7 @@ class DrillSandbox:
         self, name: str, words: Sequence[str], *, before: Sequence[str] = (), **environment: str
     ) -> Child:
         """Start a Headwater command that ends with the drill at the latest."""
-        command = [*before, sys.executable, "-m", "headwater", *words]
+        command = [*before, *headwater_command(*words)]
         whole = {**self._environment, "HEADWATER_NODE_ID": name, **environment}
         return self._processes.spawn(name, command, whole)
 

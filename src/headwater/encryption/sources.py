@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from collections.abc import Callable
 from functools import partial
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 from headwater.config.files import read_text
 from headwater.encryption.keys import KEY_BYTES, LocalMasterKey, MasterKey, parse_keys, without_keys
 from headwater.errors import ConfigError, KeyUnavailable
+from headwater.loader import load_named
 from headwater.text import error_text
 
 _FUNCTION = re.compile(r"[^\W\d][\w.]*:[^\W\d]\w*")
@@ -47,12 +45,8 @@ def _from_file(path: str) -> list[MasterKey]:
 
 
 def _from_function(spec: str) -> list[MasterKey]:
-    module, _, name = spec.partition(":")
-    top = module.partition(".")[0]
     try:
-        if top not in sys.modules and find_spec(top) is None and str(Path.cwd()) not in sys.path:
-            sys.path.append(str(Path.cwd()))  # where a node finds its agents, too
-        found = getattr(import_module(module), name)()
+        found = load_named(spec)()
     except Exception as error:  # noqa: BLE001 - the application's code may raise anything
         raise KeyUnavailable(f"{spec} gave no keys: {without_keys(error_text(error))}") from None
     return _master_keys(found, f"the result of {spec}")

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from headwater.errors import LocalKafkaError
+from headwater.forks import closed_in_forks
 
 
 @contextmanager
@@ -21,14 +22,15 @@ def file_lock(path: Path, *, what: str, timeout_s: float) -> Iterator[None]:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         deadline = time.monotonic() + timeout_s
-        while not _try_lock(descriptor):
-            if time.monotonic() >= deadline:
-                raise LocalKafkaError(
-                    f"another process has been busy with {what} for {timeout_s:.0f} s "
-                    f"(it holds {path}); try again when it is done"
-                )
-            time.sleep(0.05)
-        yield
+        with closed_in_forks(descriptor):
+            while not _try_lock(descriptor):
+                if time.monotonic() >= deadline:
+                    raise LocalKafkaError(
+                        f"another process has been busy with {what} for {timeout_s:.0f} s "
+                        f"(it holds {path}); try again when it is done"
+                    )
+                time.sleep(0.05)
+            yield
     finally:
         os.close(descriptor)
 

@@ -7,8 +7,9 @@ import os
 from headwater.errors import LocalKafkaError
 
 VERSION = "4.3.1"
+"""The release of Kafka that a new local cluster runs."""
 VERSIONS = (VERSION, "3.9.2", "3.5.2")
-"""Each has a lock of its jars; the newest comes first."""
+"""The releases on offer. Each has a lock of its jars; the newest comes first."""
 
 
 def series(version: str) -> str:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 LOOPBACK = "127.0.0.1"
 
-#: Cluster sizes on offer. Two brokers could not lose one, so there is no such cluster.
 SIZES = (1, 3)
+"""Cluster sizes on offer. Two brokers could not lose one, so there is no such cluster."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -54,14 +54,41 @@ def is_debugging() -> bool:
     return bool(_prompt.threads) and _prompt.owner is not None
 
 
+_installing = threading.Lock()
+_former_debuggers: list[type] = []
+"""For each open block, the class that ``pdb`` had before the first of them."""
+
+
 @contextmanager
 def allowing_breakpoints() -> Iterator[None]:
-    """Within the block, the nodes of this process wait for the debugger."""
+    """Within the block, the nodes of this process wait for the debugger. Blocks may overlap."""
+    import pdb
+
+    with _installing:
+        _former_debuggers.append(_former_debuggers[0] if _former_debuggers else pdb.Pdb)
+        if len(_former_debuggers) == 1:
+            vars(pdb)["Pdb"] = _step_debugger()
+    try:
+        yield
+    finally:
+        with _installing:
+            former = _former_debuggers.pop()
+            if not _former_debuggers:
+                vars(pdb)["Pdb"] = former
+
+
+def _step_debugger() -> type:
+    """A subclass of the present ``pdb.Pdb``, which a notebook may have replaced."""
     import pdb
 
     class StepDebugger(pdb.Pdb):
+        _last_pdb_instance = None  # from Python 3.14, pdb would reuse an ordinary debugger
+
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
-            _prompt.take()
+            if _prompt.owner is not threading.current_thread():
+                _prompt.take()
+                # A debugger that was left by an exception takes every breakpoint for a nested one.
+                self.enterframe = None
             super().set_trace(frame or inspect.stack(0)[1].frame, **options)
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
@@ -70,6 +97,8 @@ def allowing_breakpoints() -> Iterator[None]:
                 self.set_continue()
                 return
             _prompt.take()
+            if threading.current_thread() is not threading.main_thread():
+                self.mode = None  # "inline" warns that `q` kills the process; it fails the step
             try:
                 super().interaction(frame, traceback)
             except BaseException:
@@ -86,11 +115,7 @@ def allowing_breakpoints() -> Iterator[None]:
             super().set_quit()
             _prompt.release()
 
-    former, vars(pdb)["Pdb"] = pdb.Pdb, StepDebugger
-    try:
-        yield
-    finally:
-        vars(pdb)["Pdb"] = former
+    return StepDebugger
 
 
 def skip_breakpoints() -> None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import hashlib
 import itertools
 import logging
+import os
 import re
 import secrets
 import socket
 import threading
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
@@ -19,6 +22,7 @@ from headwater.client import Client
 from headwater.client.aio import AsyncClient
 from headwater.client.connection import resolved_config
 from headwater.client.green import check_real_threads
+from headwater.client.lifetime import never_free
 from headwater.config import Config, Settings
 from headwater.config.convert import DurationLike, as_address, as_count, as_duration
 from headwater.errors import ConfigError, LocalKafkaError, describe
@@ -26,10 +30,10 @@ from headwater.local.lock import file_lock
 from headwater.local.paths import nodes_dir
 from headwater.loops import LoopThreads
 from headwater.node.debugging import allowing_breakpoints
-from headwater.node.hosted import AgentKind, HostedAgent, kinds_of
+from headwater.node.hosted import AgentKind, HostedAgent, kinds_of, share_migrations
 from headwater.process.logs import withholding_content
-from headwater.text import install_hint
-from headwater.threads import in_session_thread, retire_threads
+from headwater.text import install_hint, keep_loggers_enabled
+from headwater.threads import close_in_thread, in_session_thread
 
 if TYPE_CHECKING:
     from headwater.node.node import Node, NodeSettings
@@ -51,7 +55,8 @@ def host(
     **settings: Unpack[Settings],
 ) -> EmbeddedNode:
     """Run a node for these classes in this process, during a ``with`` or ``async with`` block. The
-    block gets a client, as from :func:`connect`, which also knows the ``types`` of the classes.
+    block gets a client, as from :func:`connect`. The client and the steps see the same states: both
+    know ``types``, and the ``types`` and ``migrations`` of the classes.
 
     Async steps run on the node's own event loop, never on yours, and plain steps run on its
     threads. The node sets no signal handlers and never ends the process. At the end of the block,
@@ -77,11 +82,11 @@ def host(
         grace_s=_seconds(grace, "grace"),
         sleep_after_s=None if sleep_after is None else _seconds(sleep_after, "sleep_after"),
         leaves_agents=True,
+        types=(*types, *(each for kind in kinds for each in kind.types)),
     )
     if options.threads < 1 or options.max_agents < 0:
         raise ConfigError("threads must be at least 1, and max_agents at least 0")
-    named = [*types, *(each for kind in kinds for each in kind.types)]
-    return EmbeddedNode(resolved_config(config, settings), kinds_of(kinds), options, named)
+    return EmbeddedNode(resolved_config(config, settings), kinds_of(kinds), options)
 
 
 def _seconds(duration: DurationLike, name: str) -> float:
@@ -94,27 +99,22 @@ class EmbeddedNode:
     """
 
     def __init__(
-        self,
-        config: Config,
-        kinds: Mapping[str, AgentKind],
-        settings: NodeSettings,
-        types: Iterable[Any],
+        self, config: Config, kinds: Mapping[str, AgentKind], settings: NodeSettings
     ) -> None:
-        self._config, self._kinds, self._settings, self._types = config, kinds, settings, types
-        self._blocks: list[ExitStack] = []
+        self._config, self._kinds, self._settings = config, kinds, settings
+        self._blocks: list[_RunningHost] = []
+
+    def open(self) -> Client:
+        """Start the node now, without a block, as in a notebook. It runs until you close the
+        client, or the process exits. If you redefine one of its classes and host that, the new
+        node replaces this one.
+        """
+        return _RunningHost(self._config, self._kinds, self._settings, lambda: None).client
 
     def __enter__(self) -> Client:
-        with ExitStack() as block:
-            block.enter_context(withholding_content(self._config))
-            block.enter_context(allowing_breakpoints())
-            name, folder = block.enter_context(_reserved_name(self._config, self._kinds))
-            # Not the node's client: this one outlasts a node that is drained or replaced.
-            client = Client(self._config.with_(node_id=f"{name}-client"), types=self._types)
-            block.enter_context(closing(client))
-            settings = replace(self._settings, data_dir=folder)
-            block.enter_context(_running(self._config.with_(node_id=name), self._kinds, settings))
-            self._blocks.append(block.pop_all())
-        return client
+        running = _RunningHost(self._config, self._kinds, self._settings, weakref.ref(self))
+        self._blocks.append(running)
+        return running.client
 
     def __exit__(self, *_: object) -> None:
         self._blocks.pop().close()
@@ -123,8 +123,86 @@ class EmbeddedNode:
         return AsyncClient(await in_session_thread(self.__enter__, undo=self.__exit__))
 
     async def __aexit__(self, *_: object) -> None:
-        await in_session_thread(self.__exit__)
-        retire_threads()
+        await close_in_thread(self.__exit__)
+
+
+_hosts: set[_RunningHost] = set()
+"""Keeps them running, also if the program has no reference to them."""
+
+
+class _RunningHost:
+    """A node with its client. ``block`` returns the object whose ``__exit__`` will close them. It
+    returns None after ``open()``, and after ``host(...).__enter__()``, which drops that object.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        kinds: Mapping[str, AgentKind],
+        settings: NodeSettings,
+        block: Callable[[], EmbeddedNode | None],
+    ) -> None:
+        self.topics = config.bootstrap_servers, config.prefix
+        self.classes = {name: kind.cls for name, kind in kinds.items()}
+        self.block = block
+        self._closing = threading.RLock()
+        keep_loggers_enabled()
+        self._close_outdated()
+        with ExitStack() as parts:
+            parts.enter_context(withholding_content(config))
+            parts.enter_context(allowing_breakpoints())
+            name, folder = parts.enter_context(_reserved_name(config, kinds))
+            # Not the node's client: this one outlasts a node that is drained or replaced.
+            self.client = _HostClient(config.with_(node_id=f"{name}-client"), settings.types, self)
+            parts.callback(Client.close, self.client)
+            share_migrations(self.client, kinds)
+            settings = replace(settings, data_dir=folder)
+            parts.enter_context(_running(config.with_(node_id=name), kinds, settings))
+            self._parts = parts.pop_all()
+        _hosts.add(self)
+        # The newest hook runs first, so the node drains before its connection is closed.
+        atexit.register(self.close)
+
+    def _close_outdated(self) -> None:
+        """A notebook's cell that runs again must not leave a node with the former code."""
+        for other in list(_hosts):
+            names = [n for n, cls in self.classes.items() if other.classes.get(n, cls) is not cls]
+            if names and other.topics == self.topics and other.block() is None:
+                log.warning(
+                    "%s was redefined, so the earlier node for %s stops, and its client is closed",
+                    ", ".join(names), ", ".join(other.classes),
+                )  # fmt: skip
+                other.close()
+
+    def close(self) -> None:
+        """Drain the node and close the client, unless that was done, or this is a forked child."""
+        if self in _hosts:
+            with self._closing:
+                try:
+                    self._parts.close()
+                finally:
+                    _hosts.discard(self)
+                    atexit.unregister(self.close)
+
+
+class _HostClient(Client):
+    def __init__(self, config: Config, types: Iterable[Any], running: _RunningHost) -> None:
+        super().__init__(config, types=types)
+        self._running = running
+
+    def close(self) -> None:
+        """Disconnect. Unless a block runs the node, drain it first."""
+        if self._running.block() is None:
+            self._running.close()
+        super().close()
+
+
+def _leave_to_parent() -> None:
+    never_free(_hosts)
+    _hosts.clear()
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)
 
 
 @contextmanager

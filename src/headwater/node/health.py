@@ -7,6 +7,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import NodeMode, PeerReport
+from headwater.forks import closed_in_forks
 from headwater.node.fleet import FleetFollower
 from headwater.process.endpoint import PATHS, Monitor
 
@@ -113,31 +115,36 @@ class HealthEndpoint:
         runner = web.AppRunner(app, access_log=None)
         await runner.setup()
         try:
-            site = web.TCPSite(runner, self._host, self._port)
-            await self._listen(site)
-            port = runner.addresses[0][1]
-            self._address = self._advertise or f"{self._host}:{port}"
-            self._bound.set()
-            # Each probe needs a new connection: an old one may hang after a network partition.
-            connector = TCPConnector(limit=_BATCH, force_close=True)
-            async with ClientSession(
-                connector=connector, timeout=ClientTimeout(total=self._interval_s)
-            ) as session:
-                while not stop.is_set():
-                    began_s = suspended_clock()
-                    await self._probe_peers(session)
-                    left_s = self._interval_s - (suspended_clock() - began_s)
-                    await asyncio.sleep(max(0.01, min(left_s, self._interval_s)))
+            server = await self._listen(runner)
+            with closing(server), closed_in_forks(*(each.fileno() for each in server.sockets)):
+                port = server.sockets[0].getsockname()[1]
+                self._address = self._advertise or f"{self._host}:{port}"
+                self._bound.set()
+                await self._keep_probing(stop)
         finally:
             await runner.cleanup()
 
-    async def _listen(self, site: web.TCPSite) -> None:
+    async def _listen(self, runner: web.AppRunner) -> asyncio.Server:
+        assert runner.server is not None
+        loop = asyncio.get_running_loop()
         try:
-            await site.start()
+            return await loop.create_server(runner.server, self._host, self._port, backlog=128)
         except OSError as error:
             self._problem = error
             self._bound.set()
             raise
+
+    async def _keep_probing(self, stop: threading.Event) -> None:
+        # Each probe needs a new connection: an old one may hang after a network partition.
+        connector = TCPConnector(limit=_BATCH, force_close=True)
+        async with ClientSession(
+            connector=connector, timeout=ClientTimeout(total=self._interval_s)
+        ) as session:
+            while not stop.is_set():
+                began_s = suspended_clock()
+                await self._probe_peers(session)
+                left_s = self._interval_s - (suspended_clock() - began_s)
+                await asyncio.sleep(max(0.01, min(left_s, self._interval_s)))
 
     async def _health(self, _: web.Request) -> web.Response:
         state = self._describe()

@@ -20,11 +20,12 @@ from headwater.agent.steps import DONE as DONE
 from headwater.agent.steps import DoneType as DoneType
 from headwater.agent.steps import StepCycle
 from headwater.client import Client
+from headwater.client.hosting import use_migrations
 from headwater.client.migrations import Migrations, is_fresh, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration, as_switch
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
-from headwater.loader import load_module
+from headwater.loader import add_project_folder, load_module
 from headwater.node.sources import Source, sources_of
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import (
@@ -217,6 +218,8 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
     name = kind_name(cls)
     if cls.step is HostedAgent.step:
         raise ConfigError(f"{cls.__name__} has no step method")
+    if inspect.isabstract(cls):
+        raise ConfigError(f"{cls.__name__} is abstract; name a subclass that can be created")
     deadline = as_duration(cls.deadline, f"{cls.__name__}.deadline")
     pause = as_duration(cls.pause, f"{cls.__name__}.pause")
     if deadline <= timedelta(0) or pause < timedelta(0):
@@ -314,15 +317,31 @@ def by_every_name(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
     return named
 
 
+def share_migrations(client: Client, kinds: Mapping[str, AgentKind]) -> None:
+    """Let a connection see the states of these kinds in the layout that their steps see."""
+    use_migrations(client, {name: kind.migrations for name, kind in by_every_name(kinds).items()})
+
+
 def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:
     """Import the classes named ``module:Class``, or all of a ``module``; returns them by kind.
 
-    A module may be a path, or be in the current directory. Raises :class:`ConfigError`.
+    A module may be a path, or be in the current directory. Its base classes, which are abstract or
+    have no step, are left out. Raises :class:`ConfigError`.
     """
-    here = str(Path.cwd())
-    if here not in sys.path:
-        sys.path.insert(0, here)
-    return kinds_of(cls for spec in specs for cls in _classes(spec))
+    if str(Path.cwd()) not in sys.path:
+        add_project_folder(Path.cwd())
+    # All modules are imported first: a base class may have its subclasses in a later one.
+    found = [(cls, ":" in spec) for spec in specs for cls in _classes(spec)]
+    hosted = [cls for cls, is_named in found if is_named or _has_step(cls)]
+    for cls, _ in found if hosted else ():
+        if cls not in hosted and not cls.__subclasses__():
+            log.warning("%s has no step method, so this node does not run it", cls.__name__)
+    return kinds_of(hosted or [cls for cls, _ in found])
+
+
+def _has_step(cls: type[HostedAgent]) -> bool:
+    """False for a class that is only a base for others."""
+    return cls.step is not HostedAgent.step and not inspect.isabstract(cls)
 
 
 def kinds_of(classes: Iterable[type[HostedAgent]]) -> dict[str, AgentKind]:

@@ -39,7 +39,7 @@ from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
 from headwater.node.holds import NodeHolds
 from headwater.node.host import AgentHost
-from headwater.node.hosted import AgentKind
+from headwater.node.hosted import AgentKind, share_migrations
 from headwater.node.intake import SourceIntake
 from headwater.node.metrics import NodeMetrics
 from headwater.node.outbox import Outbox
@@ -78,7 +78,8 @@ class NodeSettings:
     ``replica_bytes`` in total; 0 disables them. When the node drains, steps in progress get
     ``grace_s`` to end. An agent that has waited for ``sleep_after_s`` sleeps, as do others when the
     node is full; with None, none does. If it ``leaves_agents``, agents that a drain cannot move
-    wait for any node, and the end of this one is no failure.
+    wait for any node, and the end of this one is no failure. Its steps know ``types`` in addition
+    to those of their classes.
     """
 
     listen: str = "127.0.0.1:0"
@@ -91,6 +92,7 @@ class NodeSettings:
     grace_s: float = 5.0
     sleep_after_s: float | None = SLEEP_AFTER_S
     leaves_agents: bool = False
+    types: tuple[Any, ...] = ()
 
 
 class Node:
@@ -112,7 +114,7 @@ class Node:
         self.fault: BaseException | None = None
         self.restart_reason = ""
         self._started_ms = wall_ms()
-        types = [each for kind in kinds.values() for each in kind.cls.types]
+        types = [*settings.types, *(each for kind in kinds.values() for each in kind.cls.types)]
         # With an index in memory: a takeover must not read it first.
         self.client = Client(config, follow_index=True, types=types)
         self.lease = self.client.lease
@@ -170,6 +172,7 @@ class Node:
         self._connect_parts()
 
     def _connect_parts(self) -> None:
+        share_migrations(self.client, self.host.kinds)
         self.host.replicas = self.replicas.take
         self.handover.leaves_agents = self.settings.leaves_agents
         self.host.on_lost = self.orphans.claim_lost
@@ -390,6 +393,7 @@ class Node:
         self.outbox.flush()
         self.client.close()
         self._sender.close()
+        self._sender.disconnect()
         self.fleet.consumer.close()
         if self._store is not None:
             self._store.close()

@@ -23,6 +23,7 @@ from headwater.config import Config
 from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.conditions import Condition
+from headwater.forks import closed_in_forks
 from headwater.kafka.round_trips import round_trips_of
 
 log = logging.getLogger("headwater.monitoring")
@@ -192,7 +193,8 @@ class Monitor:
             log.info("metrics of this %s: http://%s/metrics", self._role, self.address)
             threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
             try:
-                yield
+                with closed_in_forks(server.fileno()):
+                    yield
             finally:
                 with suppress(OSError):  # wakes the thread, where the system allows it
                     server.socket.shutdown(socket.SHUT_RDWR)

@@ -410,5 +410,8 @@ def signal_name(status: int) -> str:
 
 
 def headwater_command(*arguments: str) -> list[str]:
-    """The command line of this very installation's ``headwater``."""
-    return [sys.executable, "-m", "headwater", *arguments]
+    """The command line of this very installation's ``headwater``. With ``-P``, the modules of the
+    current folder cannot replace Python's. It is left out if Headwater itself is installed there.
+    """
+    is_here = Path(__file__).resolve().parents[2] == Path.cwd()
+    return [sys.executable, *["-P"] * (not is_here), "-m", "headwater", *arguments]

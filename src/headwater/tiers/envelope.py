@@ -18,8 +18,8 @@ import struct
 
 from headwater.errors import CorruptData, UnsupportedFormat
 
-#: The largest value that a tier takes, 64 MiB.
 MAX_VALUE_BYTES = 64 << 20
+"""The largest value that a tier takes, 64 MiB."""
 
 _MAGIC = b"HWTV"
 _PLAIN, _ENCRYPTED = 1, 2

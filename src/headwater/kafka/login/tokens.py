@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import pkgutil
 import re
 import threading
 import time
@@ -15,6 +14,7 @@ from typing import Any, NamedTuple
 
 from headwater.errors import AuthenticationFailed, ConfigError, HeadwaterError, Unavailable
 from headwater.kafka.properties import security_protocol
+from headwater.loader import load_named
 from headwater.text import error_text
 
 log = logging.getLogger("headwater.kafka")
@@ -150,11 +150,11 @@ def _shared(key: Hashable, fetch: Callable[[], Any]) -> TokenSource:
 
 def _callback(given: Any) -> Any:
     try:
-        found = pkgutil.resolve_name(given) if isinstance(given, str) else given
+        found = load_named(given) if isinstance(given, str) else given
     except Exception as error:  # the user's module may raise anything
         raise ConfigError(
             f"oauth_cb cannot be loaded: {error_text(error)}; write module:function, with a module "
-            "that is installed or on PYTHONPATH"
+            "that is installed, on PYTHONPATH or in the current folder"
         ) from error
     if not callable(found):
         raise ConfigError("oauth_cb must be a function, or name one as module:function")
