@@ -1219,6 +1219,7 @@ class Client:
         self._block(
             ForkedProcess(
                 f"this connection belongs to process {os.getppid()}; a forked process "
-                "must make its own with headwater.connect()"
+                "must make its own with headwater.connect() or headwater.host(), as in gunicorn's "
+                "post_worker_init or Celery's worker_process_init"
             )
         )

@@ -32,8 +32,11 @@ from headwater.loops import LoopThreads
 from headwater.node.debugging import allowing_breakpoints
 from headwater.node.hosted import AgentKind, HostedAgent, kinds_of, share_migrations
 from headwater.process.logs import withholding_content
+from headwater.state.ids import IdLike
+from headwater.state.life import KindLike, kind_name
 from headwater.text import install_hint, keep_loggers_enabled
 from headwater.threads import close_in_thread, in_session_thread
+from headwater.waves import Staged
 
 if TYPE_CHECKING:
     from headwater.node.node import Node, NodeSettings
@@ -111,6 +114,14 @@ class EmbeddedNode:
         """
         return _RunningHost(self._config, self._kinds, self._settings, lambda: None).client
 
+    if not TYPE_CHECKING:  # or type checkers would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(
+                f"the result of host() has no attribute {name!r}; for a client, write "
+                "`with headwater.host(...) as hw` or `hw = headwater.host(...).open()`"
+            )
+
     def __enter__(self) -> Client:
         running = _RunningHost(self._config, self._kinds, self._settings, weakref.ref(self))
         self._blocks.append(running)
@@ -186,9 +197,21 @@ class _RunningHost:
 
 
 class _HostClient(Client):
+    """The client of a host, which may be all that the program has of it."""
+
     def __init__(self, config: Config, types: Iterable[Any], running: _RunningHost) -> None:
         super().__init__(config, types=types)
         self._running = running
+
+    def _starting(self, agent_id: IdLike, kind: KindLike, *args: Any) -> Staged[bool]:
+        if isinstance(kind, type):
+            hosted = self._running.classes.get(kind_name(kind), kind)
+            if hosted is not kind and repr(hosted) == repr(kind):
+                log.warning(
+                    "%s was redefined, but the node runs the earlier class; call host() again",
+                    kind.__name__,
+                )
+        return super()._starting(agent_id, kind, *args)
 
     def close(self) -> None:
         """Disconnect. Unless a block runs the node, drain it first."""

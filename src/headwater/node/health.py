@@ -7,7 +7,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from headwater.fleet.records import NodeMode, PeerReport
 from headwater.forks import closed_in_forks
 from headwater.node.fleet import FleetFollower
 from headwater.process.endpoint import PATHS, Monitor
+from headwater.threads import Waker, waker
 
 log = logging.getLogger("headwater.node")
 
@@ -85,12 +86,18 @@ class HealthEndpoint:
         self._bound = threading.Event()
         self._peers: dict[str, PeerHealth] = {}
         self._next_peer = 0
+        self._sleeping: tuple[Waker, asyncio.Event] | None = None
         self.monitor: Monitor | None = None
         """Its paths are served here, too."""
 
     def run(self, stop: threading.Event) -> None:
         """Serve and probe until the event is set."""
         asyncio.run(self._run(stop))
+
+    def wake(self) -> None:
+        """Let :meth:`run` see its event now, and not only before its next probes."""
+        if (sleeping := self._sleeping) is not None:
+            sleeping[0].wake(sleeping[1])
 
     def await_address(self) -> str:
         """Wait until it listens, and return its address. Raises :class:`ConfigError`."""
@@ -140,11 +147,14 @@ class HealthEndpoint:
         async with ClientSession(
             connector=connector, timeout=ClientTimeout(total=self._interval_s)
         ) as session:
+            self._sleeping = waker(), (woken := asyncio.Event())
             while not stop.is_set():
                 began_s = suspended_clock()
                 await self._probe_peers(session)
                 left_s = self._interval_s - (suspended_clock() - began_s)
-                await asyncio.sleep(max(0.01, min(left_s, self._interval_s)))
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(woken.wait(), max(0.01, min(left_s, self._interval_s)))
+                woken.clear()
 
     async def _health(self, _: web.Request) -> web.Response:
         state = self._describe()

@@ -389,6 +389,8 @@ class Node:
         self.host.thread_steps.stop()
         for pool in (self.tasks, self._moves, self._executions, self.host.wakes):
             pool.stop()
+        self._loops.stopping.set()
+        self.health.wake()
         self._loops.stop()
         self.outbox.flush()
         self.client.close()
