@@ -265,3 +265,59 @@ def test_ctrl_c_and_minutes_of_broken_code_are_no_incident(terminal, hw):
     save("rates.py", "RATE = 3\n")
     terminal.expect("agent claim is done: 3", "agent long is done", "(Pdb)")
     assert not incidents(terminal.config)
+
+
+PROJECT = """
+import logging.config, dotenv, headwater
+dotenv.load_dotenv()
+logging.config.dictConfig({"version": 1})
+
+class Base(headwater.HostedAgent):
+    max_attempts = 1
+
+class Greeter(Base):
+    def step(self, agent):
+        return headwater.Done(self.hw.config.prefix)
+"""
+
+
+@pytest.fixture
+def project(terminal):
+    """All settings are in `.env`, beside files with the names of Python's modules."""
+    variables = environment(terminal.config)
+    kept = {name: variables.pop(name) for name in list(variables) if "HEADWATER_" in name}
+    lines = [f"{name}={value}" for name, value in kept.items()]
+    save(".env", "\n".join([*lines, "HEADWATER_CONSOLE_LISTEN=off", "HEADWATER_RETRIES=1234567"]))
+    save("app.py", PROJECT)
+    for name in sys.stdlib_module_names:
+        save(f"{name}.py", f"print('imported', {name!r}); raise SystemExit(9)")
+
+    def run(*words):
+        command = [sys.executable, "-P", "-c", LOGIN, "-P", "-m", "headwater", *words]
+        terminal.process = subprocess.Popen(command, stdin=terminal.device, env=variables)
+
+    return run
+
+
+def test_an_ordinary_project_has_one_set_of_settings(terminal, hw, project):
+    prefix = terminal.config.prefix
+    project("up", "app.py", "--reload")
+    terminal.expect(f"export HEADWATER_PREFIX={prefix}", "dotenv run", "running Greeter")
+    hw.start("first", kind="Greeter")
+    terminal.expect(f"agent first is done: {prefix!r}")
+    eventually(lambda: hw.snapshots("first"), 60, "the compactor works on these topics")
+    save(".env", Path(".env").read_text().replace(prefix, "other."))
+    save("app.py", PROJECT + "\n")
+    terminal.expect("changed HEADWATER_PREFIX since", "running Greeter")
+    hw.start("second", kind="Greeter")
+    terminal.expect(f"agent second is done: {prefix!r}")
+    terminal.interrupt()
+    assert not [each for each in ("imported ", "1234567", "console is") if each in terminal.text]
+
+
+def test_a_supervised_node_runs_an_ordinary_project(terminal, hw, project):
+    project("node", "run", "app.py")
+    terminal.expect("for agents of kind Greeter")
+    hw.start("first", kind="Greeter")
+    assert hw.result("first", timeout=60) == terminal.config.prefix
+    assert "imported " not in terminal.text

@@ -24,7 +24,7 @@ def test_a_stale_page_fails_the_check_and_is_left_alone(page):
 
 @pytest.mark.parametrize("package", api_reference.PACKAGES + api_reference.APPS)
 def test_every_exported_name_has_an_entry(page, package):
-    entry = r"(?m)^### `(?:[\w.]+\.)?(\w+)`|^- `headwater[\w.]*\.(\w+)` \S|(?:── |^    )(\w+)  "
+    entry = r"(?m)^### `(?:[\w.]+\.)?(\w+)`|^- `headwater[\w.]*\.(\w+)` \S|(?:── |^    )(\w+)\s"
     entries = {"".join(each) for each in re.findall(entry, page.read_text())}
     module = import_module(f"headwater{package}")
     assert set(getattr(module, "__all__", ())) & set(dir(module)) <= entries

@@ -159,12 +159,13 @@ def _of_leaders(
             left_s = max(_AGAIN_S, min(next(timeouts), began + timeout_s - time.monotonic()))
             answers = ask(list(left.values()), left_s)
         except KafkaException as error:
-            answers, failed = {}, error
+            # A kept traceback would hold this frame, and so the client, until a garbage collection.
+            answers, failed = {}, error.with_traceback(None)
         for place, answer in answers.items():
             try:
                 found[place.partition] = _result(answer)
             except KafkaException as error:
-                failed = error
+                failed = error.with_traceback(None)
             else:
                 del left[place.partition]
         if failed is not None:

@@ -296,7 +296,7 @@ class Node:
             loops.start("source", intake.run)
         if self._store is not None:
             loops.start("erased", partial(remove_erased, self._store, self.host.life.recovery))
-        self.tasks.submit(self.orphans.claim_at_start)
+        self.tasks.submit(partial(self.orphans.claim_at_start, loops.stopping))
         log.info(
             "node %s started at %s, for agents of kind %s",
             self.config.node_id, self.reporter.address, ", ".join(self.host.kinds),

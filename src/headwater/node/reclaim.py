@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 
 from headwater.agent.claim import CLAIM_TRIPS
-from headwater.clock import Clock, suspended_clock
+from headwater.clock import Clock, PolledTimeout, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
@@ -118,17 +118,23 @@ class OrphanClaimer:
         self._clock = clock
         self._missing_since: dict[tuple[str, int], float] = {}
 
-    def claim_at_start(self) -> None:
+    def claim_at_start(self, stop: threading.Event) -> None:
         """Claim the agents of the node's previous process, except those that may have crashed it:
         the strategy for NODE_FAILURE counts their crashes.
         """
         fleet = self._fleet
-        if not (fleet.routes_read.wait(_START_S) and fleet.heartbeats_read.wait(_START_S)):
-            log.warning(
-                "routes or heartbeats were not read in %.0f s; the node's agents start in %.0f s",
-                _START_S, ORPHANED_AFTER_S,
-            )  # fmt: skip
-            return
+        for has_read in (fleet.routes_read, fleet.heartbeats_read):
+            limit = PolledTimeout(_START_S)
+            while not has_read.wait(0.1):
+                if stop.is_set():
+                    return
+                if limit.has_expired():
+                    log.warning(
+                        "routes or heartbeats were not read in %.0f s; the node's agents start in "
+                        "%.0f s",
+                        _START_S, ORPHANED_AFTER_S,
+                    )  # fmt: skip
+                    return
         routes = [route for route in fleet.own_routes() if route.moves_on_failure]
         suspects = {r.agent_id for r in routes if fleet.may_have_caused_crash(r)}
         if suspects:

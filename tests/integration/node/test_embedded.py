@@ -1,14 +1,17 @@
 """`headwater.host()` on a real broker, without any service."""
 
 import asyncio
+import gc
 import os
 import signal
 import socket
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from dataclasses import dataclass
 
+import anyio
 import pytest
 
 import headwater
@@ -154,3 +157,118 @@ def test_empty_steps_are_slowed_until_a_message_arrives(config, monkeypatch, cap
         eventually(lambda: "agent poller is slowed down" in caplog.text, 60, "the node to act")
         hw.send("poller", "now")
         assert hw.result("poller", timeout=60) == 6
+
+
+def node_threads():
+    return [each.name for each in threading.enumerate()].count("headwater-node")
+
+
+def expense(*upgrades):
+    class Expense(HostedAgent):
+        migrations = headwater.Migrations() if upgrades else None
+
+        def step(self, agent):
+            if agent.agent_id == "report":
+                return Done([type(agent.state.task).__name__, self.hw.get("old").state.task])
+            return Wait("approval")
+
+    for number, upgrade in enumerate(upgrades, 1):
+        Expense.migrations.upgrade(from_version=number)(upgrade)
+    return Expense
+
+
+def to_cents(state):
+    state.task *= 100
+
+
+def test_the_client_and_the_steps_see_the_same_states(config):
+    old, new = expense(), expense(to_cents)
+    with headwater.host(old, Asker, config=config) as hw:
+        for name, kind in {"old": old, "stopped": old, "other": Asker}.items():
+            hw.start(name, kind=kind, task=40)
+            await_status(hw, name, "waiting")
+        hw.stop("stopped")
+    with headwater.host(new, Asker, config=config, types=iter([Answer])) as hw:
+        hw.start("new", kind=new, task=4000)
+        names = ["old", "new", "other"]
+        assert [hw.get(name).state.task for name in names] == [4000, 4000, 40]
+        assert hw.get("old", level="strong").state.task == next(hw.watch("old")).state.task == 4000
+        assert sorted(each.state.task for each in hw.recover_many(names)) == [40, 4000, 4000]
+        with hw.agent("stopped") as agent, agent.change() as state:
+            state.task += 1
+        with hw.agent("own", kind="Expense") as agent, agent.change() as state:
+            state.task = 7
+        stored = [hw.recover(name, upgrade=False).state for name in ("old", "stopped", "own")]
+        versions = [(each.task, each.metadata.get("headwater.state_version")) for each in stored]
+        assert versions == [(40, None), (4001, 2), (7, 2)]
+    with headwater.host(new, config=config, types=[Answer]) as hw:
+        hw.start("report", kind=new, task=Answer("?"))
+        assert hw.result("report", timeout=60) == ["Answer", 4000]
+
+
+@pytest.mark.parametrize("enter", ["open", "__enter__"])
+def test_a_host_without_a_block_runs_until_it_is_closed_or_replaced(config, enter, caplog):
+    def define(value):
+        return type("Cell", (HostedAgent,), {"step": lambda self, agent: Done(value)})
+
+    first = getattr(headwater.host(define(1), config=config), enter)()
+    gc.collect()
+    first.start("a", kind=(edited := define(2)))
+    assert first.result("a", timeout=60) == 1 and "call host() again" in caplog.text
+    with closing(getattr(headwater.host(edited, config=config), enter)()) as hw:
+        hw.start("b", kind=edited)
+        assert (hw.result("b", timeout=60), node_threads()) == (2, 1)
+        with pytest.raises(headwater.SessionClosed):
+            first.get("a")
+    assert node_threads() == 0
+
+
+def test_a_block_keeps_its_node_beside_a_newer_class_and_without_its_client(config):
+    with headwater.host(expense(), config=config) as hw, headwater.host(expense(), config=config):
+        hw.close()
+        assert node_threads() == 2
+
+
+def test_a_cancelled_scope_of_anyio_closes_the_node_and_the_connection(config):
+    async def main():
+        for manager in (headwater.host(Asker, config=config), headwater.connect(config)):
+            with anyio.CancelScope() as scope:
+                async with manager as hw:
+                    scope.cancel()
+                    await anyio.sleep(60)
+            assert scope.cancelled_caught and node_threads() == 0
+            with pytest.raises(headwater.SessionClosed):
+                await hw.get("a")
+
+    anyio.run(main)
+
+
+def test_a_process_drains_at_its_exit_and_its_forks_take_nothing_along(config):
+    script = """if True:
+        from tests.integration.node.test_embedded import *
+        import logging.config, psutil
+        gc.disable()
+        count = lambda: sum("rdk:main" in open(f"/proc/self/task/{each}/comm").read()
+                            for each in os.listdir("/proc/self/task"))
+        with headwater.host(Asker):
+            pass
+        if sys.platform == "linux":
+            eventually(lambda: not count(), 30, "all Kafka clients end")
+        hw = headwater.host(Asker).open()
+        logging.config.dictConfig({"version": 1})
+        for name, status in {"wait": "waiting", "fail": "paused"}.items():
+            hw.start(name, kind=Asker, task=name)
+            await_status(hw, name, status)
+        if not (pid := os.fork()):
+            hw.close()
+            gc.collect()
+            sys.exit(sum(each.status == "LISTEN" for each in psutil.Process().net_connections()))
+        assert os.waitpid(pid, 0)[1] == 0 and hw.locate("wait").node_id
+    """
+    command = [sys.executable, "-c", script]
+    done = subprocess.run(
+        command, cwd=ROOT, env=environment(config), capture_output=True, check=False
+    )
+    assert done.returncode == 0 and b"agent fail: its step failed" in done.stderr, done.stderr
+    with headwater.connect(config) as hw:
+        assert hw.locate("wait").node_id == ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -137,7 +138,7 @@ def test_at_start_a_node_claims_the_agents_of_its_previous_process() -> None:
         Route(agent_id="d", kind="K", node_id=OURS),
     ]
     stage.suspects = {"d"}
-    stage.orphans.claim_at_start()
+    stage.orphans.claim_at_start(threading.Event())
     assert stage.claimed == ["a", "b"]
     assert stage.paused == {"b"}
 
