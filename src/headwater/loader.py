@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import traceback
@@ -17,6 +18,8 @@ from typing import Any
 
 from headwater.errors import ConfigError
 from headwater.text import error_text
+
+log = logging.getLogger("headwater")
 
 
 def load_app(name: str) -> ModuleType:
@@ -80,11 +83,28 @@ def _make_importable(path: Path) -> str:
 
 def add_project_folder(folder: Path) -> None:
     """Let the application import from ``folder`` first, as a script in it would."""
-    if sys.path[:1] != [str(folder)]:
-        sys.path.insert(0, str(folder))
+    if str(folder) not in _standard_modules.folders and (hidden := _hidden_files(folder)):
+        log.warning(
+            "%s cannot be imported, because Python's own modules of these names are in use; rename "
+            "those that your code imports",
+            ", ".join(hidden),
+        )
     _standard_modules.folders.add(str(folder))
     if _standard_modules not in sys.meta_path:
         sys.meta_path.insert(0, _standard_modules)
+    if sys.path[:1] != [str(folder)]:  # last: another thread may be importing a library
+        sys.path.insert(0, str(folder))
+
+
+def _hidden_files(folder: Path) -> list[str]:
+    """The files whose names already stand for standard modules. A package's files have others."""
+    files = {each.stem: each for each in folder.glob("*.py")}
+    used = [] if "__init__" in files else sys.stdlib_module_names & files.keys() & set(sys.modules)
+    return sorted(
+        files[name].name
+        for name in used
+        if getattr(sys.modules[name], "__file__", "") != str(files[name])
+    )
 
 
 class _StandardModules:

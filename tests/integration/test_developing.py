@@ -277,7 +277,7 @@ class Base(headwater.HostedAgent):
 
 class Greeter(Base):
     def step(self, agent):
-        return headwater.Done(self.hw.config.prefix)
+        return headwater.Done({1: self.hw.config.prefix})
 """
 
 
@@ -290,7 +290,7 @@ def project(terminal):
     save(".env", "\n".join([*lines, "HEADWATER_CONSOLE_LISTEN=off", "HEADWATER_RETRIES=1234567"]))
     save("app.py", PROJECT)
     for name in sys.stdlib_module_names:
-        save(f"{name}.py", f"print('imported', {name!r}); raise SystemExit(9)")
+        save(f"{name}.py", f"print('shadowed', {name!r}); raise SystemExit(9)")
 
     def run(*words):
         command = [sys.executable, "-P", "-c", LOGIN, "-P", "-m", "headwater", *words]
@@ -304,20 +304,20 @@ def test_an_ordinary_project_has_one_set_of_settings(terminal, hw, project):
     project("up", "app.py", "--reload")
     terminal.expect(f"export HEADWATER_PREFIX={prefix}", "dotenv run", "running Greeter")
     hw.start("first", kind="Greeter")
-    terminal.expect(f"agent first is done: {prefix!r}")
+    terminal.expect(f"agent first is done: {{1: {prefix!r}}}")
     eventually(lambda: hw.snapshots("first"), 60, "the compactor works on these topics")
     save(".env", Path(".env").read_text().replace(prefix, "other."))
     save("app.py", PROJECT + "\n")
     terminal.expect("changed HEADWATER_PREFIX since", "running Greeter")
     hw.start("second", kind="Greeter")
-    terminal.expect(f"agent second is done: {prefix!r}")
+    terminal.expect(f"agent second is done: {{1: {prefix!r}}}")
     terminal.interrupt()
-    assert not [each for each in ("imported ", "1234567", "console is") if each in terminal.text]
+    assert not [each for each in ("shadowed", "1234567", "console is") if each in terminal.text]
 
 
 def test_a_supervised_node_runs_an_ordinary_project(terminal, hw, project):
     project("node", "run", "app.py")
     terminal.expect("for agents of kind Greeter")
     hw.start("first", kind="Greeter")
-    assert hw.result("first", timeout=60) == terminal.config.prefix
-    assert "imported " not in terminal.text
+    assert hw.result("first", timeout=60) == {1: terminal.config.prefix}
+    assert "shadowed" not in terminal.text

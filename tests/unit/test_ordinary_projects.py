@@ -100,7 +100,9 @@ def test_only_the_application_gets_a_file_with_the_name_of_a_standard_module():
         "import colorsys, pdb\nfrom headwater import HostedAgent\n"  # pdb imports cmd
         f"assert colorsys.OWN\nclass A(HostedAgent):\n{STEP}"
     )
-    python("from headwater.node.hosted import load_kinds; assert 'A' in load_kinds(['sched.py'])")
+    Path("types.py").write_text("raise SystemExit(9)")
+    done = python("from headwater.node.hosted import load_kinds; print(*load_kinds(['sched.py']))")
+    assert done.stdout == "A\n" and done.stderr.startswith("types.py cannot be imported")
 
 
 def test_a_function_of_a_setting_is_found_in_the_current_folder():
@@ -168,6 +170,25 @@ def test_a_forked_child_keeps_neither_a_lock_nor_the_port_of_metrics():
             assert parent.recv(1) == b"0"
         with lock():
             pass
+    """)
+
+
+def test_a_step_can_terminate_a_process_that_it_has_just_forked():
+    python("""
+        import multiprocessing, signal, time
+        from concurrent.futures import ThreadPoolExecutor
+        from headwater.process.signals import STOPS, handling
+
+        def step():
+            child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(30,))
+            child.start()
+            child.terminate()
+            child.join()
+            return child.exitcode, signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+        with handling(STOPS, lambda *_: None), ThreadPoolExecutor() as threads:
+            for _ in range(10):
+                assert threads.submit(step).result() == (-signal.SIGTERM, set())
     """)
 
 

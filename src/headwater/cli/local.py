@@ -62,7 +62,8 @@ if TYPE_CHECKING:
 _BROKERS = click.Choice(["1", "3"])
 _CHECK_INTERVAL_S = 0.2
 _SERVICES = [name for name in SERVICES if name != "compactor"]
-_ANNOUNCED = ("HEADWATER_BOOTSTRAP_SERVERS", "HEADWATER_PREFIX", "HEADWATER_NODE_ID")
+_ANNOUNCED = {f"HEADWATER_{name}" for name in ("BOOTSTRAP_SERVERS", "PREFIX")}
+_ONLY_FOR_UP = {LISTEN_VARIABLE, "HEADWATER_NODE_ID", "HEADWATER_PARTITIONS"}
 _SILENCE_S = 60.0
 """The services' process is killed if its main thread cannot run for this long."""
 
@@ -350,7 +351,7 @@ def _announce(
         echo(f"export HEADWATER_PREFIX={shell_word(config.prefix or EMPTY)}")
     say("")
     # Only their names: the values may be secrets.
-    if others := [name for name in of_app if name not in _ANNOUNCED]:
+    if others := [name for name in of_app if name not in _ANNOUNCED | _ONLY_FOR_UP]:
         say(f"It also needs the application's {', '.join(others)}.")
         say("If they are in .env, put `dotenv run --` before each command.")
     first = "start ID --kind KIND" if has_node else "demo"

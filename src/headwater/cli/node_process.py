@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import signal
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping
@@ -28,6 +27,7 @@ from headwater.cli.options import (
 )
 from headwater.cli.output import say
 from headwater.errors import ConfigError
+from headwater.process.signals import STOPS, handling
 from headwater.text import install_hint, keep_loggers_enabled
 
 log = logging.getLogger("headwater.node")
@@ -186,8 +186,7 @@ def _stop_event(limit_s: float) -> Iterator[threading.Event]:
         stopping.set()
         exit_after(limit_s)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handle)
+    click.get_current_context().with_resource(handling(STOPS, handle))  # until the process ends
     yield stopping
 
 

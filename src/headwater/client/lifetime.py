@@ -5,8 +5,10 @@ from __future__ import annotations
 import atexit
 import ctypes
 import os
+import threading
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -52,6 +54,24 @@ def never_free(objects: Iterable[object]) -> None:
     """
     for each in objects:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(each))
+
+
+def before_executors_stop(call: Callable[[], None]) -> None:
+    """Make a call when the main thread ends, unless other threads keep the program running. Later,
+    in ``atexit``, the executors of ``concurrent.futures`` refuse all work.
+    """
+
+    def call_if_last() -> None:
+        workers = {*thread._threads_queues, *process._threads_wakeups, threading.main_thread()}
+        if all(each.daemon or each in workers for each in threading.enumerate()):
+            call()
+
+    # Python has no public hook for this. These calls are made newest first, so ours comes before
+    # those of the two modules.
+    with suppress(AttributeError, RuntimeError):
+        from concurrent.futures import process, thread
+
+        threading._register_atexit(call_if_last)  # type: ignore[attr-defined]
 
 
 def _forked() -> None:

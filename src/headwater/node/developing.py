@@ -69,10 +69,16 @@ class DevelopmentNode:
         elif outcome is not None and outcome.error is not None:
             log.info("agent %s failed: %s", name, Content(outcome.error))
         elif outcome is not None and outcome.value is not None:
-            result = clean_text(repr(outcome.value), _LONGEST_RESULT)
-            log.info("agent %s is done: %s", name, Content(result))
+            log.info("agent %s is done: %s", name, Content(self._shown(outcome.value)))
         else:
             log.info("agent %s is done", name)
+
+    def _shown(self, stored: object) -> str:
+        value = self._host.life.recovery.types.load(stored)
+        try:
+            return clean_text(repr(value), _LONGEST_RESULT)
+        except Exception:  # noqa: BLE001 - the application's __repr__ must not fail its agent
+            return type(value).__name__
 
     def wake_agents(self) -> None:
         """Give each unfinished agent a step, and each of its set-aside messages an attempt."""

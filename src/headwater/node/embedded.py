@@ -11,6 +11,7 @@ import re
 import secrets
 import socket
 import threading
+import traceback
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -22,7 +23,7 @@ from headwater.client import Client
 from headwater.client.aio import AsyncClient
 from headwater.client.connection import resolved_config
 from headwater.client.green import check_real_threads
-from headwater.client.lifetime import never_free
+from headwater.client.lifetime import before_executors_stop, never_free
 from headwater.config import Config, Settings
 from headwater.config.convert import DurationLike, as_address, as_count, as_duration
 from headwater.errors import ConfigError, LocalKafkaError, describe
@@ -44,6 +45,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("headwater.node")
 
 _CHECK_S = 0.1
+_IMPORTERS: dict[tuple[object, str], str] = {
+    ("headwater.loader", "load_module"): "this command",
+    ("multiprocessing.spawn", "prepare"): "a worker of a process pool",
+}
 
 
 def host(
@@ -158,6 +163,7 @@ class _RunningHost:
         self.block = block
         self._closing = threading.RLock()
         keep_loggers_enabled()
+        _warn_if_unintended()
         self._close_outdated()
         with ExitStack() as parts:
             parts.enter_context(withholding_content(config))
@@ -225,7 +231,25 @@ def _leave_to_parent() -> None:
     _hosts.clear()
 
 
+def _close_those_without_block() -> None:
+    for each in list(_hosts):
+        if each.block() is None:
+            each.close()
+
+
+def _warn_if_unintended() -> None:
+    """Processes that import a module only for its definitions also run its top level."""
+    for frame, _ in traceback.walk_stack(None):
+        if importer := _IMPORTERS.get((frame.f_globals.get("__name__"), frame.f_code.co_name)):
+            log.warning(
+                "%s has imported a module that calls host(), and now runs a node for it too; move "
+                'that call below `if __name__ == "__main__":`, or into another module',
+                importer,
+            )
+
+
 os.register_at_fork(after_in_child=_leave_to_parent)
+before_executors_stop(_close_those_without_block)
 
 
 @contextmanager

@@ -35,6 +35,10 @@ class ImportedFiles:
     """
 
     def __init__(self) -> None:
+        # Not on the thread that waits: by then, the project's files could replace its imports.
+        from watchfiles import watch
+
+        self._watch = watch
         self._stamps: dict[Path, _Stamp] = {}
         self._written: set[str] = set()
         self._searched: set[Path] = set()
@@ -79,13 +83,11 @@ class ImportedFiles:
 
     def wait(self, stop: threading.Event) -> Path | None:
         """The next file that is saved; None once ``stop`` is set."""
-        from watchfiles import watch
-
         while not (stop.is_set() or (path := self.saved())):
             folders = self._folders()
             try:
                 # Folders, since an atomic save replaces the file. Events only say when to look.
-                for _ in watch(
+                for _ in self._watch(
                     *folders, watch_filter=None, recursive=False, stop_event=stop,
                     debounce=_DEBOUNCE_MS, rust_timeout=_LOOK_MS, yield_on_timeout=True,
                 ):  # fmt: skip

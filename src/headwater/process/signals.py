@@ -2,22 +2,55 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
+from typing import Any
 
 STOPS = (signal.SIGTERM, signal.SIGINT)
+
+_blocks: list[tuple[object, dict[int, Any]]] = []
+"""The handler of each open block, and the handlers that it has replaced."""
+_forking = threading.local()
 
 
 @contextmanager
 def handling(
     numbers: Iterable[int], handler: Callable[[int, FrameType | None], object]
 ) -> Iterator[None]:
-    """Handle these signals within the block, and as before after it. Main thread only."""
+    """Handle these signals within the block, and as before after it. Main thread only.
+
+    A forked child gets the former handlers, or a step could not terminate its process pool.
+    """
     before = {number: signal.signal(number, handler) for number in numbers}
+    _blocks.append((handler, before))
     try:
         yield
     finally:
+        _blocks.remove((handler, before))
         for number, former in before.items():
             signal.signal(number, former)
+
+
+def _before_fork() -> None:
+    # Python drops a signal that reaches the child before its handlers are restored.
+    numbers = {number for _, before in list(_blocks) for number in before}
+    _forking.held = numbers - signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+
+def _after_fork() -> None:
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _forking.held)
+
+
+def _in_child() -> None:
+    for handler, before in reversed(_blocks):
+        for number, former in before.items():
+            if signal.getsignal(number) == handler:  # the application may have set its own
+                signal.signal(number, former)
+    _after_fork()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)

@@ -243,6 +243,36 @@ def test_a_cancelled_scope_of_anyio_closes_the_node_and_the_connection(config):
     anyio.run(main)
 
 
+@pytest.mark.parametrize("has_thread", [False, True])
+def test_the_end_of_the_main_thread_fails_no_step_and_no_other_thread(config, has_thread, tmp_path):
+    (tmp_path / "late.py").write_text(f"""if True:
+        import threading, time, headwater
+        from concurrent.futures import ThreadPoolExecutor
+        began, pool = threading.Event(), ThreadPoolExecutor()
+        pool.submit(int)
+
+        class Late(headwater.HostedAgent):
+            def step(self, agent):
+                began.set()
+                time.sleep(1)
+                return headwater.Done(7 if {has_thread} else pool.submit(abs, -7).result())
+
+        hw = headwater.host(Late, grace=60).open()
+        hw.start("late", kind=Late)
+        began.wait()
+        if {has_thread}:
+            threading.Thread(target=lambda: print(hw.result("late"), hw.status("late"))).start()
+    """)
+    command = [sys.executable, "-c", "from headwater.loader import *; load_module('late.py')"]
+    done = subprocess.run(
+        command, cwd=tmp_path, env=environment(config), capture_output=True, text=True, check=True
+    )
+    assert done.stdout == "7 done\n" * has_thread
+    assert done.stderr.startswith("this command has imported a module that calls host()")
+    with headwater.connect(config) as hw:
+        assert hw.result("late", timeout=30) == 7
+
+
 def test_a_process_drains_at_its_exit_and_its_forks_take_nothing_along(config):
     script = """if True:
         from tests.integration.node.test_embedded import *
