@@ -14,14 +14,13 @@ import click
 import pytest
 
 from benchmarks.child import checkout_environment
-from headwater import ConfigError, Done, HostedAgent, Migrations, Wait
+from headwater import ConfigError
 from headwater.cli import cli
 from headwater.cli.app_settings import AppSettings, keeping_settings
 from headwater.cli.local import existing_kafka
 from headwater.node.debugging import allowing_breakpoints
 from headwater.node.hosted import load_kinds
 from headwater.process.supervise import headwater_command
-from headwater.testing import Harness
 
 STEP = "    def step(self, agent): ...\n"
 
@@ -190,27 +189,6 @@ def test_a_step_can_terminate_a_process_that_it_has_just_forked():
             for _ in range(10):
                 assert threads.submit(step).result() == (-signal.SIGTERM, set())
     """)
-
-
-def test_a_step_reads_another_agent_in_the_layout_of_its_node():
-    class Old(HostedAgent):
-        def step(self, agent):
-            return Wait()
-
-    class Expense(Old):
-        former_kinds = ("Old",)
-        migrations = Migrations()
-        migrations.upgrade(from_version=1)(lambda state: setattr(state, "task", state.task * 100))
-
-    class Report(HostedAgent):
-        def step(self, agent):
-            return Done(self.hw.get("expense").state.task)
-
-    with Harness(Old) as harness:
-        harness.start("expense", kind=Old, task=40)
-        harness.deploy(Expense, Report)
-        harness.start("report", kind=Report)
-        assert harness.result("report") == 4000
 
 
 def test_overlapping_hosts_share_one_debugger():

@@ -221,14 +221,17 @@ def _is_vacant(address: str) -> bool:
     """Whether these brokers are all on this machine, and none of them is running."""
     from headwater.local.settings import LOOPBACK
 
+    local = re.compile(rf"(?:\w+://)?(localhost|{re.escape(LOOPBACK)})(?::(\d{{1,5}}))?")
     for each in address.split(","):
-        found = re.fullmatch(
-            rf"(?:\w+://)?(localhost|{re.escape(LOOPBACK)})(?::(\d{{1,5}}))?", each
-        )
-        if found is None:
+        if (found := local.fullmatch(each)) is None:
             return False
-        with suppress(OSError), socket.create_connection((found[1], int(found[2] or 9092)), 1.0):
-            return False
+        try:
+            socket.create_connection((found[1], int(found[2] or 9092)), 1.0).close()
+        except TimeoutError:  # a slow broker is there, too
+            pass
+        except OSError:
+            continue
+        return False
     return True
 
 

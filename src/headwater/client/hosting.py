@@ -41,8 +41,7 @@ def claim_many(
     loaded = dict.fromkeys([*receivers, *(older if len(older) >= BULK_FROM else ())])
     # They are kept while this reference exists.
     _inboxes = client._inboxes.prefetch(loaded, young, options.get("replicas", {}))
-    # The node upgrades a state only before its next step, and leaves a newer one to other nodes.
-    for each in client._open_many(names, upgrade=False, **options):
+    for each in client._open_many(names, **options):
         session = each.session
         if session and each.agent_id in loaded and CURSOR in runtime_of(session._document):
             session._inbox.feed.arrived()  # it has taken messages before, so it keeps the inbox

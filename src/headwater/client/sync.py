@@ -283,7 +283,6 @@ class Client:
         ours: bool = False,
         owner: bytes = b"",
         objection: Callable[[Head], str] | None = None,
-        upgrade: bool = True,
     ) -> Iterator[Opened]:
         """For nodes. ``replicas`` were read before; this call takes them over. ``heartbeats`` is a
         tracker that the caller feeds; without one, the owners' leases count from now. ``ours``:
@@ -297,14 +296,14 @@ class Client:
         with closing(taken):
             for each in taken:
                 try:
-                    opened = self._opened(each, upgrade)
+                    opened = self._opened(each)
                 except BaseException:
                     if each.claim is not None:
                         self._claims.give_up(each.who.agent_id, (each.claim.nonce,))
                     raise
                 yield opened
 
-    def _opened(self, taken: Taken, upgrade: bool) -> Opened:
+    def _opened(self, taken: Taken) -> Opened:
         agent_id = taken.who.agent_id
         if taken.claim is None:
             return Opened(agent_id=agent_id, error=taken.error)
@@ -312,8 +311,7 @@ class Client:
         self._sessions.add(session)
         try:
             delete_inherited_inbox(self._context, session.recovered)
-            if upgrade:
-                self._upgrades.publish(session)
+            self._upgrades.publish(session)
         except HeadwaterError as error:
             release_or_log(session)
             return Opened(agent_id=agent_id, error=error)

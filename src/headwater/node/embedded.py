@@ -23,6 +23,7 @@ from headwater.client import Client
 from headwater.client.aio import AsyncClient
 from headwater.client.connection import resolved_config
 from headwater.client.green import check_real_threads
+from headwater.client.hosting import use_migrations
 from headwater.client.lifetime import before_executors_stop, never_free
 from headwater.config import Config, Settings
 from headwater.config.convert import DurationLike, as_address, as_count, as_duration
@@ -31,7 +32,7 @@ from headwater.local.lock import file_lock
 from headwater.local.paths import nodes_dir
 from headwater.loops import LoopThreads
 from headwater.node.debugging import allowing_breakpoints
-from headwater.node.hosted import AgentKind, HostedAgent, kinds_of, share_migrations
+from headwater.node.hosted import AgentKind, HostedAgent, by_every_name, kinds_of
 from headwater.process.logs import withholding_content
 from headwater.state.ids import IdLike
 from headwater.state.life import KindLike, kind_name
@@ -172,7 +173,7 @@ class _RunningHost:
             # Not the node's client: this one outlasts a node that is drained or replaced.
             self.client = _HostClient(config.with_(node_id=f"{name}-client"), settings.types, self)
             parts.callback(Client.close, self.client)
-            share_migrations(self.client, kinds)
+            use_migrations(self.client, {n: k.migrations for n, k in by_every_name(kinds).items()})
             settings = replace(settings, data_dir=folder)
             parts.enter_context(_running(config.with_(node_id=name), kinds, settings))
             self._parts = parts.pop_all()

@@ -20,7 +20,6 @@ from headwater.agent.steps import DONE as DONE
 from headwater.agent.steps import DoneType as DoneType
 from headwater.agent.steps import StepCycle
 from headwater.client import Client
-from headwater.client.hosting import use_migrations
 from headwater.client.migrations import Migrations, is_fresh, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration, as_switch
 from headwater.errors import ConfigError, describe
@@ -315,11 +314,6 @@ def by_every_name(kinds: Mapping[str, AgentKind]) -> dict[str, AgentKind]:
                     "remove it from `former_kinds`"
                 )
     return named
-
-
-def share_migrations(client: Client, kinds: Mapping[str, AgentKind]) -> None:
-    """Let a connection see the states of these kinds in the layout that their steps see."""
-    use_migrations(client, {name: kind.migrations for name, kind in by_every_name(kinds).items()})
 
 
 def load_kinds(specs: Iterable[str]) -> dict[str, AgentKind]:

@@ -39,7 +39,7 @@ from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
 from headwater.node.holds import NodeHolds
 from headwater.node.host import AgentHost
-from headwater.node.hosted import AgentKind, share_migrations
+from headwater.node.hosted import AgentKind
 from headwater.node.intake import SourceIntake
 from headwater.node.metrics import NodeMetrics
 from headwater.node.outbox import Outbox
@@ -172,7 +172,6 @@ class Node:
         self._connect_parts()
 
     def _connect_parts(self) -> None:
-        share_migrations(self.client, self.host.kinds)
         self.host.replicas = self.replicas.take
         self.handover.leaves_agents = self.settings.leaves_agents
         self.host.on_lost = self.orphans.claim_lost

@@ -18,7 +18,7 @@ from headwater.node.command_queue import ReplyStream
 from headwater.node.commands import MOST_AGENTS, CommandExecutor
 from headwater.node.holds import NodeHolds
 from headwater.node.host import AgentHost
-from headwater.node.hosted import AgentKind, share_migrations
+from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Outbox
 from headwater.node.reclaim import OrphanClaimer
 from headwater.node.report import agent_record
@@ -55,7 +55,6 @@ class MemoryNode(AgentHost):
         unused: Any = None
         tasks = stand_in(submit=self.tasks.append, run_all=_run_all)
         client = MemoryClient(process, ProcessRole.NODE)
-        share_migrations(client, kinds)
         super().__init__(client, kinds, Outbox(sender, lease), unused, tasks)
         self.clock, self.now_ms = self._now_s, self.life.context.now_ms
         self.routes.known = self._route

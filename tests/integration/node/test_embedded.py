@@ -203,7 +203,7 @@ def test_the_client_and_the_steps_see_the_same_states(config):
         assert versions == [(40, None), (4001, 2), (7, 2)]
     with headwater.host(new, config=config, types=[Answer]) as hw:
         hw.start("report", kind=new, task=Answer("?"))
-        assert hw.result("report", timeout=60) == ["Answer", 4000]
+        assert hw.result("report", timeout=60) == ["Answer", 40]  # self.hw reads what is stored
 
 
 @pytest.mark.parametrize("enter", ["open", "__enter__"])
