@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import selectors
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
@@ -85,6 +86,9 @@ class EventLoop(asyncio.SelectorEventLoop):
         return near, near.protocol
 
 
+_NO_SOCKET = os.open(os.devnull, os.O_RDONLY)
+
+
 class Server:
     """Listens in a simulated process, and is the only one of its sockets."""
 
@@ -100,6 +104,10 @@ class Server:
     def getsockname(self) -> tuple[str, int]:
         """As a socket's."""
         return HOST, self.port
+
+    def fileno(self) -> int:
+        """A descriptor that a forked child may replace without harm."""
+        return _NO_SOCKET
 
     def close(self) -> None:
         """Refuse connections from now on."""
