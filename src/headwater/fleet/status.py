@@ -69,13 +69,6 @@ StatusLike = str | Iterable[str]
 """A `LifeStatus` or its text, or several of them."""
 
 
-def life_status(
-    head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
-) -> LifeStatus:
-    """The status for :func:`situation_of`."""
-    return STATUSES[situation_of(head, life, route, owner)]
-
-
 def situation_of(
     head: Head, life: LifeEntry, route: Route | None, owner: NodeProcess | None
 ) -> Situation:

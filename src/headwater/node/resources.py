@@ -77,13 +77,10 @@ def _rounded(measured: float) -> float:
     return math.ldexp(round(mantissa * 256), exponent - 8)
 
 
-def memory_limit(cgroup: Path = _CGROUP) -> int:
-    """The lowest memory limit of this process, in bytes: of machine, control groups and rlimit."""
-    return _lowest_memory_limit(cgroup)[0]
-
-
 def _lowest_memory_limit(cgroup: Path) -> tuple[int, Path | None]:
-    """Also its control group, if it has one; among equals the outermost, which fills first."""
+    """The lowest limit of the machine, the control groups and the rlimit, in bytes; and the control
+    group that sets it, if any. Among equal groups that is the outermost, which fills first.
+    """
     lowest = min(psutil.virtual_memory().total, _limit(resource.RLIMIT_AS, 1 << 62))
     limiting = None
     for group in groups(cgroup, "memory"):

@@ -27,7 +27,7 @@ from headwater.fleet.conditions import Condition
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import ReceivedHeartbeat
 from headwater.fleet.records import AgentReport, Heartbeat, KindReport, Metric, ProcessRole, Route
-from headwater.fleet.status import life_status
+from headwater.fleet.status import STATUSES, situation_of
 from headwater.fleet.usage import LimitReport, SourceReport
 from headwater.log.lives import NO_LIFE
 from headwater.state.types import Types
@@ -241,7 +241,7 @@ def test_an_agent_is_failing_also_while_its_step_is_retried(restarts, status):
     tables = tables_with([Route(agent_id="a", kind="Chat", node_id="n")], agents=[report])
     head = SimpleNamespace(agent_id="a", owned=True, incarnation=b"1")
     (view,) = tables.processes()
-    assert life_status(head, NO_LIFE, tables.routes.get("a"), view.process) == status
+    assert STATUSES[situation_of(head, NO_LIFE, tables.routes.get("a"), view.process)] == status
 
 
 def test_a_pending_agent_of_a_hosted_kind_is_no_alert():

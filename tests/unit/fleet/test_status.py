@@ -15,7 +15,7 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
-from headwater.fleet.status import as_statuses, life_status, needs_state
+from headwater.fleet.status import STATUSES, as_statuses, needs_state, situation_of
 from headwater.log.fold import genesis
 from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.testing import Harness
@@ -74,7 +74,7 @@ CASES = [
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case[0])
 def test_the_log_comes_before_the_route_and_the_route_before_heartbeats(case):
-    assert life_status(*case[1:]) is LifeStatus(case[0])
+    assert STATUSES[situation_of(*case[1:])] is LifeStatus(case[0])
 
 
 def test_a_state_is_needed_only_if_the_entry_does_not_explain_the_route():

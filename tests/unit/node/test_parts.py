@@ -17,7 +17,7 @@ from headwater.errors import ConfigError
 from headwater.fleet.latency import bucket_of, quantile_ms
 from headwater.node.health import PeerHealth
 from headwater.node.hosted import HostedAgent, StepStatistics, kind_of, load_kinds
-from headwater.node.resources import cpu_limit, groups, memory_limit
+from headwater.node.resources import _lowest_memory_limit, cpu_limit, groups
 
 
 class Writer(HostedAgent):
@@ -105,11 +105,11 @@ def test_durations_are_counted_in_buckets_of_nine_percent() -> None:
 def test_the_lowest_limit_counts(tmp_path: Path) -> None:
     (tmp_path / "memory.max").write_text("max\n")
     (tmp_path / "cpu.max").write_text("max 100000\n")
-    unbounded, cores = memory_limit(tmp_path), cpu_limit(tmp_path)
+    unbounded, cores = _lowest_memory_limit(tmp_path)[0], cpu_limit(tmp_path)
     assert unbounded > 1 << 20
     (tmp_path / "memory.max").write_text("1048576\n")
     (tmp_path / "cpu.max").write_text("50000 100000\n")
-    assert memory_limit(tmp_path) == 1 << 20
+    assert _lowest_memory_limit(tmp_path)[0] == 1 << 20
     assert cpu_limit(tmp_path) == min(cores, 0.5)
 
 
