@@ -152,6 +152,16 @@ def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
 
 
+def slot_assignments(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each assignment to a field of an `AgentSlot` outside of its module."""
+    if not path.startswith(("src/headwater/node/", "src/headwater/testing/")):
+        return
+    for node in ast.walk(tree):
+        is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if is_assigned and ast.unparse(node.value) in ("slot", "blocker"):
+            yield node.lineno, f"assigns to a slot's {node.attr}: use a method of AgentSlot"
+
+
 def unsafe_frames(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and complaint for each use of a function of `sys` that visits all threads."""
     if path == THREADS or path.startswith("tests/"):
@@ -260,6 +270,7 @@ def problems(path: str, source: str) -> Iterator[str]:
     for line, problem in (
         *long_functions(tree),
         *second_ways(path, tree),
+        *slot_assignments(path, tree),
         *unsafe_frames(path, tree),
         *invented_offsets(path, tree),
         *parsed_messages(path, tree),

@@ -82,7 +82,7 @@ def make(hw: Client) -> Iterator[Callable[..., WarmReplicas]]:
 
     def new(limit_bytes: int = 1 << 20) -> WarmReplicas:
         fleet: Any = Fleet(me=hw.node_id)
-        made.append(WarmReplicas(hw, fleet, 100, limit_bytes))
+        made.append(WarmReplicas(hw, fleet, 100, limit_bytes, bool))
         return made[-1]
 
     yield new

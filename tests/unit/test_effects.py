@@ -21,7 +21,7 @@ from headwater.errors import (
     SessionClosed,
     Unavailable,
 )
-from headwater.node.agent_slot import AgentRun
+from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import HostedAgent
 from headwater.recovery.travel import PastState
 from headwater.state.ledger import (

@@ -53,3 +53,9 @@ def test_hosts_use_no_private_member(folder, source):
 )
 def test_what_is_allowed(source):
     assert not list(problems("consumers/a/x.py", source))
+
+
+@pytest.mark.parametrize("source", ["slot.paused = True", "slot.held += 1", "a, slot.b = c"])
+def test_a_slot_changes_only_through_its_methods(source):
+    (found,) = problems("src/headwater/node/x.py", source)
+    assert "use a method of AgentSlot" in found

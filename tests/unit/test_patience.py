@@ -25,6 +25,7 @@ from headwater.recovery import index
 from headwater.waves import Waves, apart
 from streams.snapshots.reconciler import Reconciler
 from streams.snapshots.wait_review import WaitReview
+from tests.support.wiring import wiring
 from tests.unit.node.test_agent_slot import ManualClock, Worker
 from tests.unit.strategies.test_runs import FAILURE, first_result, shared_with
 
@@ -124,7 +125,10 @@ def pending_starts(monkeypatch, round_trip_s, room):
     routes = [Route(agent_id=str(number), kind=kind.name, node_id="") for number in range(10)]
     client = SimpleNamespace(node_id="n", config=cluster(round_trip_s))
     host = SimpleNamespace(client=client, kinds_by_name={kind.name: kind})
-    host.places, fleet = Places(None, {}, clock), SimpleNamespace(assignment=lambda: assignment)
+    host.places, fleet = (
+        Places(None, {}, clock, wiring()),
+        SimpleNamespace(assignment=lambda: assignment),
+    )
     starts = starting.PendingStarts(host, fleet, lambda: room, int)
     starts.room_for = lambda _: room
     for route in routes:

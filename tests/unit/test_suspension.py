@@ -145,7 +145,7 @@ def test_a_node_that_is_suspended_within_a_check_ends_nothing(clocks: SimpleName
         kinds={}, slots={"a": slot}, async_steps=SimpleNamespace(loop=loop), time_out=pytest.fail
     )
     lease: Any = SimpleNamespace(lease_ms=3000)
-    watchdog = NodeWatchdog(host, lease, lease, (), pytest.fail)
+    watchdog = NodeWatchdog(host, lease, lease, int, bool, pytest.fail)
     watchdog._check_suspension()
     clocks.steady_s += 3600
     watchdog._check_event_loop()

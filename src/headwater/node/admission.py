@@ -143,7 +143,7 @@ class Admission:
             due = [self._queue.popitem(last=False)[0] for _ in range(count)]
             self._begun += count
         for slot in due:
-            slot.is_admitted = True
+            slot.give_turn()
             self._host.schedule(slot)
 
     def _adjust(self, now_s: float) -> None:

@@ -6,34 +6,32 @@ that executes steps, the watchdog, or one that executes commands.
 
 from __future__ import annotations
 
-import inspect
 import math
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable
+from dataclasses import dataclass
 
-from headwater.agent.current import as_current
 from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
-from headwater.agent.steps import StepCycle
 from headwater.agent.tickets import Ticket
 from headwater.clock import Clock, back_off, suspended_clock, wall_ms
-from headwater.errors import EffectUnknown, SessionClosed
-from headwater.fleet.records import AgentMode, RouteStatus
+from headwater.errors import SessionClosed
+from headwater.fleet.records import AgentMode, Route, RouteStatus
 from headwater.life.failures import (
+    BLOCKED,
     FailureAction,
     FailureStreak,
     FailureVerdict,
     StepFault,
     after_failure,
 )
-from headwater.log.causes import ERROR, PERSON, Cause
-from headwater.node.hosted import AgentKind, HostedAgent
-from headwater.node.kind_queue import RunningPlace
+from headwater.life.lives import why_done
+from headwater.log.causes import ERROR, PERSON, QUEUED, Cause, is_cause
+from headwater.node.agent_run import AgentRun
+from headwater.node.hosted import AgentKind
 from headwater.node.limited import PermitWaits, needs_place
 from headwater.state.ids import is_built_in
-from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
-from headwater.state.life import is_failing, parent_of
+from headwater.state.life import is_failing, outcome_of, parent_of
 from headwater.text import clean_text
 from headwater.waves import Staged, apart
 
@@ -47,7 +45,6 @@ _MISSED_START_S = 1.0
 _FENCING_S = 0.05
 _LONGEST_TIMER_S = 600.0
 """Due times are of the wall clock, which may be set; timers are not."""
-_NOT_AWAITED = "; this agent's step is async, so decide_effects must be too, and await its calls"
 
 
 def back_off_s(restarts: int) -> float:
@@ -55,170 +52,39 @@ def back_off_s(restarts: int) -> float:
     return back_off(restarts, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
 
 
-class AgentRun:
-    """One run of an agent, from a claim until it is released or abandoned: the session, and the
-    object whose steps are called.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepChecks:
+    """What a slot asks its node about a step. These run under the slot's lock, without I/O."""
 
-    Once its slot has another run, or none, results of this one's steps are ignored.
-    ``interrupted`` says that it was abandoned during a step.
-    """
-
-    __slots__ = (
-        "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle", "interrupted",
-        "is_built_in", "place", "session", "task", "timer",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        session: Session,
-        make: Callable[[], HostedAgent],
-        handle: Any,
-        cycle: StepCycle | None = None,
-    ) -> None:
-        self.cycle = cycle or StepCycle(session)
-        self.session = session
-        self.control = SessionControl(session)
-        self.handle = handle
-        self.interrupted = self.is_built_in = self._is_cleaning = False
-        self.place: RunningPlace | None = None
-        self.check: Callable[[AgentRun], None] | None = None
-        """Raises if the step that has begun may no longer be called."""
-        self.task: Any = None
-        self.timer: Any = None
-        self._make = make
-        self._agent: HostedAgent | None = None
-
-    def step(self) -> Any:
-        """Call the agent's step. The first one also creates the agent's object, and lets it decide
-        its unknown effects, so that an error or a delay there counts as one of the step.
-
-        Returns as :meth:`StepCycle.end` does; for an asynchronous agent, a coroutine.
-        """
-        if self.handle is not self.session:
-            return self._step_async()
-        try:
-            with as_current(self.session):
-                result = self._call_step() if self.cycle.begin() else None
-        except Exception:
-            self.control.fail_effects()
-            raise
-        # In this order: a step whose result is lost is repeated, and must find its effects.
-        result = self.cycle.end(result)
-        self.control.end_effects()
-        return result
-
-    async def _step_async(self) -> Any:
-        try:
-            with as_current(self.session):
-                result = await self._call_step() if self.cycle.begin() else None
-        except Exception:
-            await self.control.fail_effects_async()
-            raise
-        result = await self.cycle.end_async(result)
-        await self.control.end_effects_async()
-        return result
-
-    def _call_step(self) -> Any:
-        if (stop := self.cycle.undecided_clean_up()) is not None:
-            raise unknown_effects(self.session.agent_id, [stop])
-        if self._agent is None or self.cycle.calls_on_failure != self._is_cleaning:
-            self._agent = self._make() if self._agent is None else self._agent
-            self._is_cleaning = self.cycle.calls_on_failure
-            if effects := [each for each in self.session.effect.pending() if each.key != CLEAN_UP]:
-                return self._step_after_decision(self._agent, effects)
-        return self._call(self._agent)
-
-    def _call(self, agent: HostedAgent) -> Any:
-        if self.check is not None:
-            self.check(self)
-        if not self.cycle.is_cleaning:
-            return agent.step(self.handle)
-        result = (agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel)(self.handle)
-        return result if self.handle is self.session else _awaited(result)
-
-    def _step_after_decision(self, agent: HostedAgent, effects: Sequence[RecordedEffect]) -> Any:
-        decision = agent.decide_effects(self.handle, effects)
-        if self.handle is not self.session:  # an asynchronous agent's
-            return self._step_after(decision, agent)
-        self._check_decided()
-        return self._call(agent)
-
-    async def _step_after(self, decision: Any, agent: HostedAgent) -> Any:
-        if inspect.isawaitable(decision):
-            await decision
-        is_plain = type(agent).decide_effects is not HostedAgent.decide_effects
-        self._check_decided(_NOT_AWAITED if is_plain and not inspect.isawaitable(decision) else "")
-        return await self._call(agent)
-
-    def _check_decided(self, hint: str = "") -> None:
-        # A cancellation or a last attempt leaves the effects unknown that it has interrupted.
-        if not self.cycle.is_cleaning and (effects := self.session.effect.pending()):
-            error = unknown_effects(self.session.agent_id, effects)
-            raise EffectUnknown(f"{error}{hint}", effects)
-
-
-async def _awaited(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
+    lease_holds: Callable[[], bool]
+    """Whether the lease holds under which the node runs its agents."""
+    admit: Callable[[AgentSlot], bool]
+    """Whether the node has capacity for the step. If not, it is scheduled in its turn."""
+    bars_step: Callable[[AgentSlot, AgentRun], bool]
+    """Whether a hold forbids the step. If so, it is scheduled when the hold ends."""
+    keep_place: Callable[[AgentRun, float], bool]
+    """Takes over the place of an abandoned run whose call continues, until a deadline."""
 
 
 class AgentSlot:
-    """The state of one agent on this node."""
+    """The state of one agent on this node. Only its own methods set its fields."""
 
     __slots__ = (
-        "_clock",
-        "_lock",
-        "_position",
-        "_releasing",
-        "_retry_s",
-        "_waits",
-        "abandoned",
-        "active_s",
-        "admit",
-        "agent_id",
-        "backing_off",
-        "bars_step",
-        "claiming",
-        "counted_version",
-        "deferred_steps",
-        "done",
-        "end_cause",
-        "end_reason",
-        "ending",
-        "error_cause",
-        "failed_in_step",
-        "failure",
-        "gone",
-        "has_blocked",
-        "held",
-        "is_admitted",
-        "is_excused",
-        "is_suspect",
-        "keep_place",
-        "kind",
-        "last_error",
-        "lease_holds",
-        "next_claim_s",
-        "next_step_s",
-        "noted",
-        "pause_cause",
-        "pause_reason",
-        "paused",
-        "read_only",
-        "restarts",
-        "run",
-        "step_interval_s",
-        "step_started_at",
-        "step_started_s",
-        "stepping",
-        "steps",
-        "streak",
-        "waiting",
+        "_checks", "_clock", "_is_admitted", "_is_excused", "_is_suspect", "_lock", "_position",
+        "_releasing", "_retry_s", "_waits", "abandoned", "active_s", "agent_id", "backing_off",
+        "claiming", "counted_version", "deferred_steps", "done", "end_cause", "end_reason",
+        "ending", "error_cause", "failed_in_step", "failure", "gone", "has_blocked", "held", "kind",
+        "last_error", "next_claim_s", "next_step_s", "noted", "pause_cause", "pause_reason",
+        "paused", "read_only", "restarts", "run", "step_interval_s", "step_started_at",
+        "step_started_s", "stepping", "steps", "streak", "waiting",
     )  # fmt: skip
 
-    def __init__(self, agent_id: str, kind: AgentKind, clock: Clock = suspended_clock) -> None:
+    def __init__(
+        self, agent_id: str, kind: AgentKind, checks: StepChecks, clock: Clock = suspended_clock
+    ) -> None:
         self.agent_id = agent_id
         self.kind = kind
-        self._clock = clock
+        self._checks, self._clock = checks, clock
         self._lock, self._releasing = threading.Condition(), threading.Lock()
         self._position = (0, 0, 0)
         self._retry_s = 0.0
@@ -230,17 +96,11 @@ class AgentSlot:
         """Its route's next status, if the agent is to be released as soon as that is possible."""
         self.noted: RouteStatus | None = None
         """The status that the agent's log has for its kind, as far as this node knows."""
-        self.lease_holds: Callable[[], bool] = lambda: True
-        self.bars_step: Callable[[AgentSlot, AgentRun], bool] = lambda *_: False
-        """Whether a hold forbids its step. If so, it is scheduled when that ends."""
-        self.keep_place: Callable[[AgentRun, float], bool] = lambda *_: False
-        """Takes over the place of an abandoned run whose call continues, until a deadline."""
-        self.admit: Callable[[AgentSlot], bool] = lambda _: True
-        self.is_admitted = False
+        self._is_admitted = False
         """Whether its next step has had its turn, after ``admit`` refused it."""
-        self.is_suspect = False
+        self._is_suspect = False
         """Whether it was taken over, and so may have crashed its last node."""
-        self.is_excused = False
+        self._is_excused = False
         """Whether a heartbeat has counted its wait for a limit as its first step."""
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
@@ -318,7 +178,35 @@ class AgentSlot:
         """The last known version of the agent's state."""
         return self.position()[1]
 
+    def count_changes(self) -> None:
+        """Add the changes since the last call to the statistics of its kind."""
+        version, counted = self.version, self.counted_version
+        if counted is not None and version > counted:
+            self.kind.statistics.changes += version - counted
+            self.counted_version = version
+
+    def note_status(self, route: Route) -> None:
+        """The agent's log has this route's status. One of a former kind has to be noted again."""
+        self.noted = route.status if route.kind == self.kind.name else None
+
+    def excuse(self, *, is_excused: bool) -> None:
+        """Remember whether the last heartbeat has counted a wait for a limit as its first step."""
+        self._is_excused = is_excused
+
+    def end_excuse(self) -> bool:
+        """A wait for a limit ends. Returns whether a heartbeat must report that before the step."""
+        was_excused, self._is_excused = self._is_excused, False
+        return was_excused and self._is_suspect
+
     # Claims.
+
+    def arrive_by(self, route: Route) -> None:
+        """Before the first run: take over what the route says of the agent's earlier nodes."""
+        is_queued = is_cause(cause := route.cause, QUEUED)
+        self._is_suspect = bool(route.node_id) or is_queued
+        if cause is not None and is_queued and route.status is RouteStatus.RUNNING:
+            self.streak = FailureStreak(cause.attempts, cause.terminal)
+            self.restarts = max(self.restarts, cause.attempts)
 
     def start_run(self, run: AgentRun) -> bool:
         """Start a run after a successful claim; False if the agent was removed meanwhile."""
@@ -374,12 +262,16 @@ class AgentSlot:
         finally:
             self._releasing.release()
 
-    def needs_claim(self, now_s: float) -> bool:
-        """Whether it is time to claim the agent again."""
+    def claim_in_s(self, now_s: float) -> float:
+        """The time until the agent is to be claimed again; :data:`NEVER` if it needs no claim."""
         idle = self.run is None and not self.claiming and not self.gone
-        return idle and now_s >= self.next_claim_s
+        return self.next_claim_s - now_s if idle else NEVER
 
     # Steps.
+
+    def give_turn(self) -> None:
+        """Let the next step begin without asking ``admit``, which has refused it before."""
+        self._is_admitted = True
 
     def begin_step(self, run: AgentRun) -> float:
         """Begin a step if one is due, and return 0; else the seconds until one is due, or
@@ -399,17 +291,19 @@ class AgentSlot:
                 self.next_step_s = min(self.next_step_s, now_s)
             if (wait_s := self._due_s() - now_s) > 0:
                 return min(wait_s, _LONGEST_TIMER_S)
-            if not self.lease_holds():  # after a suspension, the watchdog may not have run yet
+            if (
+                not self._checks.lease_holds()
+            ):  # after a suspension, the watchdog may not have run yet
                 return _FENCING_S
             self.backing_off, self._waits = False, None
-            if self.bars_step(self, run):
+            if self._checks.bars_step(self, run):
                 self._leave_place()
                 return NEVER
             if run.place is not None and needs_place(run.cycle) and not run.place.take():
                 return NEVER
-            if not (self.is_admitted or self.admit(self)):
+            if not (self._is_admitted or self._checks.admit(self)):
                 return NEVER
-            self.is_admitted, run.check = False, self._check_step
+            self._is_admitted, run.check = False, self._check_step
             self.step_started_s = now_s
             self.step_started_at = wall_ms()
             self.stepping = True  # last: other threads read it without the lock
@@ -420,7 +314,11 @@ class AgentSlot:
         :meth:`begin_step`, and a cancellation may have come meanwhile.
         """
         run.check = None  # or the slot and the state would be a reference cycle
-        if self.bars_step(self, run) or not self.lease_holds() or run is not self.run:
+        if (
+            self._checks.bars_step(self, run)
+            or not self._checks.lease_holds()
+            or run is not self.run
+        ):
             error = SessionClosed(f"agent {self.agent_id!r} was stopped before its step")
             with self._lock:
                 if self.abandon(run):
@@ -535,7 +433,7 @@ class AgentSlot:
             if if_overdue and not self.is_overdue(self._clock()):
                 return None
             self.position()
-            if not self.keep_place(ended, self.step_started_s + self.kind.deadline_s):
+            if not self._checks.keep_place(ended, self.step_started_s + self.kind.deadline_s):
                 self._leave_place()
             self.run, self.abandoned = None, ended.session
             ended.interrupted = self.stepping
@@ -552,7 +450,7 @@ class AgentSlot:
             self._lock.notify_all()
             return ended
 
-    def defer(self, run: AgentRun, error: str, seconds: float) -> bool:
+    def defer(self, run: AgentRun, error: str, seconds: float, *, counts: bool = True) -> bool:
         """End a run whose step has said when to try again; False if it had ended before."""
         with self._lock:
             if self.abandon(run) is None:
@@ -561,8 +459,30 @@ class AgentSlot:
             run.control.invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
             self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
             self.next_step_s = self._retry_s = self._clock() + seconds
-            self.deferred_steps += 1
+            self.deferred_steps += counts
             return True
+
+    def set_error(self, text: str, cause: Cause) -> None:
+        """Have heartbeats report an error that no step has raised."""
+        self.last_error, self.error_cause = text, cause
+
+    def set_blocked(self, *, has_blocked: bool) -> None:
+        """See ``has_blocked``."""
+        self.has_blocked = has_blocked
+
+    def count_blocks(self, stored: int) -> int:
+        """How many steps in a row have blocked an event loop, of which the state has ``stored``.
+        They count as failed steps.
+        """
+        if blocks := stored + self.has_blocked:
+            self.restarts = max(self.restarts, blocks)
+            if not self.last_error:
+                self.set_error(BLOCKED.text, BLOCKED.cause)
+        return blocks
+
+    def give_up(self, reason: str) -> None:
+        """See ``failure``. The first reason stays."""
+        self.failure = self.failure or reason
 
     def yield_loop(self, blocked_s: float = _LONGEST_YIELD_S) -> None:
         """Begin the back-off anew, and let it last as long as the agent has blocked the event loop,
@@ -644,6 +564,15 @@ class AgentSlot:
         """Limit the rate of steps; 0 removes the limit."""
         with self._lock:
             self.step_interval_s = 1 / steps_per_s if steps_per_s > 0 else 0.0
+
+    def end_as(self, status: RouteStatus) -> None:
+        """The agent takes no more steps here, and is to be released with this status."""
+        self.ending, self.end_reason, self.end_cause = status, self.pause_reason, self.pause_cause
+        session = self.abandoned if (run := self.run) is None else run.session
+        document = None if session is None else SessionControl(session).document
+        if status is RouteStatus.DONE and document is not None and outcome_of(document):
+            # The outcome is in the log, so no note has to precede the release.
+            self.noted, (self.end_reason, self.end_cause) = status, why_done(document)
 
     def remove(self) -> None:
         """Mark the agent as removed from this node."""

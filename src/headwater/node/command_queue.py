@@ -171,20 +171,25 @@ Execute = Callable[[Command, ReplyStream], None]
 
 
 class CommandQueue:
-    """Calls ``execute`` for each command, once those that it must follow are done."""
+    """Calls ``execute`` for each command, once those that it must follow are done. It calls
+    ``on_open`` for each new command, since :meth:`flush` is needed from then on.
+    """
 
     def __init__(
-        self, node_id: str, outbox: Outbox, execute: Execute, tasks: TaskPool | None = None
+        self,
+        node_id: str,
+        outbox: Outbox,
+        execute: Execute,
+        on_open: Callable[[], None],
+        tasks: TaskPool | None = None,
     ) -> None:
         self._node_id = node_id
         self._outbox = outbox
-        self._execute = execute
+        self._execute, self._on_open = execute, on_open
         self._tasks = tasks or TaskPool(_PARALLEL)
         self._lock = threading.Lock()
         self._open: list[QueuedCommand] = []
         self._replies: dict[str, ReplyStream] = {}
-        self.on_open: Callable[[], None] = lambda: None
-        """Called with each new command: :meth:`flush` is needed from then on."""
 
     @property
     def is_busy(self) -> bool:
@@ -230,7 +235,7 @@ class CommandQueue:
             queued.blockers = len(blockers)
             for each in blockers:
                 each.dependents.append(queued)
-        self.on_open()
+        self._on_open()
         if not blockers:
             proceed(queued)
 

@@ -29,9 +29,10 @@ from headwater.log.causes import ERROR, NO_ROOM, PERSON, Cause
 from headwater.log.notes import CheckpointType
 from headwater.node.agent_slot import NEVER, AgentSlot
 from headwater.node.background import TaskPool
+from headwater.node.claiming import ClaimResult
 from headwater.node.command_queue import CommandRefused, ReplyStream
 from headwater.node.handover import Handover
-from headwater.node.host import AgentHost, ClaimResult
+from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.replicas import WarmReplicas
 from headwater.node.routing import OTHER_LIFE
@@ -55,8 +56,10 @@ class CommandExecutor:
     """Executes commands, each in its own thread; may block.
 
     ``route`` looks up an agent, ``peer`` a node; ``memory_used`` is the share of the memory
-    in use; ``preceded_crash`` says whether the node crashed after it received a command. ``wake``
-    makes the node claim abandoned agents; ``end`` ends the node.
+    in use; ``preceded_crash`` says whether the node crashed after it received a command.
+    ``read_holds`` waits until the node has read the routes up to these offsets. ``on_stolen`` gets
+    an agent that a program takes, and its epoch. ``wake`` makes the node claim abandoned agents;
+    ``end`` ends the node.
     """
 
     def __init__(
@@ -70,6 +73,8 @@ class CommandExecutor:
         replicas: WarmReplicas,
         memory_used: Callable[[], float],
         preceded_crash: Callable[[Command], bool],
+        read_holds: Callable[[dict[int, int]], None],
+        on_stolen: Callable[[str, int], None],
         wake: Callable[[], None],
         end: Callable[[str], None],
     ) -> None:
@@ -83,7 +88,7 @@ class CommandExecutor:
         self._preceded_crash = preceded_crash
         self._wake = wake
         self._end = end
-        self.read_holds: Callable[[dict[int, int]], None] = lambda _: None
+        self._read_holds, self._on_stolen = read_holds, on_stolen
 
     def __call__(self, command: Command, reply: ReplyStream) -> None:
         """Execute a command, and add the result for each agent to ``reply``."""
@@ -113,7 +118,7 @@ class CommandExecutor:
         """Why a command with these epochs is not for this agent; empty if it is."""
         epoch = known.get(slot.agent_id)
         try:
-            return OTHER_LIFE if epoch and self._host.is_later_life(slot, epoch) else ""
+            return OTHER_LIFE if epoch and self._host.routes.is_later_life(slot, epoch) else ""
         except HeadwaterError as error:
             return str(error)
 
@@ -307,7 +312,7 @@ class CommandExecutor:
             except HeadwaterError as error:
                 return failed(slot.agent_id, str(error), slot)
             if handover and not command.failure_id:
-                host.on_stolen(slot.agent_id, slot.epoch)
+                self._on_stolen(slot.agent_id, slot.epoch)
             return done(slot)
 
         # All are held first, or each would hand its place or its thread to the next.
@@ -329,8 +334,7 @@ class CommandExecutor:
     def _drain(self, command: Command, reply: ReplyStream) -> None:
         """Move all agents to other nodes; then end, unless ``stay`` is given."""
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
-        self._host.draining = True
-        for slots in self._interruptible(command, reply, list(self._host.slots.values())):
+        for slots in self._interruptible(command, reply, self._host.begin_drain()):
             for result in self._handover.distribute(slots, grace_s, command):
                 reply.add(result)
         if not command.arguments.get("stay"):
@@ -363,7 +367,7 @@ class CommandExecutor:
         known = self._host.kinds_by_name
         kinds = {kind.name for name, kind in known.items() if not only or name == only}
         if not command.agents:
-            self._host.step_intervals_s |= dict.fromkeys(kinds, 1 / rate if rate > 0 else 0.0)
+            self._host.step_rates |= dict.fromkeys(kinds, rate)
         for slot in self._slots(command, reply):
             if slot.kind.name not in kinds:
                 continue
@@ -457,7 +461,7 @@ class CommandExecutor:
         slots = self._host.slots
         named = [each.agent_id for each in command.agents]
         if named == [HOLDS]:
-            self.read_holds(dict(command.arguments.get("ends", ())))
+            self._read_holds(dict(command.arguments.get("ends", ())))
             reply.add(AgentResult(agent_id=HOLDS, ok=True))
             return
         wanted = named or [*slots, *(a for a in self._replicas.agent_ids() if a not in slots)]
@@ -565,7 +569,7 @@ def claimed(result: ClaimResult) -> AgentResult:
     """The result of a claim."""
     if result.slot is not None:
         return done(result.slot)
-    return failed(result.agent_id, result.error)
+    return failed(result.agent_id, result.error, cause=result.cause)
 
 
 def agent_ids(arguments: Mapping[str, Any], name: str) -> list[str]:

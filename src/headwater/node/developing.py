@@ -17,7 +17,8 @@ from headwater.fleet.routes import read_routes
 from headwater.life.selecting import Selection
 from headwater.log.lists import LifeStage
 from headwater.log.waits import INTERRUPT, wait_names
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.debugging import is_debugging
 from headwater.node.hosted import by_every_name
 from headwater.node.node import Node
@@ -117,7 +118,7 @@ class DevelopmentNode:
         while is_debugging() and not stop.is_set():
             waits_for(_DEBUGGER)
             time.sleep(_POLL_S)
-        host.restarting = True
+        host.begin_drain(restarts=True)
         spared_s: dict[AgentSlot, float] = {}  # when each step last had to be left alone
         limit = PolledTimeout(_LEAVE_S)
         while not limit.has_expired():

@@ -165,7 +165,7 @@ class LeaseGuard:
         if (needed_s := math.ceil(2 * stall_s)) <= LONGEST_LEASE.total_seconds():
             cause += f", or raise `lease` (HEADWATER_LEASE) from {lease_s:g} s to {needed_s} s"
         for slot in stepping:
-            slot.last_error, slot.error_cause = cause, ERROR
+            slot.set_error(cause, ERROR)
         names = ", ".join(repr(slot.agent_id) for slot in stepping[:5])
         return f"; {cause}. In a step: {names}{', ...' if stepping[5:] else ''}"
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from headwater.agent.heartbeats import HeartbeatTracker
-from headwater.clock import suspended_clock
+from headwater.clock import PolledTimeout, suspended_clock
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
 from headwater.fleet.assignment import Assignment
@@ -25,6 +25,23 @@ _ASSIGNED_S = 0.25
 """How long a silent node may stay in the assignment after its lease."""
 # After this silence a node is not probed any more.
 _FORGET_S = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RouteListeners:
+    """What a node does about new routes. They are called on the thread that reads them."""
+
+    on_pending: Callable[[str, Route | None], None]
+    on_labels: Callable[[str], None] | None
+    """These two are as in `Routes`."""
+    on_outdated: Callable[[str], None]
+    """Gets an agent whose route was overwritten by an older one, or was lost with the topic."""
+    on_derived: Callable[[Route], None]
+    """Gets each new route without a node."""
+    on_hosted: Callable[[str], None]
+    """Gets each agent that has a new route to a node, unless that ends its run."""
+    on_late: Callable[[str], None]
+    """Gets an agent whose route by this process may have followed its deletion."""
 
 
 class FleetFollower:
@@ -48,19 +65,20 @@ class FleetFollower:
         self.heartbeats = HeartbeatTracker()
         self.heartbeats_read = threading.Event()
         self.routes_read = threading.Event()
-        self.on_pending: Callable[[str, Route | None], None] = lambda *_: None
-        self.on_labels: Callable[[str], None] | None = None
-        """These two are as in `Routes`."""
-        self.on_outdated: Callable[[str], None] = lambda _: None
-        """Called with an agent of which an older route was written after a newer one, or whose
-        route the topic has lost.
-        """
-        self.on_derived: Callable[[Route], None] = lambda _: None
-        """Called with each new route without a node."""
-        self.on_hosted: Callable[[str], None] = lambda _: None
-        """Called with each agent that has a new route to a node, unless that ends its run."""
-        self.on_late: Callable[[str], None] = lambda _: None
-        """Called with an agent whose route by this process may have followed its deletion."""
+
+    @property
+    def is_read(self) -> bool:
+        """Whether recent heartbeats and all routes were read."""
+        return self.routes_read.is_set() and self.heartbeats_read.is_set()
+
+    def await_read(self, stop: threading.Event, limit_s: float = math.inf) -> bool:
+        """Wait for :attr:`is_read`, up to ``limit_s`` for each topic; False if it has not come."""
+        for has_read in (self.routes_read, self.heartbeats_read):
+            limit = PolledTimeout(limit_s)
+            while not has_read.wait(_READ_S):
+                if stop.is_set() or limit.has_expired():
+                    return False
+        return True
 
     def follow_heartbeats(self, stop: threading.Event) -> None:
         """Read heartbeats until the event is set."""
@@ -79,7 +97,7 @@ class FleetFollower:
         finally:
             feed.close()
 
-    def follow_routes(self, stop: threading.Event) -> None:
+    def follow_routes(self, listeners: RouteListeners, stop: threading.Event) -> None:
         """Read routes until the event is set."""
         try:
             routes, generation = Routes(self._config), 0
@@ -87,35 +105,35 @@ class FleetFollower:
             raise Unavailable(f"waiting for the routes: {error}") from error
         try:
             routes.wait()
-            self._adopt(routes)
+            self._adopt(routes, listeners)
             self.routes_read.set()
             routes.share(self.consumer)
             while not stop.is_set():
                 for route in routes.read(0.25):
                     if not route.node_id:
-                        self.on_derived(route)
+                        listeners.on_derived(route)
                     elif route.needs_node:
-                        self.on_hosted(route.agent_id)
+                        listeners.on_hosted(route.agent_id)
                 for route in routes.first:
                     if route.incarnation == self._incarnation:
-                        self.on_late(route.agent_id)
+                        listeners.on_late(route.agent_id)
                 if generation != routes.generation:
                     generation = routes.generation
                     routes.outdated += (route.agent_id for route in self.own_routes())
                 while routes.outdated:
-                    self.on_outdated(routes.outdated.pop())
+                    listeners.on_outdated(routes.outdated.pop())
         finally:
             routes.close()
 
-    def _adopt(self, routes: Routes) -> None:
+    def _adopt(self, routes: Routes, listeners: RouteListeners) -> None:
         before, self._routes = self._routes, routes
         for route in before.pending() if before is not None else ():
-            self.on_pending(route.agent_id, None)
+            listeners.on_pending(route.agent_id, None)
         for route in sorted(routes.pending(), key=lambda each: each.updated_at):
-            self.on_pending(route.agent_id, route)
+            listeners.on_pending(route.agent_id, route)
         for route in routes.active():
-            self.on_hosted(route.agent_id)
-        routes.on_pending, routes.on_labels = self.on_pending, self.on_labels
+            listeners.on_hosted(route.agent_id)
+        routes.on_pending, routes.on_labels = listeners.on_pending, listeners.on_labels
 
     # This node.
 

@@ -6,6 +6,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from headwater.clock import suspended_clock, wall_ms
@@ -15,7 +16,7 @@ from headwater.fleet.commands import AgentReplies, CommandClient
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.placement import Placement, placements
 from headwater.fleet.records import AgentResult, Command, CommandKind, NodeMode
-from headwater.log.causes import ERROR, Cause
+from headwater.log.causes import ERROR, NO_ROOM, Cause
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.fleet import FleetFollower
@@ -55,7 +56,9 @@ class _Transfer:
 
 
 class Handover:
-    """Moves agents to one node, or distributes them over all others."""
+    """Moves agents to one node, or distributes them over all others. If it ``leaves_agents``, those
+    that a drain cannot move wait for any node, and not for this one.
+    """
 
     def __init__(
         self,
@@ -63,13 +66,14 @@ class Handover:
         host: AgentHost,
         tasks: TaskPool,
         fleet: FleetFollower,
+        *,
+        leaves_agents: bool,
     ) -> None:
         self._config = config
         self._host = host
         self._tasks = tasks
         self._fleet = fleet
-        self.leaves_agents = False
-        """Whether agents that :meth:`distribute` cannot move wait for any node."""
+        self._leaves_agents = leaves_agents
 
     def move_to(
         self, target: str, slots: list[AgentSlot], grace_s: float, command: Command | None
@@ -94,6 +98,8 @@ class Handover:
         for result in self._host.claim(back, _REPLY_S, paused=paused, reason=reason):
             error = transfer.failed[result.agent_id]
             log.info("agent %s stays on this node: %s", result.agent_id, error)
+            if result.cause == NO_ROOM:  # a drain has begun meanwhile, which does not know of it
+                self._leave(released[result.agent_id])
         for agent_id, error in transfer.failed.items():
             cause = transfer.causes.get(agent_id, ERROR)
             yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=cause)
@@ -124,20 +130,25 @@ class Handover:
                     del kinds[agent_id]
                 if transfer.remaining_s <= 0 or not transfer.released:
                     break
-        for slot in kept if self.leaves_agents else ():
-            if slot.agent_id in kinds and slot.gone and self._is_still_routed(slot):
-                self._host.outbox.leave(slot)
+        for slot in kept:
+            if slot.agent_id in kinds and slot.gone:
+                self._leave(slot)
         for slot in slots:
             if slot.agent_id in kinds:
                 error = errors.get(slot.agent_id, "no other node started it")
                 yield _result(slot, f"not moved: {error}")
 
-    def _is_still_routed(self, slot: AgentSlot) -> bool:
-        """False if it has finished, or was stopped, deleted or claimed elsewhere meanwhile."""
-        route = self._fleet.route(slot.agent_id)
-        if slot.done or not slot.was_claimed or route is None:
-            return False
-        return route.epoch < slot.epoch or (route.epoch == slot.epoch and route.needs_node)
+    def _leave(self, slot: AgentSlot) -> None:
+        """Let any node claim a released agent, unless it has finished, or was stopped, deleted or
+        claimed elsewhere meanwhile.
+        """
+        if slot.done or not (self._leaves_agents and slot.was_claimed):
+            return
+        if (route := self._fleet.route(slot.agent_id)) is None:
+            with suppress(HeadwaterError):  # a node may claim a start before it reads any route
+                route = self._host.life.directory.route(slot.agent_id)
+        if route and (route.epoch < slot.epoch or (route.epoch == slot.epoch and route.needs_node)):
+            self._host.outbox.leave(slot)
 
     def _placements(
         self, kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]

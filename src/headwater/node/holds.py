@@ -20,7 +20,8 @@ from headwater.fleet.feed import partitions_of
 from headwater.fleet.holds import StepHold, hold_in, needs_hold
 from headwater.fleet.records import Route
 from headwater.life.holding import lives_of
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
 from headwater.node.limited import needs_place
@@ -59,9 +60,6 @@ class NodeHolds:
         self._is_changed = self._was_fenced = False
         self._review_s = self._behind_until_s = -math.inf
         self._calls: deque[_InterruptedCall] = deque()
-        places = host.places
-        places.is_barred, places.bars_step = self.bars_claim, self._bars_step
-        places.keep = self._keep
 
     def _held(self) -> dict[str, int]:
         if self._records() is self._decoded:
@@ -82,7 +80,8 @@ class NodeHolds:
             return False
         return (route := self._host.routes.known(agent_id)) is not None and route.epoch < epoch
 
-    def _bars_step(self, slot: AgentSlot, run: AgentRun) -> bool:
+    def bars_step(self, slot: AgentSlot, run: AgentRun) -> bool:
+        """See `StepChecks`."""
         if not needs_place(run.cycle):
             return False
         if not ((name := self._held_as(run)) or self._host.clock() < self._behind_until_s):
@@ -115,7 +114,8 @@ class NodeHolds:
 
         permits.waiting = checking
 
-    def _keep(self, run: AgentRun, deadline_s: float) -> bool:
+    def keep_place(self, run: AgentRun, deadline_s: float) -> bool:
+        """See `StepChecks`."""
         call = _InterruptedCall(run, deadline_s)
         if run.place is None or run.task is None or not self._is_running(call):
             return False

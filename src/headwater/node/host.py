@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context
-from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from types import MappingProxyType
@@ -35,11 +34,12 @@ from headwater.errors import (
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.life import failures
 from headwater.life.failures import FailureAction, FailureStreak, FailureVerdict
-from headwater.life.lives import why_done
-from headwater.log.causes import OTHER_CODE, PERSON, Cause, is_cause
+from headwater.log.causes import NO_ROOM, OTHER_CODE, PERSON, Cause, is_cause
 from headwater.log.fold import Head
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
+from headwater.node.claiming import ClaimResult, Pauses
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
 from headwater.node.limited import deferral_s
 from headwater.node.outbox import Outbox
@@ -48,9 +48,10 @@ from headwater.node.route_hold import RouteHold
 from headwater.node.routing import RouteChecks
 from headwater.node.schedules import BlockedSchedules, built_in_kinds
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
+from headwater.node.wiring import HostWiring
 from headwater.recovery import Recovered
 from headwater.recovery.layers import SourceUnanswered
-from headwater.state.life import BLOCKS, outcome_of
+from headwater.state.life import BLOCKS
 from headwater.state.runtime import runtime_of
 from headwater.text import Content
 from headwater.waves import Staged, alone, apart
@@ -59,26 +60,11 @@ log = logging.getLogger("headwater.node")
 
 RECLAIM_TIMEOUT_S = 100.0
 _STOP_GRACE_S = 5.0
-
-Pauses = Mapping[str, tuple[str, Cause | None]]
-"""The reason and the cause of each paused agent."""
+_DRAINING = f"the node accepts no agents: it is {NodeMode.DRAINING.value}"
 
 
 class StepTimeout(SessionClosed):
     """A step exceeded its deadline; its further changes are refused."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClaimResult:
-    """The result of claiming one agent: its slot, or an error."""
-
-    agent_id: str
-    slot: AgentSlot | None = None
-    error: str = ""
-    unprovable: bool = False
-    """Whether the error is that nothing proves the agent's state."""
-    owned: bool = False
-    """Whether the error is that another process has the agent."""
 
 
 class AgentHost:
@@ -91,6 +77,7 @@ class AgentHost:
         outbox: Outbox,
         heartbeats: HeartbeatTracker,
         tasks: TaskPool,
+        wiring: HostWiring,
         *,
         threads: int = 32,
         max_agents: int = 0,
@@ -105,30 +92,28 @@ class AgentHost:
         # The failures for which the node is read-only; "" for a person's command.
         self.frozen_for: set[str] = set()
         self.max_agents = max_agents
-        self.step_intervals_s: dict[str, float] = {}  # of throttled kinds
+        self.step_rates: dict[str, float] = {}  # per second, of throttled kinds
         self.slots: dict[str, AgentSlot] = {}
         # For the heartbeats: agents to report as gone, and those to report again.
         self.removed: list[AgentSlot] = []
         self.changed: set[AgentSlot] = set()
         self.stepped: set[AgentSlot] = set()
-        self.replicas: Callable[[Iterable[str]], Mapping[str, Recovered]] = lambda _: {}
         self.on_claim: Callable[[AgentSlot, Session], None] = lambda *_: None
         self.on_step: Callable[[AgentSlot, AgentRun], None] = lambda *_: None
-        self.on_lost: Callable[[AgentSlot], None] = lambda _: None
-        self.on_stolen: Callable[[str, int], None] = lambda *_: None
-        self.lease_holds: Callable[[], bool] = lambda: True
-        self.strained: Callable[[], bool] = lambda: False
-        self.admit: Callable[[AgentSlot], bool] = lambda _: True
-        self.routes = RouteChecks(self.life, self.kinds_by_name, tasks)
+        """These two only observe, for `headwater up`."""
+        self.routes = RouteChecks(self.life, self.kinds_by_name, tasks, wiring.route)
+        self._wiring = wiring
         self._heartbeats = heartbeats
         self._tasks = tasks
         self.wakes = TaskPool(1)
         self._receiving: set[str] = set()
         """The kinds of which an agent has used its inbox."""
         self._lock = threading.Lock()
-        self.clock, self.now_ms = suspended_clock, wall_ms
-        self.places = Places(self.life, kinds, lambda: self.clock())  # noqa: PLW0108 - it is replaced
+        self.clock, self.now_ms = self._now_s, wall_ms
+        self.places = Places(self.life, kinds, self._now_s, wiring)
         self.async_steps, self.thread_steps = self._new_drivers(threads)
+
+    _now_s = staticmethod(suspended_clock)
 
     def _new_drivers(self, threads: int) -> tuple[AsyncStepDriver, ThreadStepDriver]:
         on_end = self._on_step_end
@@ -147,6 +132,17 @@ class AgentHost:
         if self.draining or self.restarting:
             return NodeMode.DRAINING
         return NodeMode.READ_ONLY if self.read_only else NodeMode.RUNNING
+
+    def begin_drain(self, *, restarts: bool = False) -> list[AgentSlot]:
+        """Claim no further agents, and return all that the node has. A node that ``restarts`` lets
+        its steps end before it moves them.
+        """
+        with self._lock:  # that of `claim`, so each agent is either in the list or refused
+            self.draining, self.restarting = (
+                self.draining or not restarts,
+                self.restarting or restarts,
+            )
+            return list(self.slots.values())
 
     def driver(self, slot: AgentSlot) -> AsyncStepDriver | ThreadStepDriver:
         """The driver of an agent's steps."""
@@ -196,19 +192,18 @@ class AgentHost:
         """
         paused = {name: why for name, why in paused.items() if not is_cause(why[1], OTHER_CODE)}
         new: dict[str, AgentSlot] = {}
-        known: list[AgentSlot] = []
+        known, refused = list[AgentSlot](), list[str]()
         with self._lock:
+            is_draining = self.draining or self.restarting
             for agent_id, kind in agents.items():
                 if (slot := self.slots.get(agent_id)) is not None:
                     known.append(slot)
-                    continue
-                slot = self.slots[agent_id] = new[agent_id] = AgentSlot(agent_id, kind, self.clock)
-                slot.step_interval_s = self.step_intervals_s.get(kind.name, 0.0)
-                slot.admit = self.admit
-                slot.held, slot.lease_holds = int(routed_first), self.lease_holds
-                slot.set_mode(read_only=self.read_only)
-                if (why := paused.get(agent_id)) is not None:
-                    slot.set_mode(paused=True, reason=why[0], cause=why[1] or PERSON)
+                elif is_draining:
+                    refused.append(agent_id)
+                else:
+                    slot = self._new_slot(agent_id, kind, paused.get(agent_id), held=routed_first)
+                    self.slots[agent_id] = new[agent_id] = slot
+        yield from (ClaimResult(agent_id=name, error=_DRAINING, cause=NO_ROOM) for name in refused)
         held = new if routed_first else {}
         hold = RouteHold(held, timeout_s, self.outbox, self._tasks, self._unhold)
         try:
@@ -231,6 +226,18 @@ class AgentHost:
                 yield ClaimResult(agent_id=slot.agent_id, slot=slot)
             else:
                 yield ClaimResult(agent_id=slot.agent_id, error="it could not be claimed")
+
+    def _new_slot(
+        self, agent_id: str, kind: AgentKind, pause: tuple[str, Cause | None] | None, *, held: bool
+    ) -> AgentSlot:
+        slot = AgentSlot(agent_id, kind, self._wiring, self.clock)
+        slot.throttle(self.step_rates.get(kind.name, 0.0))
+        slot.set_mode(read_only=self.read_only)
+        if pause is not None:
+            slot.set_mode(paused=True, reason=pause[0], cause=pause[1] or PERSON)
+        if held:
+            slot.hold(0.0)
+        return slot
 
     def reclaim(self, slots: Iterable[AgentSlot]) -> Iterator[ClaimResult]:
         """Claim agents again whose run was abandoned, if this process still owns them."""
@@ -266,7 +273,7 @@ class AgentHost:
                 [name for name, slot in slots.items() if self._receives(slot)],
                 young,
                 timeout=timedelta(seconds=timeout_s),
-                replicas={**young, **self.replicas(slots)},
+                replicas={**young, **self._wiring.replicas(slots)},
                 heartbeats=self._heartbeats,
                 ours=again,
                 objection=objection,
@@ -306,15 +313,6 @@ class AgentHost:
 
     def _receives(self, slot: AgentSlot) -> bool:
         return slot.kind.is_async or slot.kind.name in self._receiving
-
-    def is_later_life(self, slot: AgentSlot, epoch: int) -> bool:
-        """Whether the node has a successor of the agent that had ``epoch``."""
-        run = slot.run
-        session = slot.abandoned if run is None else run.session
-        if session is not None and session.epoch <= epoch:
-            return False
-        found = self.life.recovery.look(slot.agent_id) if session is None else session.recovered
-        return not self.life.lives.has_epoch(found, epoch)
 
     def _start(
         self, slot: AgentSlot, session: Session, reason: str, cause: Cause | None
@@ -367,20 +365,17 @@ class AgentHost:
         in its slot ends with the process; and give up on it once that is too often.
         """
         stored = runtime_of(SessionControl(session).document).get(BLOCKS, 0)
-        if not (blocks := stored + slot.has_blocked):
+        if not (blocks := slot.count_blocks(stored)):
             return
-        slot.restarts, fault = max(slot.restarts, blocks), failures.BLOCKED
-        if not slot.last_error:
-            slot.last_error, slot.error_cause = fault.text, fault.cause
         if not slot.paused:
-            verdict = slot.judge(session, fault, FailureStreak(blocks - 1))
+            verdict = slot.judge(session, failures.BLOCKED, FailureStreak(blocks - 1))
             if verdict.action is FailureAction.RETRY:
                 slot.yield_loop()
             else:
                 self._carry_out(slot, verdict)
         try:
             SessionControl(session).store_blocks(None if slot.paused else blocks)
-            slot.has_blocked = False
+            slot.set_blocked(has_blocked=False)
         except HeadwaterError as error:
             log.warning("agent %s: its blocking step was not counted: %s", slot.agent_id, error)
 
@@ -404,7 +399,7 @@ class AgentHost:
             if slot.ending is not None:  # its release had arrived
                 self.outbox.route(slot, slot.ending, slot.end_reason, slot.end_cause)
             elif again and not self.draining:
-                self._tasks.submit(lambda: self.on_lost(slot))
+                self._tasks.submit(partial(self._wiring.on_lost, slot))
         return ClaimResult(
             agent_id=slot.agent_id,
             error=str(error),
@@ -634,7 +629,7 @@ class AgentHost:
         if action is FailureAction.RETRY:
             self.outbox.agent_restarted(slot, reason)
         elif action is FailureAction.FAIL:
-            slot.failure = slot.failure or reason
+            slot.give_up(reason)
             log.warning("agent %s has failed: %s", slot.agent_id, Content(reason))
         elif action is FailureAction.STOP:
             log.warning("agent %s is stopped: %s", slot.agent_id, Content(reason))
@@ -669,19 +664,14 @@ class AgentHost:
         if (paused := route.status is RouteStatus.PAUSED) != slot.paused:
             slot.set_mode(paused=paused, reason=route.reason, cause=route.cause)
             self.schedule(slot)
-        slot.noted = route.status if route.kind == slot.kind.name else None
+        slot.note_status(route)
         self.publish_route(route.agent_id)
 
     def _release_soon(self, slot: AgentSlot, status: RouteStatus) -> None:
         """Release an agent that takes no more steps here; again after each claim, until the log has
         it.
         """
-        slot.ending = status
-        session = slot.run.session if slot.run is not None else slot.abandoned
-        slot.end_reason, slot.end_cause = slot.pause_reason, slot.pause_cause
-        document = None if session is None else SessionControl(session).document
-        if status is RouteStatus.DONE and document is not None and outcome_of(document):
-            slot.noted, (slot.end_reason, slot.end_cause) = status, why_done(document)
+        slot.end_as(status)
         if status is slot.noted and (waves := self.life.context.waves).has_threads:
             Context().run(waves.submit, self._ending(slot, status))  # not as the step's call
         else:

@@ -34,7 +34,7 @@ from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue, ReplyStream
 from headwater.node.commands import CommandExecutor
 from headwater.node.fencing import LeaseGuard, remove_erased
-from headwater.node.fleet import FleetFollower
+from headwater.node.fleet import FleetFollower, RouteListeners
 from headwater.node.handover import Handover
 from headwater.node.health import HealthEndpoint
 from headwater.node.holds import NodeHolds
@@ -50,8 +50,9 @@ from headwater.node.resources import ResourceMeter
 from headwater.node.returning import DisplacedAgents
 from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers, release_queued
 from headwater.node.sparing import barring_calls, is_in_call
-from headwater.node.starting import PendingStarts, StolenAgents
+from headwater.node.starting import PendingStarts
 from headwater.node.watchdog import NodeWatchdog
+from headwater.node.wiring import HostWiring
 from headwater.process.endpoint import Monitor
 from headwater.process.program import exit_after, outlast
 from headwater.process.supervise import predecessor_killed_by
@@ -123,12 +124,16 @@ class Node:
         self.tasks, self._moves, self._executions = TaskPool(), TaskPool(16), TaskPool(16)
         self.fleet = FleetFollower(config, self.lease.incarnation, self.client.partitions)
         lifecycle_of(self.client).recovery.narrow_index(self.fleet.own_partitions)
+        self.replicas = WarmReplicas(
+            self.client, self.fleet, settings.replicas, settings.replica_bytes, self._is_taking_over
+        )
         self.host = AgentHost(
             self.client,
             kinds,
             self.outbox,
             self.fleet.heartbeats,
             self.tasks,
+            self._wiring(),
             threads=settings.threads,
             max_agents=settings.max_agents,
         )
@@ -137,52 +142,61 @@ class Node:
             name: kind.state_version for name, kind in self.host.kinds_by_name.items()
         }
         self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
-        self.admission = Admission(self.host, self.lease, self._backlog_s)
-        self.reclaimer = Reclaimer(self.host, self.admission.claims)
-        self.orphans = OrphanClaimer(
-            self.host,
-            self.fleet,
-            lambda agent_id: self.host.life.recovery.look(agent_id).head,
-            config.node_id,
-        )
-        self.guard = LeaseGuard(
-            self.lease, self.host, self.tasks, self._store, self.reclaimer.lease_restored
-        )
-        self.replicas = WarmReplicas(
-            self.client, self.fleet, settings.replicas, settings.replica_bytes
-        )
-        self.handover = Handover(config, self.host, self._moves, self.fleet)
         self.meter = ResourceMeter(settings.data_dir)
-        executor = self._executor()
-        self._holds = NodeHolds(self.host, self.tasks, self.fleet.holds, self.fleet.has_read)
-        executor.read_holds = self._holds.catch_up
-        self._displaced = DisplacedAgents(self.host, self.fleet, self.handover)
-        self.commands = CommandQueue(config.node_id, self.outbox, partial(self._execute, executor))
-        self._starts = PendingStarts(self.host, self.fleet, executor.room, self.admission.starts)
-        self._sleepers = Sleepers(self.host, executor.room, settings.sleep_after_s)
-        self._sleepers.running, self._room = self.fleet.running, executor.room
-        self._stolen = StolenAgents(self.host, self.fleet, self.orphans.claim_returned)
-        self.watchdog = self._make_watchdog(on_alive)
-        self.health = HealthEndpoint(
-            config, self.describe, self.fleet, settings.listen, settings.advertise
-        )
-        self.reporter = HeartbeatReporter(self.host, predecessor_killed_by())
         self._loops = LoopThreads(self._thread_failed)
         self._bars = ExitStack()  # from `let_steps_end` until the node ends
-        self._connect_parts()
+        self._add_parts(on_alive)
 
-    def _connect_parts(self) -> None:
-        self.host.replicas = self.replicas.take
-        self.handover.leaves_agents = self.settings.leaves_agents
-        self.host.on_lost = self.orphans.claim_lost
-        self.host.lease_holds, self.host.admit = self.guard.holds, self.admission.step
-        self.host.strained = lambda: self.lease.strained
-        self.replicas.is_taking_over = lambda: (
-            self.commands.is_busy and any(slot.claiming for slot in list(self.host.slots.values()))
+    def _add_parts(self, on_alive: Callable[[], None] | None) -> None:
+        """Create the parts that need the host. Each gets only those before it."""
+        config, settings, host, fleet = self.config, self.settings, self.host, self.fleet
+        self.admission = Admission(host, self.lease, self._backlog_s)
+        self.reclaimer = Reclaimer(host, self.admission.claims)
+        self.orphans = OrphanClaimer(host, fleet)
+        self.guard = LeaseGuard(
+            self.lease, host, self.tasks, self._store, self.reclaimer.lease_restored
         )
-        self.host.on_stolen, self.host.routes.known = self._stolen.add, self._starts.route
-        self.host.life.recovery.follower.on_start = self._starts.take_start
-        self.commands.on_open = self.watchdog.wake
+        self.handover = Handover(
+            config, host, self._moves, fleet, leaves_agents=settings.leaves_agents
+        )
+        self._holds = NodeHolds(host, self.tasks, fleet.holds, fleet.has_read)
+        self._displaced = DisplacedAgents(host, fleet, self.handover)
+        self.watchdog = NodeWatchdog(
+            host,
+            self.lease,
+            self.guard,
+            partial(self._tick, on_alive),
+            lambda: self.commands.is_busy or self.admission.rate < math.inf,
+            None if on_alive is None else self._restart,
+        )
+        executor = self._executor()
+        execute, self._room = partial(self._execute, executor), executor.room
+        self.commands = CommandQueue(config.node_id, self.outbox, execute, self.watchdog.wake)
+        self._starts = PendingStarts(host, fleet, self._room, self.admission.starts)
+        host.life.recovery.follower.on_start = self._starts.take_start
+        self.health = HealthEndpoint(
+            config, self.describe, fleet, settings.listen, settings.advertise
+        )
+        self.reporter = HeartbeatReporter(host, predecessor_killed_by())
+
+    def _wiring(self) -> HostWiring:
+        # Lambdas, since these parts need the host, and so are created after it.
+        # ruff: disable[PLW0108]
+        return HostWiring(
+            lease_holds=lambda: self.guard.holds(),
+            admit=lambda slot: self.admission.step(slot),
+            bars_step=lambda slot, run: self._holds.bars_step(slot, run),
+            keep_place=lambda run, deadline_s: self._holds.keep_place(run, deadline_s),
+            bars_claim=lambda agent_id: self._holds.bars_claim(agent_id),
+            announce=self._announce,
+            route=lambda agent_id: self._starts.route(agent_id),
+            replicas=self.replicas.take,
+            on_lost=lambda slot: self.orphans.claim_lost(slot),
+        )
+        # ruff: enable[PLW0108]
+
+    def _is_taking_over(self) -> bool:
+        return self.commands.is_busy and any(s.claiming for s in list(self.host.slots.values()))
 
     @cached_property
     def intakes(self) -> list[SourceIntake]:
@@ -193,28 +207,31 @@ class Node:
             for source in kind.sources
         ]
 
-    def _make_watchdog(self, on_alive: Callable[[], None] | None) -> NodeWatchdog:
-        ticks = (self._admit, self.commands.flush, self.outbox.poll, on_alive or (lambda: None))
-        restart = None if on_alive is None else self._restart
-        watchdog = NodeWatchdog(self.host, self.lease, self.guard, ticks, restart)
-        watchdog.is_needed = lambda: self.commands.is_busy or self.admission.rate < math.inf
-        return watchdog
-
-    def _admit(self) -> None:
+    def _tick(self, on_alive: Callable[[], None] | None) -> None:
         self.admission.tick(self.watchdog.late_s)
         self._holds.tick()
+        self.commands.flush()
+        self.outbox.poll()
+        if on_alive is not None:
+            on_alive()
 
     def _backlog_s(self) -> float:
         return max(self.host.async_steps.loop.delay_s, self.tasks.delay_s)
 
     def _follow_routes(self, stop: threading.Event) -> None:
-        self.fleet.on_outdated = self.host.publish_route
-        self.fleet.on_derived, self.fleet.on_pending = self._follow_route, self._starts.take
-        if any(kind.max_running_per_label for kind in self.host.kinds.values()):
-            places, slots = self.host.places, self.host.slots
-            self.fleet.on_labels = lambda agent_id: places.relabel(agent_id, slots.get(agent_id))
-        self.fleet.on_late = self.host.check_route
-        self.fleet.follow_routes(stop)
+        host = self.host
+        has_labels = any(kind.max_running_per_label for kind in host.kinds.values())
+        listeners = RouteListeners(
+            on_pending=self._starts.take,
+            on_labels=(lambda name: host.places.relabel(name, host.slots.get(name)))
+            if has_labels
+            else None,
+            on_outdated=host.publish_route,
+            on_derived=self._follow_route,
+            on_hosted=self.replicas.rerouted,
+            on_late=host.check_route,
+        )
+        self.fleet.follow_routes(listeners, stop)
 
     def _follow_route(self, route: Route) -> None:
         self.host.follow_route(route)
@@ -230,7 +247,6 @@ class Node:
 
     def _start_queues(self) -> None:
         places, room = self.host.places, self._starts.room_for
-        places.announce = self._announce
         if places.queues:
             self._loops.start("places", partial(places.run, room, self.fleet.assignment))
             self._loops.start("labels", places.run_reads)
@@ -246,6 +262,8 @@ class Node:
             replicas=self.replicas,
             memory_used=self.meter.memory_used,
             preceded_crash=self._preceded_crash,
+            read_holds=self._holds.catch_up,
+            on_stolen=self.orphans.follow,
             wake=self.reclaimer.wake,
             end=self._drained,
         )
@@ -288,9 +306,12 @@ class Node:
         loops.start("orphans", self.orphans.run)
         loops.start("starts", self._starts.run)
         self._start_queues()
-        loops.start("sleepers", self._sleepers.run)
+        if (after_s := self.settings.sleep_after_s) is not None:
+            loops.start(
+                "sleepers", Sleepers(self.host, self._room, self.fleet.running, after_s).run
+            )
         loops.start("displaced", self._displaced.run)
-        loops.start("stolen", self._stolen.run)
+        loops.start("stolen", self.orphans.run_stolen)
         for intake in intakes:
             loops.start("source", intake.run)
         if self._store is not None:
@@ -328,10 +349,9 @@ class Node:
     def drain(self, reason: str) -> None:
         """Move all agents to other nodes, and stop."""
         if not self.host.draining:
-            self.host.draining = True
+            slots, grace_s = self.host.begin_drain(), self.settings.grace_s
             log.info("draining: %s", reason)
             self.lease.beat_soon()  # other nodes that drain now must not move agents here
-            slots, grace_s = list(self.host.slots.values()), self.settings.grace_s
             results = list(
                 self.handover.distribute(slots, grace_s, None, timeout_s=grace_s + _HANDOVER_S)
             )
@@ -355,9 +375,8 @@ class Node:
         are not idempotent. Before a restart, first wait a while for all steps that can still end.
         """
         host, grace_s = self.host, self.settings.grace_s
-        host.restarting = True
         until_s = suspended_clock() + (_RESTART_GRACE_S if self.restart_reason else 0.0)
-        for slot in (slots := list(host.slots.values())):
+        for slot in (slots := host.begin_drain(restarts=True)):
             slot.hold(0.0)
 
         def can_end(slot: AgentSlot) -> bool:
@@ -411,7 +430,8 @@ class Node:
         self.stopping.set()
 
     def _restart(self, reason: str) -> None:
-        self.host.restarting, self.restart_reason = True, reason
+        self.restart_reason = reason
+        self.host.begin_drain(restarts=True)
         self.stopping.set()
 
     def _thread_failed(self, name: str, error: BaseException) -> None:
@@ -438,9 +458,8 @@ class Node:
     def _read_commands(self, stop: threading.Event) -> None:
         # Commands need the routes, for an agent's kind and status, and the heartbeats, to know
         # whether the previous process crashed.
-        for needed in (self.fleet.routes_read, self.fleet.heartbeats_read):
-            while not (stop.is_set() or needed.wait(0.1)):
-                pass
+        if not self.fleet.await_read(stop):
+            return
         feed = CommandFeed(self.config, self.commands)
         feed.share(self.fleet.consumer)
         try:

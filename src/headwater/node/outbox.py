@@ -24,7 +24,8 @@ from headwater.kafka.delivery import DeliveryReport
 from headwater.log.causes import NEWER_STATE, NODE, QUEUED, Cause
 from headwater.log.lives import SleepNote
 from headwater.log.steps import FAILURE_HEADER, encode_step
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.observing import FailureNotes
 from headwater.state.ledger import RecordedEffect
 from headwater.text import suggested
@@ -104,7 +105,8 @@ class Outbox:
         self._stop_reports.pop(agent_id, None)  # only now: a second release may be under way
 
     def _note(self, slot: AgentSlot, route: Route) -> DeliveryReport | None:
-        slot.noted, note = route.status, status_note(route, by_owner=True)
+        slot.note_status(route)
+        note = status_note(route, by_owner=True)
         send = partial(self._notes.send, self._sender, slot.agent_id, note)
         return self._dispatch("events", slot.agent_id, send)
 

@@ -13,13 +13,14 @@ from headwater.errors import HeadwaterError
 from headwater.fleet.assignment import Assignment
 from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
-from headwater.life.failures import FailureStreak
 from headwater.life.lifecycle import Lifecycle
-from headwater.log.causes import COMMANDED, QUEUED, is_cause
+from headwater.log.causes import COMMANDED, is_cause
 from headwater.log.lives import NO_LIFE, LifeEntry
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_slot import AgentSlot
+from headwater.node.claiming import RouteAction, route_action
 from headwater.node.hosted import AgentKind
 from headwater.node.kind_queue import KindQueue, PlaceWaiter, RunningPlace
+from headwater.node.wiring import HostWiring
 from headwater.recovery.bulk import agent_lives
 
 log = logging.getLogger("headwater.node")
@@ -37,8 +38,10 @@ _READ_AT_ONCE = 5000
 class Places:
     """The `KindQueue` of each limited kind. Thread-safe."""
 
-    def __init__(self, life: Lifecycle, kinds: Mapping[str, AgentKind], clock: Clock) -> None:
-        self._life, self._clock = life, clock
+    def __init__(
+        self, life: Lifecycle, kinds: Mapping[str, AgentKind], clock: Clock, wiring: HostWiring
+    ) -> None:
+        self._life, self._clock, self._wiring = life, clock, wiring
         self.changed, self._has_unread = threading.Event(), threading.Event()
         self.queues = {
             kind.name: KindQueue(kind, life.context.permits, clock, self.changed.set)
@@ -49,26 +52,19 @@ class Places:
         self._routed: dict[str, tuple[KindQueue, PlaceWaiter]] = {}
         self._passed_over: dict[tuple[str, str | None], float] = {}
         self.now_ms: Callable[[], int] = wall_ms
-        self.is_barred: Callable[[str], bool] = lambda _: False
-        """Whether an agent must get no place now."""
-        self.bars_step: Callable[[AgentSlot, AgentRun], bool] = lambda *_: False
-        self.keep: Callable[[AgentRun, float], bool] = lambda *_: False
-        """These two are as in `AgentSlot`."""
+        self.is_barred = wiring.bars_claim
         self.on_granted: Callable[[], object] = lambda: None
         self.on_exempt: Callable[[Route], object] = lambda _: None
         """Called with a route that was offered, and turns out to need no place."""
-        self.announce: Callable[[AgentSlot, Callable[[], object]], object] = lambda _, then: then()
-        """Makes a call once a heartbeat has reported the slot."""
 
     # Agents without a node.
 
     def offer(self, route: Route, kind: AgentKind) -> bool:
         """Queue an agent by its route, in place of an earlier one. False if it needs no place."""
         queue, name = self.queues.get(kind.name), route.agent_id
-        is_urgent = route.needed_version or is_cause(route.cause, COMMANDED)
         with self._lock:
             before = self.withdraw(name)
-            if queue is None or is_urgent or not route.pending:
+            if queue is None or route_action(route, kind) is not RouteAction.QUEUE:
                 return False
             waiter = PlaceWaiter(name, self._due_ms(route), self._clock(), self.on_granted, route)
             if before is not None and before.route and before.route.epoch == route.epoch:
@@ -112,10 +108,9 @@ class Places:
         self, slot: AgentSlot, route: Route | None, wake: Callable[[], object]
     ) -> RunningPlace | None:
         """The place for a new run, if its kind has any. ``route`` is the last one that was read."""
-        slot.bars_step, slot.keep_place = self.bars_step, self.keep
         route = None if slot.was_claimed else route
         if route is not None:
-            slot.is_suspect = bool(route.node_id) or is_cause(route.cause, QUEUED)
+            slot.arrive_by(route)
         if (queue := self.queues.get(slot.kind.name)) is None:
             return None
         place = RunningPlace(queue, slot.agent_id, partial(self.proceed, slot, wake), self.now_ms)
@@ -127,19 +122,15 @@ class Places:
         if route is not None and route.status is RouteStatus.RUNNING:
             # One that is taken over had its turn, and must not wait for the whole backlog again.
             place.due_ms = 0 if route.node_id else self._due_ms(route)
-            if is_cause(cause := route.cause, COMMANDED):
+            if is_cause(route.cause, COMMANDED):
                 place.stays_until_s = self._clock() + _COMMAND_S
-            elif cause is not None and is_cause(cause, QUEUED):
-                slot.streak = FailureStreak(cause.attempts, cause.terminal)
-                slot.restarts = max(slot.restarts, cause.attempts)
         return place
 
     def proceed(self, slot: AgentSlot, then: Callable[[], object]) -> None:
         """End a wait for a place or a permit. An agent that crashes each node right after its wait
         would never be quarantined if the last heartbeat still excused it.
         """
-        was_excused, slot.is_excused = slot.is_excused, False
-        self.announce(slot, then) if was_excused and slot.is_suspect else then()
+        self._wiring.announce(slot, then) if slot.end_excuse() else then()
 
     # The work.
 

@@ -4,6 +4,7 @@
 - Agents that a previous process of the node had: at start.
 - Orphaned agents, which have a route to this node and no owner. An interrupted move leaves such
   agents, because a move releases the agent first, and its route changes with the next claim only.
+- Agents that a program has stolen from the node: as soon as it has released them.
 
 Agents of a failed node are moved by the strategy for NODE_FAILURE
 (``consumers/strategies/node_failure.py``). Where both claim an agent, the log accepts one claim.
@@ -13,19 +14,24 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from operator import attrgetter
+from types import MappingProxyType
+
+from msgspec.structs import replace
 
 from headwater.agent.claim import CLAIM_TRIPS
-from headwater.clock import Clock, PolledTimeout, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
 from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentSlot
+from headwater.node.claiming import RouteAction, route_action
 from headwater.node.fleet import FleetFollower
-from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost, Pauses
+from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost
+from headwater.recovery import Recovered
 from headwater.text import Content
 
 log = logging.getLogger("headwater.node")
@@ -36,7 +42,9 @@ ORPHANED_AFTER_S = 30.0
 _CHECK_ORPHANS_S = 5.0
 _CHECK_SLOTS_S, _CHECK_EACH_S = 0.1, 50e-6
 _START_S = 15.0
-_RETURNED_S = 0.5
+_CHECK_STOLEN_S, _RETURNED_S = 0.25, 0.5
+_UNCLAIMED_S = 5.0
+"""A program that has not claimed an agent so long after its release has given up."""
 
 
 class Reclaimer:
@@ -69,10 +77,11 @@ class Reclaimer:
             if not self._host.fenced:
                 self.check()
 
-    def check(self) -> None:
+    def check(self, among: Iterable[AgentSlot] | None = None) -> None:
         """Claim as many of the due agents as are admitted, the longest waiting first."""
-        now_s, fenced_ms, slots = suspended_clock(), self._fenced_ms, self._host.slots
-        due = [s for s in list(slots.values()) if s.run is None and s.needs_claim(now_s)]
+        now_s, fenced_ms, slots = self._host.clock(), self._fenced_ms, self._host.slots
+        among = list(slots.values()) if among is None else among
+        due = [s for s in among if s.run is None and s.claim_in_s(now_s) <= 0]
         chosen = sorted(due, key=attrgetter("next_claim_s"))[: self._admit(len(due))]
         results = list(self._host.reclaim(chosen)) if chosen else []
         for each in results:
@@ -98,24 +107,22 @@ class Reclaimer:
         )
 
 
+@dataclass(slots=True)
+class _Theft:
+    epoch: int
+    since_s: float
+    read: Recovered | None = None
+
+
 class OrphanClaimer:
-    """Claims agents that have a route to this node and no owner; ``read_head`` reads an agent's
-    owner from the log.
+    """Claims agents that have a route to this node and no owner. One that another process owns is
+    followed until it is free.
     """
 
-    def __init__(
-        self,
-        host: AgentHost,
-        fleet: FleetFollower,
-        read_head: Callable[[str], Head],
-        node_id: str,
-        clock: Clock = suspended_clock,
-    ) -> None:
-        self._host = host
-        self._fleet = fleet
-        self._read_head = read_head
-        self._node_id = node_id
-        self._clock = clock
+    def __init__(self, host: AgentHost, fleet: FleetFollower) -> None:
+        self._host, self._fleet, self._node_id = host, fleet, host.client.node_id
+        self._added: deque[tuple[str, _Theft]] = deque()
+        self._stolen: dict[str, _Theft] = {}
         self._missing_since: dict[tuple[str, int], float] = {}
 
     def claim_at_start(self, stop: threading.Event) -> None:
@@ -123,18 +130,11 @@ class OrphanClaimer:
         the strategy for NODE_FAILURE counts their crashes.
         """
         fleet = self._fleet
-        for has_read in (fleet.routes_read, fleet.heartbeats_read):
-            limit = PolledTimeout(_START_S)
-            while not has_read.wait(0.1):
-                if stop.is_set():
-                    return
-                if limit.has_expired():
-                    log.warning(
-                        "routes or heartbeats were not read in %.0f s; the node's agents start in "
-                        "%.0f s",
-                        _START_S, ORPHANED_AFTER_S,
-                    )  # fmt: skip
-                    return
+        if not fleet.await_read(stop, _START_S):
+            late = "routes or heartbeats were not read in %.0f s; the node's agents start in %.0f s"
+            if not stop.is_set():
+                log.warning(late, _START_S, ORPHANED_AFTER_S)
+            return
         routes = [route for route in fleet.own_routes() if route.moves_on_failure]
         suspects = {r.agent_id for r in routes if fleet.may_have_caused_crash(r)}
         if suspects:
@@ -152,7 +152,7 @@ class OrphanClaimer:
 
     def check(self) -> None:
         """Claim the agents that have been missing for long, unless another process owns them."""
-        now_s = self._clock()
+        now_s = self._host.clock()
         missing = {
             (route.agent_id, route.epoch): route
             for route in self._fleet.own_routes()
@@ -179,55 +179,111 @@ class OrphanClaimer:
         """
         route = self._fleet.route(slot.agent_id)
         ours = route is not None and route.node_id == self._node_id and route.needs_node
-        if route is not None and ours and not self._read_head(slot.agent_id).owned:
-            paused = {slot.agent_id: (slot.pause_reason, slot.pause_cause)} if slot.paused else {}
-            self.claim([route], "it was orphaned", paused, RECLAIM_TIMEOUT_S)
+        if route is not None and ours and not self._head_of(slot.agent_id).owned:
+            if slot.paused:  # the node may not have read that route yet
+                why = {"reason": slot.pause_reason, "cause": slot.pause_cause}
+                route = replace(route, status=RouteStatus.PAUSED, **why)
+            self.claim([route], "it was orphaned", RECLAIM_TIMEOUT_S)
 
-    def claim_returned(self, routes: Iterable[Route]) -> None:
-        """Claim agents that a program had stolen."""
-        timeout_s = round_trips_of(self._host.client.config).patience_s(_RETURNED_S, CLAIM_TRIPS)
-        self.claim(routes, "a program released it", timeout_s=timeout_s)
+    def _head_of(self, agent_id: str) -> Head:
+        return self._host.life.recovery.look(agent_id).head
 
     def _is_orphaned(self, agent_id: str) -> bool:
         try:
-            head = self._read_head(agent_id)
+            head = self._head_of(agent_id)
         except HeadwaterError as error:
             log.warning("agent %s has no owner, and cannot be recovered: %s", agent_id, error)
             return False
         # If the log names this node as the owner, that was a previous process, or a release of this
         # one that never arrived.
         if head.owned and head.node_id != self._node_id:
-            self._host.on_stolen(agent_id, 0)  # that process may have died
+            self.follow(agent_id, 0)  # that process may have died
             return False
         return not head.deleted
 
-    def claim(
-        self,
-        routes: Iterable[Route],
-        reason: str,
-        paused: Pauses | None = None,
-        timeout_s: float = _START_S,
-    ) -> None:
-        """Claim agents by their routes; a paused one stays paused."""
-        wanted, not_running = {}, dict(paused or {})
-        lacking: defaultdict[str, list[str]] = defaultdict(list)
-        for route in (each for each in routes if each.needs_node):
-            if (kind := self._host.kinds_by_name.get(route.kind)) is None:
-                lacking[route.kind].append(route.agent_id)
-                continue
+    def claim(self, routes: Iterable[Route], reason: str, timeout_s: float = _START_S) -> None:
+        """See :func:`claim_routed`. The agents that another process owns are followed."""
+        for agent_id in claim_routed(self._host, routes, reason, timeout_s):
+            self.follow(agent_id, 0)
+
+    # Agents that other processes own.
+
+    def follow(self, agent_id: str, epoch: int) -> None:
+        """Claim an agent that this node had in ``epoch`` once it is free again. Thread-safe."""
+        self._added.append((agent_id, _Theft(epoch, self._host.clock())))
+
+    def run_stolen(self, stop: threading.Event) -> None:
+        """Check the followed agents until the event is set. It needs a thread of its own, since the
+        claim of an orphan may wait for a lease.
+        """
+        while not stop.wait(_CHECK_STOLEN_S):
+            while self._added:
+                self._stolen.update([self._added.popleft()])
+            if self._host.mode is NodeMode.RUNNING:
+                free = [route for name in list(self._stolen) if (route := self._if_free(name))]
+                self.claim(free, "a program released it", self._patience_s(_RETURNED_S))
+
+    def _patience_s(self, least_s: float) -> float:
+        return round_trips_of(self._host.client.config).patience_s(least_s, CLAIM_TRIPS)
+
+    def _if_free(self, agent_id: str) -> Route | None:
+        """The route of an agent to claim now. One that needs no further check is forgotten."""
+        route, theft, now_s = (
+            self._fleet.route(agent_id),
+            self._stolen.pop(agent_id),
+            self._host.clock(),
+        )
+        if route is None or not route.needs_node or agent_id in self._host.slots:
+            return None
+        if route.node_id != self._node_id and route.epoch >= theft.epoch:
+            return None
+        try:
+            recovery, read = self._host.life.recovery, theft.read
+            theft.read = recovery.look(agent_id) if read is None else recovery.advance(read)
+        except HeadwaterError as error:
+            log.warning("agent %s is left to the check for orphans: %s", agent_id, error)
+            return None
+        if (head := theft.read.head).deleted:
+            return None
+        if head.owned:
+            free = now_s - self._fleet.heartbeats.last_s(head.incarnation) > head.lease_ms / 1000
+        else:
+            has_given_up = now_s - theft.since_s > self._patience_s(_UNCLAIMED_S)
+            free = head.epoch > theft.epoch or has_given_up
+        if not free:
+            self._stolen[agent_id] = theft
+        return route if free else None
+
+
+def claim_routed(
+    host: AgentHost,
+    routes: Iterable[Route],
+    reason: str,
+    timeout_s: float,
+    young: Mapping[str, Recovered] = MappingProxyType({}),
+) -> list[str]:
+    """Claim agents by their routes; a paused one stays paused. ``young`` is as in
+    :meth:`AgentHost.claim`. Returns the agents that another process owns.
+    """
+    wanted, paused = {}, {}
+    lacking: defaultdict[str, list[str]] = defaultdict(list)
+    for route in routes:
+        if (kind := host.kinds_by_name.get(route.kind)) is None:
+            lacking[route.kind].append(route.agent_id)
+        elif route_action(route, kind) is not RouteAction.IGNORE:
             wanted[route.agent_id] = kind
             if route.status is RouteStatus.PAUSED:
-                not_running.setdefault(route.agent_id, (route.reason, route.cause))
-        for name, agent_ids in lacking.items():
-            log.warning(
-                "%d agents are not run, because this node lacks their kind %r: %s; add its class, "
-                "or name it in the former_kinds of another",
-                len(agent_ids), name, ", ".join(agent_ids[:5]),
-            )  # fmt: skip
-        for each in self._host.claim(
-            wanted, timeout_s, paused=not_running, reason=reason, routed_first=True
-        ):
-            if each.error:
-                log.info("agent %s was not claimed: %s", each.agent_id, Content(each.error))
-            if each.owned:
-                self._host.on_stolen(each.agent_id, 0)
+                paused[route.agent_id] = route.reason, route.cause
+    for name, agent_ids in lacking.items():
+        log.warning(
+            "%d agents are not run, because this node lacks their kind %r: %s; add its class, "
+            "or name it in the former_kinds of another",
+            len(agent_ids), name, ", ".join(agent_ids[:5]),
+        )  # fmt: skip
+    claims = host.claim(
+        wanted, timeout_s, paused=paused, reason=reason, routed_first=True, young=young
+    )
+    failed = [each for each in claims if each.error]
+    for each in failed:
+        log.info("agent %s was not claimed: %s", each.agent_id, Content(each.error))
+    return [each.agent_id for each in failed if each.owned]

@@ -32,9 +32,18 @@ _FULL_S = 60.0
 
 
 class WarmReplicas:
-    """Keeps up to ``limit`` replicas of ``limit_bytes`` in total."""
+    """Keeps up to ``limit`` replicas of ``limit_bytes`` in total. It reads no new ones while the
+    node ``is_taking_over`` agents.
+    """
 
-    def __init__(self, client: Client, fleet: FleetFollower, limit: int, limit_bytes: int) -> None:
+    def __init__(
+        self,
+        client: Client,
+        fleet: FleetFollower,
+        limit: int,
+        limit_bytes: int,
+        is_taking_over: Callable[[], bool],
+    ) -> None:
         self._client = client
         self._recovery = lifecycle_of(client).recovery
         self._fleet = fleet
@@ -46,9 +55,12 @@ class WarmReplicas:
         self._roster: dict[str, frozenset[str]] | None = None
         self._standing_by: dict[str, Route] = {}
         self._changed: set[str] = set()
-        self.is_taking_over: Callable[[], bool] = lambda: False
-        if limit > 0:
-            fleet.on_hosted = self._changed.add
+        self._is_taking_over = is_taking_over
+
+    def rerouted(self, agent_id: str) -> None:
+        """An agent has a new route to a node. Thread-safe."""
+        if self._limit > 0:
+            self._changed.add(agent_id)
 
     def __len__(self) -> int:
         return len(self._replica)
@@ -86,7 +98,7 @@ class WarmReplicas:
             missing = [
                 a for a, at_s in since.items() if a not in kept and now_s - at_s >= _SETTLE_S
             ]
-            missing = [] if missing and self.is_taking_over() else missing[:_BATCH]
+            missing = [] if missing and self._is_taking_over() else missing[:_BATCH]
             self._wanted_since = since | dict.fromkeys(missing, now_s + _FULL_S)
         self._failures = {a: n for a, n in self._failures.items() if a in since and a not in kept}
         if missing:

@@ -95,10 +95,10 @@ class HeartbeatReporter:
         now_s = self._clock()
         reports = _AgentReports()
         for slot in (*tuple(host.removed), *tuple(host.changed)):
-            self._count_changes(slot)
+            slot.count_changes()
         reports.add_from(host.removed, but=host.slots)
         reports.add_from(host.changed)
-        if now_s < self._next_complete_s + (_STRAINED_S if host.strained() else 0.0):
+        if now_s < self._next_complete_s + (_STRAINED_S if host.client.lease.strained else 0.0):
             if self._portions:
                 reports.add(filter(None, map(host.slots.get, self._portions.popleft())))
             reports.add_from(host.stepped, _STEPPED)
@@ -129,7 +129,7 @@ class HeartbeatReporter:
         slots = list(self._host.slots.values())
         awake = [slot for slot in slots if not slot.waiting]
         for slot in awake:
-            self._count_changes(slot)
+            slot.count_changes()
         agents = Counter(slot.kind.name for slot in slots if slot.was_claimed)
         failing = Counter(slot.kind.name for slot in awake if slot.restarts)
         queued = {name: each.queued for name, each in self._host.places.queues.items()}
@@ -140,13 +140,6 @@ class HeartbeatReporter:
             else KindReport(kind=name, queued=queued.get(kind.name))
             for name, kind in self._host.kinds_by_name.items()
         ]
-
-    @staticmethod
-    def _count_changes(slot: AgentSlot) -> None:
-        version, counted = slot.version, slot.counted_version
-        if counted is not None and version > counted:
-            slot.kind.statistics.changes += version - counted
-            slot.counted_version = version
 
     def _list_agents(self, reports: _AgentReports) -> dict[str, Any]:
         """List the agents that follow those in the previous complete heartbeat."""
@@ -229,7 +222,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
     epoch, version, size = slot.position()
     mode = slot.mode
     is_limited = mode is AgentMode.WAITING and not slot.waiting
-    slot.is_excused = is_limited and not slot.steps
+    slot.excuse(is_excused=is_limited and not slot.steps)
     record = {
         "agent_id": slot.agent_id,
         "kind": slot.kind.name,

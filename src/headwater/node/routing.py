@@ -22,14 +22,20 @@ OTHER_LIFE = "the command is for an agent of this id that was deleted since"
 
 
 class RouteChecks:
-    """``known`` returns the last route that the node has read. Thread-safe."""
+    """Compares a claimed agent with its route. ``known`` returns the last route that the node has
+    read. Thread-safe.
+    """
 
     def __init__(
-        self, lifecycle: Lifecycle, kinds: Mapping[str, AgentKind], tasks: TaskPool
+        self,
+        lifecycle: Lifecycle,
+        kinds: Mapping[str, AgentKind],
+        tasks: TaskPool,
+        known: Callable[[str], Route | None],
     ) -> None:
         self._life = lifecycle
         self._kinds = kinds
-        self.known: Callable[[str], Route | None] = lambda _: None
+        self.known = known
         self._tasks = tasks
 
     def objection(self, head: Head, seen: Head) -> str:
@@ -76,7 +82,7 @@ class RouteChecks:
         try:
             route = self.route_for(found, slot.kind, before)
             if route is not None:
-                slot.noted = route.status if route.kind == slot.kind.name else None
+                slot.note_status(route)
                 return None
             if is_kept and self._life.lives.has_epoch(found, session.epoch - 1):
                 return None
@@ -118,6 +124,15 @@ class RouteChecks:
         if _names_owner(route, before) and document["session_id"] and start_of(document) is None:
             return True  # the route's process had it until this claim, and has not deleted it
         return self._life.lives.is_routed(found, route)
+
+    def is_later_life(self, slot: AgentSlot, epoch: int) -> bool:
+        """Whether the node has a successor of the agent that had ``epoch``."""
+        run = slot.run
+        session = slot.abandoned if run is None else run.session
+        if session is not None and session.epoch <= epoch:
+            return False
+        found = self._life.recovery.look(slot.agent_id) if session is None else session.recovered
+        return not self._life.lives.has_epoch(found, epoch)
 
     def remove_if_void(self, agent_id: str) -> None:
         """Soon: remove an agent's route if it is that of a deleted life."""

@@ -8,13 +8,13 @@ import threading
 from collections.abc import Callable, Iterable
 
 from headwater.agent.claim import CLAIM_TRIPS
-from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.formats import LIVES_FORMAT
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole
 from headwater.kafka.round_trips import round_trips_of
 from headwater.log.lives import WAKE_AHEAD_MS
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.commands import MOST_AGENTS
 from headwater.node.host import AgentHost
 from headwater.waves import Staged
@@ -30,58 +30,69 @@ _LOOK_S = 5.0
 """How often all agents are visited while the node has room."""
 _NO_WAKER_S = 2.0
 _SPARE_SHARE = 0.1
-"""Of its places, a node keeps so many free for new and woken agents."""
+"""A node keeps this share of its room free for new and woken agents."""
 _SHORTEST_S = 2 * WAKE_AHEAD_MS / 1000
 _AT_ONCE = 1000
 
 
 class Sleepers:
-    """``room`` returns how many more agents the node accepts. Agents sleep after ``after_s`` of
-    waiting; never, if that is None. The compactor wakes them.
+    """Puts agents to sleep after ``after_s`` of waiting, or earlier when the node is nearly full.
+    The compactor wakes them.
+
+    ``room`` returns how many more agents the node accepts, and ``running`` the role and the format
+    of each running process.
     """
 
-    def __init__(self, host: AgentHost, room: Callable[[], int], after_s: float | None) -> None:
-        self._host = host
-        self._room = room
+    def __init__(
+        self,
+        host: AgentHost,
+        room: Callable[[], int],
+        running: Callable[[], Iterable[tuple[ProcessRole, int]]],
+        after_s: float,
+    ) -> None:
+        self._host, self._room, self._running, self._after_s = host, room, running, after_s
         self._spare = math.ceil((host.max_agents or MOST_AGENTS) * _SPARE_SHARE)
-        self._after_s = after_s
-        self.running: Callable[[], Iterable[tuple[ProcessRole, int]]] = tuple
-        """See `FleetFollower`."""
 
     def run(self, stop: threading.Event) -> None:
         """Check the agents until the event is set."""
-        if (after_s := self._after_s) is None:
-            stop.wait()
-            return
         look_s = 0.0
         while not stop.wait(_CHECK_S):
-            now_s, lacking = suspended_clock(), self._spare - self._room()
+            now_s, lacking = self._host.clock(), self._spare - self._room()
             if self._host.mode is not NodeMode.RUNNING or (lacking <= 0 and now_s < look_s):
                 continue
             # Twice as many, so that a node that fills up does this rarely.
-            chosen = self._choose(now_s - after_s, lacking + self._spare if lacking > 0 else 0)
-            look_s = now_s + (0.0 if len(chosen) == _AT_ONCE else min(_LOOK_S, after_s))
-            if chosen and self._has_waker():
-                put_to_sleep(self._host, *chosen)
-            elif chosen:
+            needed = lacking + self._spare if lacking > 0 else 0
+            chosen = self.check(list(self._host.slots.values()), needed)
+            look_s = now_s + (0.0 if chosen == _AT_ONCE else min(_LOOK_S, self._after_s))
+            if chosen and not self._has_waker():
                 stop.wait(_NO_WAKER_S)
 
-    def _choose(self, before_s: float, needed: int) -> list[AgentSlot]:
-        """The agents that have waited since ``before_s``, and the longest waiting ``needed``."""
-        slots = [s for s in list(self._host.slots.values()) if s.waiting and not s.held]
-        slots.sort(key=lambda slot: slot.active_s)
+    def awake_for_s(self, slot: AgentSlot) -> float:
+        """The time until an agent has waited long enough to sleep; infinite unless it waits."""
+        if not slot.waiting or slot.mode is not AgentMode.WAITING:
+            return math.inf
+        return slot.active_s + self._after_s - self._host.clock()
+
+    def check(self, among: Iterable[AgentSlot], needed: int = 0) -> int:
+        """Choose the agents that have waited long enough, and at least the longest waiting
+        ``needed``. They sleep if a compactor runs. Returns how many were chosen.
+        """
         chosen: list[AgentSlot] = []
-        for slot in slots:
-            if len(chosen) >= _AT_ONCE or (len(chosen) >= needed and slot.active_s > before_s):
+        for slot in sorted(
+            (s for s in among if s.waiting and not s.held), key=lambda s: s.active_s
+        ):
+            if (awake_s := self.awake_for_s(slot)) == math.inf or (run := slot.run) is None:
+                continue
+            if len(chosen) >= _AT_ONCE or (len(chosen) >= needed and awake_s > 0):
                 break
-            if slot.mode is AgentMode.WAITING and (run := slot.run) is not None:
-                chosen += [slot] * (run.cycle.due_in_s() > _SHORTEST_S)
-        return chosen
+            chosen += [slot] * (run.cycle.due_in_s() > _SHORTEST_S)
+        if chosen and self._has_waker():
+            put_to_sleep(self._host, *chosen)
+        return len(chosen)
 
     def _has_waker(self) -> bool:
         """Whether a compactor runs, and no service or node that knows nothing of sleep."""
-        running = self.running()
-        formats = [(role, known) for role, known in running if role is not ProcessRole.CLIENT]
+        formats = [(role, n) for role, n in self._running() if role is not ProcessRole.CLIENT]
         is_current = all(known >= LIVES_FORMAT for _, known in formats)
         return is_current and any(role is ProcessRole.COMPACTOR for role, _ in formats)
 

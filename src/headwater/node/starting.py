@@ -1,8 +1,7 @@
-"""Claims agents for a node as soon as they are free: new ones, and those that a program stole."""
+"""Claims the agents that have no node yet, as soon as this node has room for them."""
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 from collections import OrderedDict, deque
@@ -19,18 +18,17 @@ from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import back_off, jittered, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.deriving import route_without_node
-from headwater.fleet.records import NodeMode, Route, RouteStatus
+from headwater.fleet.records import Route, RouteStatus
 from headwater.kafka.round_trips import round_trips_of
+from headwater.node.claiming import RouteAction, route_action
 from headwater.node.commands import MOST_AGENTS
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.places import FIRST_CHOICE_S
+from headwater.node.reclaim import claim_routed
 from headwater.recovery import Recovered
 from headwater.state.life import start_of
-from headwater.text import Content
-
-log = logging.getLogger("headwater.node")
 
 MOST_LABELLED = 100_000
 """A source queues so many agents of a kind with ``max_running_per_label``, of any labels."""
@@ -38,13 +36,13 @@ MOST_LABELLED = 100_000
 _CHECK_S, _HELD_BACK_S = 0.25, 0.1
 _BATCH = 500
 _GATHER_S, _GATHER_STEP_S, _ENOUGH = 0.25, 0.02, 64
-"""While many steps wait for acknowledgements, starts gather for so long."""
+"""While many steps wait for acknowledgements, starts gather for so long, or until enough have."""
 _RESERVED_SHARE = 0.1
-"""Of a node's places, so many are not for kinds whose steps wait for permits or threads."""
+"""A node keeps this share of its room from kinds whose steps wait for permits or threads, so that
+their backlog does not shut other kinds out.
+"""
 _CLAIM_S = 0.5
 _RETRY_S, _LONGEST_BACK_OFF_S = 2.0, 10.0
-_UNCLAIMED_S = 5.0
-"""A program that has not claimed an agent so long after its release has given up."""
 
 
 @dataclass(slots=True)
@@ -157,7 +155,7 @@ class PendingStarts:
                 return
             if (before := self._known.pop(agent_id, None)) is not None:
                 self._lines[before.kind.name].discard(agent_id)
-            if route is None or kind is None or route.needed_version > (kind.state_version or 1):
+            if route is None or kind is None or route_action(route, kind) is RouteAction.IGNORE:
                 self._host.places.withdraw(agent_id)
             else:
                 self._known[agent_id] = _PendingStart(route, kind, suspended_clock())
@@ -166,11 +164,11 @@ class PendingStarts:
     def take_start(self, agent_id: str, kind_name: str) -> None:
         """The log has the start of a new agent: if it is this node's, do not wait for its route."""
         fleet, kind = self._fleet, self._host.kinds_by_name.get(kind_name)
-        if kind is None or kind.name in self._host.places.queues or self._room() <= 0:
+        route = route_without_node(agent_id, kind_name, RouteStatus.RUNNING, 0, "")
+        if kind is None or route_action(route, kind) is not RouteAction.CLAIM or self._room() <= 0:
             return
         if fleet.assignment().starter(agent_id, kind_name) != self._host.client.node_id:
             return
-        route = route_without_node(agent_id, kind_name, RouteStatus.RUNNING, 0, "")
         with self._lock:
             if agent_id not in self._known and fleet.route(agent_id) is None:
                 self._known[agent_id] = _PendingStart(route, kind, suspended_clock(), is_early=True)
@@ -230,7 +228,7 @@ class PendingStarts:
 
     def room_for(self, kind: AgentKind) -> int:
         """How many more agents of a kind the node accepts now. Thread-safe."""
-        if not (self._fleet.routes_read.is_set() and self._fleet.heartbeats_read.is_set()):
+        if not self._fleet.is_read:
             return 0
         room, most = self._room(), self._host.max_agents or MOST_AGENTS
         reserved = math.ceil(most * _RESERVED_SHARE) if most > 2 else 0
@@ -320,22 +318,13 @@ class PendingStarts:
         chosen.sort(key=self._order)
         young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
         chosen = [each for each in chosen if self._is_valid(each, young.get(each.route.agent_id))]
-        kinds = {each.route.agent_id: each.kind for each in chosen}
-        for agent_id in kinds.keys() & host.slots.keys():
+        routes = {each.route.agent_id: each.route for each in chosen}
+        for agent_id in routes.keys() & host.slots.keys():
             host.publish_route(agent_id)
-            del kinds[agent_id]
-        routes = (each.route for each in chosen)
-        paused = {r.agent_id: (r.reason, r.cause) for r in routes if r.status is RouteStatus.PAUSED}
-        why = "it was started"
+            del routes[agent_id]
         # Only a repeated attempt waits for longer: the steps of all others wait with it.
         timeout_s = _patience_s(host, _CLAIM_S) if any(e.attempts for e in chosen) else _CLAIM_S
-        for result in host.claim(
-            kinds, timeout_s, paused=paused, reason=why, routed_first=True, young=young
-        ):
-            if result.error:
-                log.info(
-                    "agent %s was not started here: %s", result.agent_id, Content(result.error)
-                )
+        claim_routed(host, routes.values(), "it was started", timeout_s, young)
 
     def _order(self, start: _PendingStart) -> tuple[int, int]:
         """Async steps begin partition by partition, so that they share requests; others by age."""
@@ -374,61 +363,3 @@ class PendingStarts:
                 name: e for name, e in found.items() if e and e.head.exists and not e.head.epoch
             }
         return {}
-
-
-@dataclass(slots=True)
-class _Theft:
-    epoch: int
-    since_s: float
-    read: Recovered | None = None
-
-
-class StolenAgents:
-    """Follows this node's agents while programs own them, and then has them claimed again."""
-
-    def __init__(
-        self, host: AgentHost, fleet: FleetFollower, claim: Callable[[Iterable[Route]], None]
-    ) -> None:
-        self._host = host
-        self._fleet = fleet
-        self._claim = claim
-        self._added: list[tuple[str, _Theft]] = []
-        self._stolen: dict[str, _Theft] = {}
-
-    def add(self, agent_id: str, epoch: int) -> None:
-        """Follow an agent that this node had in ``epoch``. Thread-safe."""
-        self._added.append((agent_id, _Theft(epoch, suspended_clock())))
-
-    def run(self, stop: threading.Event) -> None:
-        """Check the agents until the event is set."""
-        while not stop.wait(_CHECK_S):
-            while self._added:
-                self._stolen.update([self._added.pop(0)])
-            if self._host.mode is NodeMode.RUNNING:
-                free = [route for name in list(self._stolen) if (route := self._if_free(name))]
-                self._claim(free)
-
-    def _if_free(self, agent_id: str) -> Route | None:
-        """The route of an agent to claim now. One that needs no further check is forgotten."""
-        route, theft = self._fleet.route(agent_id), self._stolen.pop(agent_id)
-        client, now_s = self._host.client, suspended_clock()
-        if route is None or not route.needs_node or agent_id in self._host.slots:
-            return None
-        if route.node_id != client.node_id and route.epoch >= theft.epoch:
-            return None
-        try:
-            recovery, read = self._host.life.recovery, theft.read
-            theft.read = recovery.look(agent_id) if read is None else recovery.advance(read)
-        except HeadwaterError as error:
-            log.warning("agent %s is left to the check for orphans: %s", agent_id, error)
-            return None
-        if (head := theft.read.head).deleted:
-            return None
-        if head.owned:
-            free = now_s - self._fleet.heartbeats.last_s(head.incarnation) > head.lease_ms / 1000
-        else:
-            has_given_up = now_s - theft.since_s > _patience_s(self._host, _UNCLAIMED_S)
-            free = head.epoch > theft.epoch or has_given_up
-        if not free:
-            self._stolen[agent_id] = theft
-        return route if free else None

@@ -23,7 +23,8 @@ from weakref import WeakKeyDictionary
 
 from headwater.agent.receiving import on_node_loop
 from headwater.clock import suspended_clock
-from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import NEVER, AgentSlot
 from headwater.node.background import DueTasks
 from headwater.node.hosted import AgentKind
 from headwater.node.observing import ObservedStep

@@ -21,7 +21,8 @@ from headwater.agent.tickets import PermitStore, Ticket, TicketOwner
 from headwater.clock import suspended_clock
 from headwater.errors import SessionClosed
 from headwater.fleet.components import agent_component
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.debugging import is_debugging
 from headwater.node.fencing import LeaseGuard
 from headwater.node.host import AgentHost
@@ -38,7 +39,7 @@ _CHECK_EACH_S = 25e-6
 
 
 class NodeWatchdog:
-    """Checks everything every 20 ms, and then calls ``ticks``. ``restart`` ends the process for a
+    """Checks everything every 20 ms, and then calls ``tick``. ``restart`` ends the process for a
     reason; None without a supervisor.
 
     While no step runs and ``is_needed`` is false it pauses for longer, but neither past the end of
@@ -50,7 +51,8 @@ class NodeWatchdog:
         host: AgentHost,
         lease: Lease,
         guard: LeaseGuard,
-        ticks: Iterable[Callable[[], None]],
+        tick: Callable[[], None],
+        is_needed: Callable[[], bool],
         restart: Callable[[str], None] | None = None,
     ) -> None:
         self._restart = restart
@@ -58,9 +60,8 @@ class NodeWatchdog:
         """Until when the deadlines were extended for a blocked event loop."""
         self._host = host
         self._guard = guard
-        self._ticks = tuple(ticks)
+        self._tick, self._is_needed = tick, is_needed
         self._max_delay_s = lease.lease_ms / 2000
-        self.is_needed: Callable[[], bool] = lambda: False
         self._wake = threading.Event()
         self._is_stepping = False
         deadlines_s = (kind.deadline_s for kind in host.kinds.values())
@@ -121,8 +122,7 @@ class NodeWatchdog:
             self._check_suspension()
             self._check_event_loop()
             self._check_steps()
-            for tick in self._ticks:
-                tick()
+            self._tick()
             pause_s = self._pause_s()
             self._rest_s = max(0.0, pause_s - _TICK_S)
             self._wake.wait(pause_s)
@@ -133,7 +133,7 @@ class NodeWatchdog:
         if remaining_s <= 0:
             return _TICK_S
         is_busy = self._is_stepping or host.fenced or host.async_steps.loop.is_blocked
-        return min(remaining_s, _TICK_S if is_busy or self.is_needed() else self._idle_tick_s)
+        return min(remaining_s, _TICK_S if is_busy or self._is_needed() else self._idle_tick_s)
 
     def _check_suspension(self) -> None:
         """Extend all deadlines if the process was suspended, got no processor time, or is
@@ -206,7 +206,7 @@ class NodeWatchdog:
             with barring_calls(host, blocker, "the node restarts"):
                 if is_in_call(blocker):
                     return  # until its step times out
-                blocker.has_blocked = True
+                blocker.set_blocked(has_blocked=True)
                 why = f"agent {blocker.agent_id!r} blocked the event loop"
                 host.abandon(blocker, SessionClosed(why))
         restart(self._report_block(blocker, "node.restarting", "the node restarts"))

@@ -24,7 +24,8 @@ from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Command, CommandKind
 from headwater.fleet.status import STATUSES
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.hosted import AgentKind
 from headwater.node.limited import PermitWaits, deferral_s
 from headwater.node.observing import ObservedStep

@@ -11,18 +11,22 @@ from typing import Any
 from msgspec.structs import replace
 
 from headwater.agent.session import Session
+from headwater.fleet.formats import LIVES_FORMAT
 from headwater.fleet.records import AgentReport, Command, KindReport, ProcessRole, Route
 from headwater.log.causes import QUEUED, is_cause
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
+from headwater.node.claiming import RouteAction, route_action
 from headwater.node.command_queue import ReplyStream
 from headwater.node.commands import MOST_AGENTS, CommandExecutor
 from headwater.node.holds import NodeHolds
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Outbox
-from headwater.node.reclaim import OrphanClaimer
+from headwater.node.reclaim import Reclaimer, claim_routed
 from headwater.node.report import agent_record
-from headwater.node.sleeping import put_to_sleep, return_to_queue, stays_for_s
+from headwater.node.sleeping import Sleepers, return_to_queue, stays_for_s
+from headwater.node.wiring import HostWiring
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, MemorySender
 from headwater.text import error_text
@@ -44,7 +48,6 @@ class MemoryNode(AgentHost):
         raises: bool,
     ) -> None:
         self.process, self._cluster, self._raises = process, process.cluster, raises
-        self._sleep_after_s = sleep_after_s
         self.tasks: deque[Callable[[], object]] = deque()
         self.due_ms: dict[AgentSlot, float] = {}
         """When to call :meth:`begin` for a slot."""
@@ -55,9 +58,8 @@ class MemoryNode(AgentHost):
         unused: Any = None
         tasks = stand_in(submit=self.tasks.append, run_all=_run_all)
         client = MemoryClient(process, ProcessRole.NODE)
-        super().__init__(client, kinds, Outbox(sender, lease), unused, tasks)
-        self.clock, self.now_ms = self._now_s, self.life.context.now_ms
-        self.routes.known = self._route
+        super().__init__(client, kinds, Outbox(sender, lease), unused, tasks, self._own_wiring())
+        self.now_ms = self.life.context.now_ms
         self.places.now_ms, self.places.on_exempt = self._cluster.next_turn, self._claim_by
         self._cluster.on_labels = lambda name: self.places.relabel(name, self.slots.get(name))
         process.fleet.live[process.incarnation].kinds = {
@@ -67,11 +69,30 @@ class MemoryNode(AgentHost):
         self.life.lives.state_versions = {n: k.state_version for n, k in self.kinds_by_name.items()}
         process.fleet.live[process.incarnation].agents = stand_in(get=self._report)
         self.holds = NodeHolds(self, tasks, lambda: self._cluster.routes.holds, unused)
-        self._claimer = OrphanClaimer(self, unused, self._cluster.head, process.node_id)
+        self._reclaimer = Reclaimer(self, int)
+        wakers = [(ProcessRole.COMPACTOR, LIVES_FORMAT)]
+        self._sleepers = Sleepers(self, unused, lambda: wakers, sleep_after_s)
         self._executor = CommandExecutor(
             self, tasks, unused, route=self.routes.known, peer=unused, replicas=unused,
-            memory_used=float, preceded_crash=unused, wake=unused, end=unused,
+            memory_used=float, preceded_crash=unused, read_holds=unused, on_stolen=lambda *_: None,
+            wake=unused, end=unused,
         )  # fmt: skip
+
+    def _own_wiring(self) -> HostWiring:
+        """The only node has no lease to lose, no load to shed, and no heartbeats or replicas."""
+        # ruff: disable[PLW0108] - the holds need the host, and so are created after it
+        return HostWiring(
+            lease_holds=lambda: True,
+            admit=lambda _: True,
+            bars_step=lambda slot, run: self.holds.bars_step(slot, run),
+            keep_place=lambda run, deadline_s: self.holds.keep_place(run, deadline_s),
+            bars_claim=lambda agent_id: self.holds.bars_claim(agent_id),
+            announce=lambda _, then: then(),
+            route=self._route,
+            replicas=lambda _: {},
+            on_lost=lambda _: None,
+        )
+        # ruff: enable[PLW0108]
 
     def _new_drivers(self, threads: int) -> Any:
         idle = SimpleNamespace(forget=lambda *_: None, cancel=lambda *_: None)
@@ -126,13 +147,14 @@ class MemoryNode(AgentHost):
         elif route.needs_node:
             self.process.fleet.check_kind(agent_id, route.kind)
             kind = self.kinds_by_name[route.kind]
-            is_known = route.needed_version <= (kind.state_version or 1)
-            if is_known and not self.places.offer(route, kind):
+            if (action := route_action(route, kind)) is RouteAction.QUEUE:
+                self.places.offer(route, kind)
+            elif action is RouteAction.CLAIM:
                 self._claim_by(route)
 
     def _claim_by(self, route: Route) -> None:
         if not self.life.context.claimer.is_owned(self._cluster.head(route.agent_id)):
-            self._claimer.claim([route], "it was started", timeout_s=0)
+            claim_routed(self, [route], "it was started", 0)
         self.places.withdraw(route.agent_id)
 
     def serve_queues(self) -> None:
@@ -159,18 +181,17 @@ class MemoryNode(AgentHost):
         self.outbox.poll()
         if slot.gone:
             return None
-        if slot.run is None and self._has_passed(slot, slot.next_claim_s - self.clock()):
-            deque(self.reclaim([slot]), maxlen=0)
+        if self._has_passed(slot, slot.claim_in_s(self.clock())):
+            self._reclaimer.check([slot])
         if (run := slot.run) is None:
             return None
         while wait_s := slot.begin_step(run):
             if slot.awaits_limit and self._has_got_place(slot) and not slot.gone:
                 continue
             if not self._has_passed(slot, wait_s):
-                awake_s = slot.active_s + self._sleep_after_s - self.clock()
-                if slot.waiting and not slot.paused and self._has_passed(slot, awake_s):
+                if self._has_passed(slot, self._sleepers.awake_for_s(slot)):
                     due_ms = self.due_ms[slot]
-                    put_to_sleep(self, slot)
+                    self._sleepers.check([slot])
                     self.due_ms[slot] = due_ms  # if it stays awake
                 return None
         return run
@@ -197,7 +218,7 @@ class MemoryNode(AgentHost):
 
     def end_uncounted(self, slot: AgentSlot, run: AgentRun, error: BaseException) -> None:
         """Handle a step whose error is raised in the test: the next call repeats it at once."""
-        slot.deferred_steps -= slot.defer(run, error_text(error), 0.0)
+        slot.defer(run, error_text(error), 0.0, counts=False)
         self.outbox.step_failed(run, error_text(error), error)
         self.schedule(slot)
 

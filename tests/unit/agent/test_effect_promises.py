@@ -26,7 +26,7 @@ from headwater.errors import (
     TooLarge,
     UnsupportedValue,
 )
-from headwater.node.agent_slot import AgentRun
+from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import HostedAgent
 from headwater.state import ledger
 from headwater.state.ledger import LEDGER, MAX_RESULT_BYTES, recorded_effects

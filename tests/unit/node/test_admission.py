@@ -11,12 +11,13 @@ import pytest
 from headwater.config import Config
 from headwater.fleet.records import Route
 from headwater.node.admission import Admission
-from headwater.node.agent_slot import NEVER, AgentSlot
+from headwater.node.agent_slot import NEVER
 from headwater.node.background import TaskPool
 from headwater.node.hosted import kind_of
 from headwater.node.places import Places
 from headwater.node.reclaim import Reclaimer
 from headwater.node.starting import PendingStarts
+from tests.support.wiring import new_slot, wiring
 from tests.unit.node.test_agent_slot import ManualClock, Worker, start_run
 
 TICK_S, BEAT_S, LEASE_S = 0.02, 0.2, 0.6
@@ -36,11 +37,13 @@ class Stage:
             late_s=0.01,
             round_trip_s=0.01,
         )
-        self.host = SimpleNamespace(slots={}, fenced=False, schedule=self.schedule)
+        self.host = SimpleNamespace(
+            slots={}, fenced=False, schedule=self.schedule, clock=self.clock
+        )
         self.admission = Admission(self.host, self.lease, lambda: self.backlog_s)
         for number in range(agents):
-            slot = self.host.slots[f"a{number}"] = AgentSlot(f"a{number}", KIND, self.clock)
-            slot.admit = self.admission.step
+            slot = self.host.slots[f"a{number}"] = new_slot(f"a{number}", KIND, self.clock)
+            slot._checks.admit = self.admission.step
             start_run(slot)
 
     def schedule(self, slot):
@@ -121,8 +124,8 @@ def test_the_first_step_on_a_node_does_not_queue_behind_others():
     stage.run(5)
     stage.steps, rate = [], int(stage.admission.rate)
     for number in range(rate + 1):
-        slot = AgentSlot(f"taken-{number}", KIND, stage.clock)
-        slot.admit = stage.admission.step
+        slot = new_slot(f"taken-{number}", KIND, stage.clock)
+        slot._checks.admit = stage.admission.step
         start_run(slot, epoch=2)
         stage.schedule(slot)
     assert len(stage.steps) == rate
@@ -166,7 +169,8 @@ def test_each_further_loss_of_the_lease_halves_the_rate_until_the_node_has_recov
 def test_a_turn_is_good_for_one_step():
     stage = Stage(1)
     (slot,) = stage.host.slots.values()
-    slot.admit, slot.is_admitted = lambda _: False, True
+    slot._checks.admit = lambda _: False
+    slot.give_turn()
     stage.schedule(slot)
     assert (stage.steps, slot.begin_step(slot.run)) == (["a0"], NEVER)
 
@@ -250,8 +254,8 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
     host.life = SimpleNamespace(
         recovery=SimpleNamespace(glance=lambda *_, **__: None, partition_of=len)
     )
-    host.places, host.max_agents = Places(None, {}, float), 100
-    fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready)
+    host.places, host.max_agents = Places(None, {}, float, wiring()), 100
+    fleet = SimpleNamespace(is_read=True, heartbeats_read=ready)
     fleet.assignment = lambda: SimpleNamespace(starter=lambda *_: "n")
     starts = PendingStarts(host, fleet, lambda: 100, lambda _: 3)
     for route in routes:

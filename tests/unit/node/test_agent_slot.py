@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from headwater.fleet.records import AgentMode
-from headwater.node.agent_slot import NEVER, AgentRun, AgentSlot, back_off_s
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import NEVER, AgentSlot, back_off_s
 from headwater.node.hosted import HostedAgent, kind_of
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import new_document
+from tests.support.wiring import new_slot
 
 
 class Worker(HostedAgent):
@@ -49,7 +51,7 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 def slot(clock: ManualClock) -> AgentSlot:
-    return AgentSlot("a", kind_of(Worker), clock)
+    return new_slot("a", kind_of(Worker), clock)
 
 
 def start_run(slot: AgentSlot, **session: int) -> AgentRun:
@@ -117,13 +119,13 @@ def test_an_agent_abandoned_without_an_error_keeps_its_pause(
     slot.begin_step(run)
     slot.end_step(run, 10.0)
     assert slot.abandon() is run
-    assert slot.needs_claim(clock.now_s)
+    assert slot.claim_in_s(clock.now_s) <= 0
     run = start_run(slot)
     assert slot.begin_step(run) == 10
     clock.now_s += 10
     assert slot.begin_step(run) == 0
     slot.abandon()
-    assert slot.needs_claim(clock.now_s)
+    assert slot.claim_in_s(clock.now_s) <= 0
     assert slot.begin_step(start_run(slot)) == 0
 
 
@@ -135,9 +137,9 @@ def test_the_back_off_doubles_until_a_step_completes(slot: AgentSlot, clock: Man
         slot.begin_step(run)
         slot.abandon(error="raised")
         assert slot.next_step_s - clock.now_s == expected
-        assert not slot.needs_claim(clock.now_s)
+        assert slot.claim_in_s(clock.now_s) > 0
         clock.now_s += expected
-        assert slot.needs_claim(clock.now_s)
+        assert slot.claim_in_s(clock.now_s) <= 0
     run = start_run(slot)
     slot.begin_step(run)
     slot.end_step(run, 0.0)
@@ -198,8 +200,8 @@ def test_a_failed_claim_is_repeated_after_a_back_off(slot: AgentSlot, clock: Man
     slot.claim_failed("no answer")
     assert slot.next_step_s == clock.now_s + 86_400
     assert (slot.last_error, slot.mode) == ("no answer", AgentMode.BACKING_OFF)
-    assert not slot.needs_claim(clock.now_s)
-    assert slot.needs_claim(clock.now_s + 0.5)
+    assert slot.claim_in_s(clock.now_s) > 0
+    assert slot.claim_in_s(clock.now_s + 0.5) <= 0
 
 
 def test_a_missed_start_is_detected(slot: AgentSlot, clock: ManualClock) -> None:
@@ -240,9 +242,9 @@ def test_a_jump_of_the_wall_clock_does_not_age_a_step(slot, clock, monkeypatch, 
 
 def test_no_step_begins_between_the_end_of_the_lease_and_the_fencing(slot):
     slot.start_run(run := AgentRun(FakeSession(), Worker, None))
-    slot.lease_holds = lambda: False
+    slot._checks.lease_holds = lambda: False
     assert slot.begin_step(run) > 0 and not slot.stepping
-    slot.lease_holds = lambda: True
+    slot._checks.lease_holds = lambda: True
     assert slot.begin_step(run) == 0
 
 

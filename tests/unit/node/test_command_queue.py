@@ -61,7 +61,7 @@ class Stage:
         self.executor = FakeExecutor()
         self.tasks = TaskPool(8)
         outbox: Any = self.outbox
-        self.queue = CommandQueue("n1", outbox, self.executor, self.tasks)
+        self.queue = CommandQueue("n1", outbox, self.executor, int, self.tasks)
 
     def add(self, command_id: str, *agents: str, **fields: Any) -> None:
         settings: dict[str, Any] = {"node_id": "n1", "kind": CommandKind.STOP, "issued_at": 0}

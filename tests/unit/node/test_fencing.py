@@ -14,7 +14,7 @@ from headwater.encryption import Keyring, new_key
 from headwater.encryption.exports import decrypt_export
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.log.exports import decode_export
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
 from headwater.node.background import TaskPool
 from headwater.node.fencing import LeaseGuard, save_session
 from headwater.node.hosted import HostedAgent, kind_of
@@ -22,6 +22,7 @@ from headwater.state.ledger import LedgerEntries
 from headwater.state.model import AgentState, new_document
 from headwater.tiers.files import open_files
 from tests.support.processes import eventually
+from tests.support.wiring import new_slot
 from tests.unit.node.test_agent_slot import ManualClock
 
 
@@ -65,7 +66,7 @@ class FakeHost:
 
     def __init__(self) -> None:
         self.fenced = self.read_only = False
-        self.slots = {name: AgentSlot(name, kind_of(Worker)) for name in ("a", "b")}
+        self.slots = {name: new_slot(name, kind_of(Worker)) for name in ("a", "b")}
         self.audits: list[str] = []
         self.outbox = SimpleNamespace(audit=lambda action, **_: self.audits.append(action))
         self.sessions = {name: FakeSession(name) for name in self.slots}

@@ -124,12 +124,12 @@ def test_standbys_are_computed_only_for_new_routes_or_nodes(monkeypatch):
     fleet, asked, standby = following(), [], Assignment.standby
     monkeypatch.setattr(replicas, "lifecycle_of", lambda _: SimpleNamespace(recovery=None))
     monkeypatch.setattr(Assignment, "standby", lambda *a: asked.append(a[1]) or standby(*a))
-    kept = replicas.WarmReplicas(SimpleNamespace(node_id="n"), fleet, 100, 1000)
+    kept = replicas.WarmReplicas(SimpleNamespace(node_id="n"), fleet, 100, 1000, bool)
 
     def host(names, of="K"):
         for name in names:
             fleet._routes.take(name, Route(agent_id=name, kind=of, node_id="m", epoch=1))
-            fleet.on_hosted(name)
+            kept.rerouted(name)
 
     receive(fleet, "m")
     host("abcdefgh")

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,13 +25,18 @@ from headwater.errors import (
 )
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import Command, CommandKind, NodeMode, Route, RouteStatus
-from headwater.node.agent_slot import AgentRun, AgentSlot
-from headwater.node.commands import CommandExecutor
+from headwater.log.causes import NO_ROOM
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
+from headwater.node.handover import Handover
 from headwater.node.host import AgentHost
 from headwater.node.hosted import HostedAgent, kind_of
+from headwater.node.reclaim import OrphanClaimer
+from headwater.node.starting import PendingStarts
 from headwater.node.watchdog import NodeWatchdog
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import new_document
+from tests.support.wiring import executor, new_slot, wiring
 
 
 class Worker(HostedAgent):
@@ -106,7 +112,7 @@ def host(client: FakeClient) -> Iterator[AgentHost]:
     kind = kind_of(Worker)
     fake: Any = client
     heartbeats: Any = None
-    host = AgentHost(fake, {kind.name: kind}, outbox, heartbeats, tasks)
+    host = AgentHost(fake, {kind.name: kind}, outbox, heartbeats, tasks, wiring())
     host.routes.route_for = lambda _, kind, __: Route(agent_id="", kind=kind.name, node_id="")
     yield host
     host.async_steps.stop()
@@ -115,7 +121,7 @@ def host(client: FakeClient) -> Iterator[AgentHost]:
 
 def abandoned(host: AgentHost, agent_id: str, epoch: int) -> AgentSlot:
     """An agent of the node whose run was abandoned."""
-    slot = host.slots[agent_id] = AgentSlot(agent_id, kind_of(Worker))
+    slot = host.slots[agent_id] = new_slot(agent_id, kind_of(Worker))
     session: Any = FakeSession(agent_id, epoch)
     slot.start_run(AgentRun(session, Worker, None))
     host.abandon_all(SessionClosed("the lease expired"))
@@ -134,7 +140,7 @@ def test_an_owner_of_an_older_epoch_does_not_end_the_nodes_ownership(
     (result,) = host.reclaim([slot])
     assert result.error == "another process owns it"
     assert ("a" in host.slots) is kept
-    assert slot.needs_claim(slot.next_claim_s + 1) is kept
+    assert (slot.claim_in_s(slot.next_claim_s) <= 0) is kept
 
 
 def test_an_agent_whose_steps_keep_making_invalid_states_is_paused(host: AgentHost) -> None:
@@ -205,7 +211,7 @@ def test_an_agent_with_undecided_effects_takes_no_step_until_it_is_released(
 
 def test_a_takeover_claims_all_agents_and_their_steps_ask_for_admission(host: AgentHost) -> None:
     asked: list[AgentSlot] = []
-    host.admit = lambda slot: bool(asked.append(slot))
+    host._wiring.admit = lambda slot: bool(asked.append(slot))
     kind = next(iter(host.kinds.values()))
     agents = {f"a{number}": kind for number in range(60)}
     assert sum(result.slot is not None for result in host.claim(agents, 1.0)) == 60
@@ -222,7 +228,7 @@ def test_an_agent_claimed_without_a_lease_starts_when_the_lease_holds(host: Agen
     (result,) = host.claim({"a": kind}, 1.0)
     assert result.error == ""
     slot = host.slots["a"]
-    assert slot.run is None and slot.needs_claim(0.0)
+    assert slot.run is None and slot.claim_in_s(0.0) <= 0
     host.fenced = False
     (result,) = host.reclaim([slot])
     assert slot.run is not None
@@ -246,10 +252,9 @@ def test_a_move_keeps_a_pause_or_resume_that_the_node_has_not_read(
 
     client._life.directory = SimpleNamespace(route=lambda *_: route(written))
     host.outbox.agent_still_paused = lambda _: None
-    execute = CommandExecutor(
-        host, None, None, route=lambda _: route(known), replicas=None, memory_used=float,
-        peer=None, preceded_crash=lambda _: False, wake=None, end=None,
-    )  # fmt: skip
+    execute = executor(
+        host, route=lambda _: route(known), memory_used=float, preceded_crash=lambda _: False
+    )
     command = new_command("c", 0, "n", CommandKind.START, [("a", kind)], {}, issued_by=issued_by)
     execute(command, SimpleNamespace(add=lambda _: None))
     assert host.slots["a"].paused == (written is RouteStatus.PAUSED)
@@ -268,10 +273,7 @@ def test_a_start_waits_only_once_for_routes_that_cannot_be_read(host, client):
 
     client._life.directory = SimpleNamespace(route=unavailable)
     host.outbox.agent_still_paused = lambda _: None
-    execute = CommandExecutor(
-        host, None, None, route=known, replicas=None, memory_used=float,
-        peer=None, preceded_crash=lambda _: False, wake=None, end=None,
-    )  # fmt: skip
+    execute = executor(host, route=known, memory_used=float, preceded_crash=lambda _: False)
     command = new_command("c", 0, "n", CommandKind.START, [(a, kind) for a in "abc"], {})
     execute(command, SimpleNamespace(add=lambda _: None))
     assert reads == ["a"]
@@ -284,10 +286,9 @@ def test_a_pause_is_answered_once_its_route_is_written(host, written):
     order = []
     host.outbox.route = lambda *_: order.append("route")
     host.outbox.flush = lambda: order.append("waited") or written
-    execute = CommandExecutor(
-        host, None, None, route=None, replicas=None, memory_used=None,
-        peer=None, preceded_crash=None, wake=None, end=None,
-    )  # fmt: skip
+    execute = executor(
+        host,
+    )
     command = Command(command_id="c", node_id="n", kind=CommandKind.PAUSE, issued_at=0)
     execute(command, SimpleNamespace(add=lambda result: order.append(result.ok)))
     assert order == ["route", "waited", written]
@@ -297,11 +298,7 @@ def test_a_node_is_writable_once_no_partition_isolates_it(host: AgentHost) -> No
     """Partitions overlap when nodes change sides. A person's command ends all of them."""
     kind = next(iter(host.kinds.values()))
     list(host.claim({"a": kind}, 1.0))
-    unused: Any = None
-    execute = CommandExecutor(
-        host, unused, unused, route=unused, replicas=unused, memory_used=unused,
-        peer=unused, preceded_crash=unused, wake=lambda: None, end=unused,
-    )  # fmt: skip
+    execute = executor(host, wake=lambda: None)
     reply: Any = SimpleNamespace(add=lambda _: None)
 
     def after(kind: CommandKind, failure_id: str) -> tuple[NodeMode, bool]:
@@ -322,7 +319,7 @@ def test_a_node_is_writable_once_no_partition_isolates_it(host: AgentHost) -> No
 
 def test_an_agent_that_is_being_claimed_is_not_reported_as_stopped(host: AgentHost) -> None:
     """Its route would still say that it runs here, and it would be claimed again."""
-    slot = host.slots["a"] = AgentSlot("a", kind_of(Worker))
+    slot = host.slots["a"] = new_slot("a", kind_of(Worker))
     with pytest.raises(Unavailable, match="being claimed"):
         host.release(slot, 0.0, RouteStatus.STOPPED, "asked to")
     assert "a" in host.slots
@@ -339,6 +336,49 @@ def test_a_drain_releases_an_agent_that_the_reclaimer_is_claiming(host, monkeypa
     host.draining = True
     host.release(slot, 0.0, None, "")
     assert session.ended
+
+
+def claim_by_command(host, route):
+    results = []
+    execute = executor(
+        host, route=lambda _: None, memory_used=float, preceded_crash=lambda _: False
+    )
+    execute._check_accepts_agents = lambda: None  # the drain begins after this check
+    command = new_command("c", 0, "n", CommandKind.START, [("late", route.kind)], {})
+    execute(command, SimpleNamespace(add=results.append))
+    assert all(each.ok or each.cause == NO_ROOM for each in results)
+
+
+def claim_pending(host, route):
+    starts = PendingStarts(host, None, int, int)
+    starts._glance = lambda _: {}
+    starts.take("late", route)
+    starts._start(list(starts._known.values()))
+
+
+def claim_orphan(host, route):
+    OrphanClaimer(host, None).claim([route], "it was orphaned")
+
+
+def claim_back(host, route):
+    def move(_, slots, transfer):
+        transfer.released, transfer.failed = {"late": slot}, {"late": "no reply"}
+
+    slot, config = new_slot("late", host.kinds[route.kind]), SimpleNamespace(node_id="n")
+    handover = Handover(config, host, None, Mock(), leaves_agents=False)
+    handover._placements, handover._move = lambda *_: iter(()), move
+    list(handover.move_to("other", [slot], 0.0, None))
+
+
+@pytest.mark.parametrize("restarts", [None, False, True], ids=["running", "draining", "restarting"])
+@pytest.mark.parametrize("source", [claim_by_command, claim_pending, claim_orphan, claim_back])
+def test_no_claim_begins_once_a_drain_has_begun(host, client, source, restarts):
+    """Each source has chosen its agent while the node was running."""
+    client.node_id, (kind,) = "n", host.kinds
+    if restarts is not None:
+        assert host.begin_drain(restarts=restarts) == []
+    source(host, Route(agent_id="late", kind=kind, node_id=""))
+    assert list(host.slots) == (["late"] if restarts is None else [])
 
 
 def test_a_finished_agent_is_released_again_until_that_succeeds(
@@ -378,20 +418,22 @@ def test_an_agent_without_a_provable_state_can_be_released(
 
 def test_the_back_off_of_a_blocking_step_begins_when_the_loop_is_free(host, monkeypatch):
     now_s = 100.0
-    slot = host.slots["a"] = AgentSlot("a", kind_of(Worker), lambda: now_s)
+    slot = host.slots["a"] = new_slot("a", kind_of(Worker), lambda: now_s)
     slot.start_run(blocking := AgentRun(FakeSession("a", 1), Worker, None))
     slot.abandon(error="a step took too long")
     slot.start_run(again := AgentRun(FakeSession("a", 2), Worker, None))
     now_s += 8
     monkeypatch.setattr(host.async_steps.loop, "current_run", lambda: blocking)
-    NodeWatchdog(host, SimpleNamespace(lease_ms=1000), None, ())._keep_event_loop(8, pytest.fail)
+    NodeWatchdog(host, SimpleNamespace(lease_ms=1000), None, int, bool)._keep_event_loop(
+        8, pytest.fail
+    )
     assert slot.begin_step(again) == 5
     now_s += 5
     assert slot.begin_step(again) == 0
 
 
 def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, monkeypatch):
-    slot, session = AgentSlot("a", kind_of(Worker), lambda: 100.0), FakeSession("a", 1)
+    slot, session = new_slot("a", kind_of(Worker), lambda: 100.0), FakeSession("a", 1)
     session.change = lambda **_: nullcontext(SimpleNamespace(_recorder=None))
     monkeypatch.setattr("headwater.node.host.runtime_of", lambda _: {"blocks": 1})
     monkeypatch.setattr("headwater.agent.hosting.set_runtime", lambda *_: None)
@@ -401,16 +443,16 @@ def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, mon
 
 
 def test_the_watchdog_pauses_for_longer_only_while_nothing_needs_it(host):
-    guard = SimpleNamespace(remaining_s=2.0)
+    guard, needs = SimpleNamespace(remaining_s=2.0), []
     host.async_steps.loop.ignore_suspension(3600)
-    watchdog = NodeWatchdog(host, SimpleNamespace(lease_ms=3000), guard, ())
+    watchdog = NodeWatchdog(host, SimpleNamespace(lease_ms=3000), guard, int, lambda: bool(needs))
     assert watchdog._pause_s() == 0.25
     guard.remaining_s = 0.1
     assert watchdog._pause_s() == 0.1
-    watchdog.is_needed = lambda: True
+    needs.append("a command")
     assert watchdog._pause_s() == 0.02
-    watchdog.is_needed = lambda: False
-    slot = host.slots["a"] = AgentSlot("a", kind_of(Worker), time.monotonic)
+    needs.clear()
+    slot = host.slots["a"] = new_slot("a", kind_of(Worker), time.monotonic)
     slot.start_run(run := AgentRun(FakeSession("a", 1), Worker, None))
     assert slot.begin_step(run) == 0
     watchdog._checked_steps_s, slot.step_started_s = 0.0, float("inf")

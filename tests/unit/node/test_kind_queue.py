@@ -14,11 +14,11 @@ from headwater.errors import ConfigError
 from headwater.fleet.records import Route
 from headwater.fleet.routes import RouteTable
 from headwater.log.lives import LifeEntry
-from headwater.node.agent_slot import AgentSlot
 from headwater.node.hosted import kind_of
 from headwater.node.places import Places
 from headwater.node.starting import PendingStarts, start_gate
 from headwater.testing.limits import MemoryPermits
+from tests.support.wiring import new_slot, wiring
 
 
 def kind(name="Job", **settings):
@@ -33,12 +33,12 @@ class Starter:
         ready.set()
         config = Config(bootstrap_servers="nowhere:9092")
         context = SimpleNamespace(config=config, permits=MemoryPermits(SimpleNamespace(now_ms=0)))
-        self.places = Places(SimpleNamespace(context=context), kinds, time.monotonic)
+        self.places = Places(SimpleNamespace(context=context), kinds, time.monotonic, wiring())
         self.places._lives = lambda names: {n: LifeEntry(labels=self.labels[n]) for n in names}
         self.kinds_by_name, self.slots, self.max_agents = kinds, {}, 1
         self.client = SimpleNamespace(node_id="n", config=config)
         self.routes, self.running, self.labels = RouteTable(), {}, {}
-        self.fleet = SimpleNamespace(routes_read=ready, heartbeats_read=ready)
+        self.fleet = SimpleNamespace(is_read=True, heartbeats_read=ready)
         self.fleet.assignment = lambda: SimpleNamespace(starter=lambda *_: "n")
         self.fleet.count_pending = self.routes.pending_counts.__getitem__
         self.starts = PendingStarts(self, self.fleet, lambda: room - len(self.running), int)
@@ -47,7 +47,7 @@ class Starter:
     def _claim(self, chosen):
         for each in chosen:
             name = each.route.agent_id
-            self.running[name] = self.places.attach(AgentSlot(name, each.kind), each.route, int)
+            self.running[name] = self.places.attach(new_slot(name, each.kind), each.route, int)
             self.routes.take(name, Route(agent_id=name, kind=each.kind.name, node_id="n", epoch=1))
 
     def add(self, kind="Job", **labels):

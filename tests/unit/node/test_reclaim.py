@@ -13,7 +13,9 @@ import pytest
 from headwater.errors import Unprovable
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.log.fold import Head, genesis
+from headwater.node.hosted import kind_of
 from headwater.node.reclaim import ORPHANED_AFTER_S, OrphanClaimer
+from tests.unit.node.test_agent_slot import Worker
 
 OURS, THEIRS = "n", "m"
 
@@ -29,23 +31,24 @@ class Stage:
         self.head = genesis("a")
         self.claimed: list[str] = []
         self.paused: set[str] = set()
-        ready = SimpleNamespace(wait=lambda _: True)
         fleet: Any = SimpleNamespace(
             own_routes=lambda: self.routes,
             route=lambda agent_id: next((r for r in self.routes if r.agent_id == agent_id), None),
             may_have_caused_crash=lambda route: route.agent_id in self.suspects,
-            routes_read=ready,
-            heartbeats_read=ready,
+            await_read=lambda *_: True,
         )
         self.host: Any = SimpleNamespace(
-            slots=self.slots, kinds_by_name={"K": "K"}, mode=NodeMode.RUNNING, claim=self._claim
+            slots=self.slots,
+            kinds_by_name={"K": kind_of(Worker)},
+            mode=NodeMode.RUNNING,
+            claim=self._claim,
+            client=SimpleNamespace(node_id=OURS),
+            clock=lambda: self.now_s,
         )
         self.followed: list[str] = []
-        self.host.on_stolen = lambda agent_id, _: self.followed.append(agent_id)
-        host: Any = self.host
-        self.orphans = OrphanClaimer(
-            host, fleet, lambda agent_id: self.head, OURS, lambda: self.now_s
-        )
+        self.orphans = OrphanClaimer(self.host, fleet)
+        self.orphans._head_of = lambda _: self.head
+        self.orphans.follow = lambda agent_id, _: self.followed.append(agent_id)
 
     def _claim(self, wanted: dict[str, Any], _: float, **options: Any) -> Iterator[Any]:
         self.claimed += wanted
@@ -98,7 +101,7 @@ def test_an_agent_that_cannot_be_recovered_keeps_no_other_from_being_claimed() -
             raise Unprovable("nothing proves a state")
         return genesis(agent_id)
 
-    stage.orphans._read_head = read_head
+    stage.orphans._head_of = read_head
     assert stage.after(ORPHANED_AFTER_S + 5) == ["b"]
 
 

@@ -8,13 +8,15 @@ from typing import Any
 from headwater import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, NodeMode
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.node.places import Places
 from headwater.node.report import HeartbeatReporter
 from headwater.state.ledger import LedgerEntries
 from headwater.state.model import new_document
 from headwater.wire import codec
+from tests.support.wiring import new_slot, wiring
 
 
 class Worker(HostedAgent):
@@ -36,12 +38,11 @@ class FakeHost:
 
     def __init__(self, agents: int, heartbeat: str = "1s") -> None:
         config = Config(bootstrap_servers="nowhere:9092", heartbeat=heartbeat)
-        self.client = SimpleNamespace(config=config)
+        self.client = SimpleNamespace(config=config, lease=SimpleNamespace(strained=False))
         kind: AgentKind = kind_of(Worker)
         self.kinds = self.kinds_by_name = {kind.name: kind}
         self.mode = NodeMode.RUNNING
-        self.strain = False
-        self.places = Places(None, {}, float)
+        self.places = Places(None, {}, float, wiring())
         self.removed: list[AgentSlot] = []
         self.changed: set[AgentSlot] = set()
         self.stepped: set[AgentSlot] = set()
@@ -51,13 +52,9 @@ class FakeHost:
 
     def add(self, agent_id: str) -> AgentSlot:
         """Add an agent."""
-        slot = self.slots[agent_id] = AgentSlot(agent_id, next(iter(self.kinds.values())))
+        slot = self.slots[agent_id] = new_slot(agent_id, next(iter(self.kinds.values())))
         slot.start_run(AgentRun(FakeSession(), Worker, None))  # type: ignore[arg-type]
         return slot
-
-    def strained(self) -> bool:
-        """Whether the lease is in danger."""
-        return self.strain
 
 
 def beat(reporter: HeartbeatReporter) -> Heartbeat:
@@ -108,12 +105,12 @@ def test_complete_heartbeats_are_rarer_while_heartbeats_are_slow() -> None:
     host, now = FakeHost(3), [10.0]
     reporter = HeartbeatReporter(host, clock=lambda: now[0])  # type: ignore[arg-type]
     assert beat(reporter).agents_complete
-    host.strain = True
+    host.client.lease.strained = True
     now[0] += 1.5
     assert not beat(reporter).agents_complete
     now[0] += 1.5
     assert beat(reporter).agents_complete
-    host.strain = False
+    host.client.lease.strained = False
     now[0] += 1.0
     assert beat(reporter).agents_complete
 
@@ -226,5 +223,5 @@ def test_waiting_agents_are_listed_in_turn_and_busy_ones_always():
 
 def test_an_agent_counts_only_once_it_is_claimed():
     host = FakeHost(2)
-    host.slots["wanted"] = AgentSlot("wanted", host.kinds["Worker"])
+    host.slots["wanted"] = new_slot("wanted", host.kinds["Worker"])
     assert beat(HeartbeatReporter(host)).kinds[0].agents == 2

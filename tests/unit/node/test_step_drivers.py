@@ -14,12 +14,14 @@ import pytest
 
 from headwater.clock import suspended_clock
 from headwater.log.steps import StepMarks
-from headwater.node.agent_slot import AgentRun, AgentSlot
+from headwater.node.agent_run import AgentRun
+from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import DueTasks
 from headwater.node.hosted import HostedAgent, kind_of
 from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
 from headwater.node.watchdog import find_blocker
 from tests.support.processes import eventually
+from tests.support.wiring import new_slot
 
 
 class Log:
@@ -63,7 +65,7 @@ class FakeSession(str):
 def hosted(agent_id: str, step: Callable[..., Any]) -> tuple[AgentSlot, AgentRun]:
     """An agent with this step, and its run."""
     made = type("Made", (HostedAgent,), {"step": step})
-    slot = AgentSlot(agent_id, kind_of(made))
+    slot = new_slot(agent_id, kind_of(made))
     run = AgentRun(FakeSession(agent_id), made, agent_id, NO_WAITS)
     if not slot.kind.is_async:
         run.handle = run.session

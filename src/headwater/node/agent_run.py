@@ -1,0 +1,124 @@
+"""One run of an agent on a node, and the calls of its class's methods."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from headwater.agent.current import as_current
+from headwater.agent.hosting import SessionControl
+from headwater.agent.session import Session
+from headwater.agent.steps import StepCycle
+from headwater.errors import EffectUnknown
+from headwater.node.hosted import HostedAgent
+from headwater.node.kind_queue import RunningPlace
+from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
+
+_NOT_AWAITED = "; this agent's step is async, so decide_effects must be too, and await its calls"
+
+
+class AgentRun:
+    """One run of an agent, from a claim until it is released or abandoned: the session, and the
+    object whose steps are called.
+
+    Once its slot has another run, or none, results of this one's steps are ignored.
+    ``interrupted`` says that it was abandoned during a step.
+    """
+
+    __slots__ = (
+        "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle", "interrupted",
+        "is_built_in", "place", "session", "task", "timer",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        session: Session,
+        make: Callable[[], HostedAgent],
+        handle: Any,
+        cycle: StepCycle | None = None,
+    ) -> None:
+        self.cycle = cycle or StepCycle(session)
+        self.session = session
+        self.control = SessionControl(session)
+        self.handle = handle
+        self.interrupted = self.is_built_in = self._is_cleaning = False
+        self.place: RunningPlace | None = None
+        self.check: Callable[[AgentRun], None] | None = None
+        """Raises if the step that has begun may no longer be called."""
+        self.task: Any = None
+        self.timer: Any = None
+        self._make = make
+        self._agent: HostedAgent | None = None
+
+    def step(self) -> Any:
+        """Call the agent's step. The first one also creates the agent's object, and lets it decide
+        its unknown effects, so that an error or a delay there counts as one of the step.
+
+        Returns as :meth:`StepCycle.end` does; for an asynchronous agent, a coroutine.
+        """
+        if self.handle is not self.session:
+            return self._step_async()
+        try:
+            with as_current(self.session):
+                result = self._call_step() if self.cycle.begin() else None
+        except Exception:
+            self.control.fail_effects()
+            raise
+        # In this order: a step whose result is lost is repeated, and must find its effects.
+        result = self.cycle.end(result)
+        self.control.end_effects()
+        return result
+
+    async def _step_async(self) -> Any:
+        try:
+            with as_current(self.session):
+                result = await self._call_step() if self.cycle.begin() else None
+        except Exception:
+            await self.control.fail_effects_async()
+            raise
+        result = await self.cycle.end_async(result)
+        await self.control.end_effects_async()
+        return result
+
+    def _call_step(self) -> Any:
+        if (stop := self.cycle.undecided_clean_up()) is not None:
+            raise unknown_effects(self.session.agent_id, [stop])
+        if self._agent is None or self.cycle.calls_on_failure != self._is_cleaning:
+            self._agent = self._make() if self._agent is None else self._agent
+            self._is_cleaning = self.cycle.calls_on_failure
+            if effects := [each for each in self.session.effect.pending() if each.key != CLEAN_UP]:
+                return self._step_after_decision(self._agent, effects)
+        return self._call(self._agent)
+
+    def _call(self, agent: HostedAgent) -> Any:
+        if self.check is not None:
+            self.check(self)
+        if not self.cycle.is_cleaning:
+            return agent.step(self.handle)
+        result = (agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel)(self.handle)
+        return result if self.handle is self.session else _awaited(result)
+
+    def _step_after_decision(self, agent: HostedAgent, effects: Sequence[RecordedEffect]) -> Any:
+        decision = agent.decide_effects(self.handle, effects)
+        if self.handle is not self.session:  # an asynchronous agent's
+            return self._step_after(decision, agent)
+        self._check_decided()
+        return self._call(agent)
+
+    async def _step_after(self, decision: Any, agent: HostedAgent) -> Any:
+        if inspect.isawaitable(decision):
+            await decision
+        is_plain = type(agent).decide_effects is not HostedAgent.decide_effects
+        self._check_decided(_NOT_AWAITED if is_plain and not inspect.isawaitable(decision) else "")
+        return await self._call(agent)
+
+    def _check_decided(self, hint: str = "") -> None:
+        # A cancellation or a last attempt leaves the effects unknown that it has interrupted.
+        if not self.cycle.is_cleaning and (effects := self.session.effect.pending()):
+            error = unknown_effects(self.session.agent_id, effects)
+            raise EffectUnknown(f"{error}{hint}", effects)
+
+
+async def _awaited(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
