@@ -21,11 +21,11 @@ from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavail
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.layout import topics_created_at
-from headwater.kafka.offsets import LATEST, list_offsets, offset_of
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.writer import OnDemandWriter, Writer
+from headwater.kafka.writer import OnDemandWriter, open_writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.lives import LIFE_KEY, LifeEntry
@@ -127,7 +127,7 @@ class Source:
         return self._readers.topic("events").range(partition)[0]
 
     def first_events(self) -> list[int]:
-        """The same for each partition."""
+        """The offset at which each partition of events begins."""
         told = self._survey.firsts("events", range(self.partitions))
         return [told[p] if p in told else self.first_event(p) for p in range(self.partitions)]
 
@@ -137,8 +137,8 @@ class Source:
 
     def event_ends(self) -> list[int]:
         """The end of each partition of events, with open transactions, from parallel requests."""
-        topic, timeout_s = self.config.topic("events"), self.config.read_timeout.total_seconds()
-        ends = list_offsets(self._survey.admin, topic, range(self.partitions), LATEST, timeout_s)
+        survey = OffsetSurvey(self.config, self._survey.admin, soon_s=None)
+        ends = survey.upper_ends("events", range(self.partitions))
         return [ends[p] for p in range(self.partitions)]
 
     def newest(
@@ -268,8 +268,7 @@ class Pins:
 
     def __init__(self, config: Config) -> None:
         self._topic = config.topic("checkpoints")
-        timeout_s, doing = config.send_timeout.total_seconds(), f"writing to {self._topic}"
-        self._writer = OnDemandWriter(lambda: Writer(clients.producer(config), timeout_s, doing))
+        self._writer = OnDemandWriter(lambda: open_writer(config, f"writing to {self._topic}"))
         self._written = False
 
     def write(self, partition: int, pin: BackupPin | None) -> None:

@@ -256,8 +256,8 @@ class Retention:
     def _is_compacted(self) -> bool:
         """Whether what was read includes all but the newest events, and so their attachments."""
         before_ms = wall_ms() - int(self.config.max_compactor_lag.total_seconds() * 1000)
-        starts = self._broker.starts("events", self._numbers)
-        for number, end in self._broker.since("events", self._numbers, before_ms).items():
+        starts = self._broker.offsets.firsts("events", self._numbers)
+        for number, end in self._broker.offsets.since("events", self._numbers, before_ms).items():
             start = max(self._cache.header.partitions[number].position, starts[number])
             if next(self._broker.read("events", number, start, end), None) is not None:
                 log.warning("idle agents do not expire while events[%d] is not compacted", number)
@@ -304,7 +304,7 @@ class Retention:
             part, at = done.plan.partitions[number], cache.last_erasure(number, due_ms)
             if at is None:
                 continue
-            if part.low_water < self._broker.since("events", [number], at)[number]:
+            if part.low_water < self._broker.offsets.since("events", [number], at)[number]:
                 log.error(
                     "erased content may stay for longer than erase_within: events[%d] is kept "
                     "from offset %d on for: %s", number, part.low_water, part.because,
@@ -324,11 +324,11 @@ class Retention:
     def _keep_parts(self, part: PartitionPlan, now_ms: int) -> None:
         """Also keep older events that can be parts of large changes."""
         number, low_water = part.partition, part.low_water
-        end = self._broker.ends("events", [number])[number]
+        end = self._broker.offsets.upper_ends("events", [number])[number]
         oldest = next(iter(self._broker.read("events", number, low_water, end)), None)
         at_ms = now_ms if oldest is None else min(now_ms, oldest.timestamp()[1])
-        since = self._broker.since("events", [number], at_ms - self.policy.parts_keep_ms)[number]
-        part.low_water = max(min(since, low_water), part.events_start)
+        since = self._broker.offsets.since("events", [number], at_ms - self.policy.parts_keep_ms)
+        part.low_water = max(min(since[number], low_water), part.events_start)
 
     def _counted(
         self, plan: RetentionPlan, fleet: list[PartitionRecords], measure: bool
@@ -420,8 +420,8 @@ class Retention:
         """
         self._validate()
         self._follow(stop)
-        starts = self._broker.starts("events", self._numbers)
-        young = self._broker.since("events", self._numbers, now_ms - self.policy.events_ms)
+        starts = self._broker.offsets.firsts("events", self._numbers)
+        young = self._broker.offsets.since("events", self._numbers, now_ms - self.policy.events_ms)
 
         def fleet(work: list[tuple[int, Followed]]) -> list[PartitionRecords]:
             progress = self._cache.header.partitions
@@ -448,7 +448,7 @@ class Retention:
         source = self._broker.identity(_UPDATES, self._numbers)
         stale_ms = _tombstones_ms(self.config) // 2
         for topic in _UPDATES:
-            ends = self._broker.ends(topic, self._numbers)
+            ends = self._broker.offsets.upper_ends(topic, self._numbers)
             for number, each in zip(self._numbers, self._cache.header.partitions, strict=False):
                 if ends[number] < each.next_offsets.get(topic, 0):  # the log was truncated
                     stale_ms = 0
@@ -457,7 +457,7 @@ class Retention:
     def _follow(self, stop: threading.Event | None) -> None:
         began_ms = wall_ms()
         for topic in ("index", "snapshots", "index", "checkpoints"):
-            ends = self._broker.ends(topic, self._numbers)
+            ends = self._broker.offsets.upper_ends(topic, self._numbers)
             for number in self._numbers:
                 self._cache.append(topic, number, self._read(topic, number, ends[number], stop))
         self._cache.apply(began_ms, partial(_check, stop))

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from confluent_kafka import Message
-from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.access import RETENTION
 from headwater.kafka.identity import topic_id
 from headwater.kafka.layout import topics_created_at
-from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
+from headwater.kafka.offsets import delete_before
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.writer import TransactionalWriter, take_over_id
 
 _LONGEST_MS = 10_000
@@ -34,20 +34,14 @@ class Broker:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._client: AdminClient | None = None
+        self.offsets = OffsetSurvey(config, soon_s=None)
         self._timeout_s = config.read_timeout.total_seconds()
         self._decided = ReaderPool(config, _SCANS)
         self._undecided = ReaderPool(config, clients.UNDECIDED)
 
-    @property
-    def _admin(self) -> AdminClient:
-        if self._client is None:
-            self._client = clients.admin(self._config)
-        return self._client
-
     def end_pass(self) -> None:
         """Disconnect the admin client until it is needed. Idle readers close by themselves."""
-        self._client = None
+        self.offsets.close()
 
     def close(self) -> None:
         """Disconnect."""
@@ -55,34 +49,13 @@ class Broker:
         self._decided.close()
         self._undecided.close()
 
-    def identity(self, topics: Iterable[str], partitions: Iterable[int]) -> str:
+    def identity(self, topics: Iterable[str], partitions: Collection[int]) -> str:
         """A text that changes if these topics are replaced, or lose their oldest records."""
         found: list[object] = [topics_created_at(self._decided)]
         for topic in topics:
-            starts = sorted(self.starts(topic, partitions).items())
+            starts = sorted(self.offsets.firsts(topic, partitions).items())
             found += [self._config.topic(topic), topic_id(self._config, topic), starts]
         return repr(found)
-
-    def ends(self, topic: str, partitions: Iterable[int]) -> dict[int, int]:
-        """The end offset of each partition, open transactions included."""
-        return self._offsets(topic, partitions, LATEST)
-
-    def starts(self, topic: str, partitions: Iterable[int]) -> dict[int, int]:
-        """The start offset of each partition."""
-        return self._offsets(topic, partitions, EARLIEST)
-
-    def since(self, topic: str, partitions: Iterable[int], at_ms: int) -> dict[int, int]:
-        """For each partition the offset of the first record since ``at_ms`` (ms since 1970), or its
-        end offset.
-        """
-        numbers = list(partitions)
-        ends = self.ends(topic, numbers)
-        found = self._offsets(topic, numbers, OffsetSpec.for_timestamp(max(at_ms, 0)))
-        return {p: offset if offset >= 0 else ends[p] for p, offset in found.items()}
-
-    def _offsets(self, topic: str, partitions: Iterable[int], spec: OffsetSpec) -> dict[int, int]:
-        name = self._config.topic(topic)
-        return list_offsets(self._admin, name, partitions, spec, self._timeout_s)
 
     def read(
         self, topic: str, partition: int, start: int | None, end: int, *, decided: bool = True
@@ -98,7 +71,7 @@ class Broker:
     def delete_events(self, offsets: Mapping[int, int]) -> None:
         """Delete the events below an offset in each partition."""
         name = self._config.topic("events")
-        delete_before(self._admin, name, offsets, self._timeout_s)
+        delete_before(self.offsets.admin.client, name, offsets, self._timeout_s)
 
 
 def take_over_retention(config: Config) -> TransactionalWriter:

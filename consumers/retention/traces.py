@@ -26,7 +26,7 @@ from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.rewritten import copy_headers, in_first_order, origin_of
 from headwater.kafka.topics import find_problems
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import Writer, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES, decode_letter, encode_letter
 from headwater.log.records import READERS, Kind, encode_outside
 from headwater.log.redeliveries import NOTE_TOPIC, LetterTable
@@ -101,8 +101,7 @@ class TraceRemover:
         if now_ms < self._due_ms:
             return False
         config, failed = self._config, False
-        producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
-        with closing(Writer(producer, config.send_timeout.total_seconds(), "erasing")) as writer:
+        with closing(open_writer(config, "erasing", message_max_bytes=MESSAGE_BYTES)) as writer:
             for step in self._steps(writer, erased, list(partitions)):
                 try:
                     step()
@@ -131,7 +130,7 @@ class TraceRemover:
 
     def _rewrite_letters(self, writer: Writer, erased: Erased) -> None:
         topic, notes = "dead-letters", []
-        messages = self._broker.read(topic, 0, None, self._broker.ends(topic, [0])[0])
+        messages = self._broker.read(topic, 0, None, self._broker.offsets.upper_ends(topic, [0])[0])
         for each in in_first_order(
             m for m in messages if NOTE_TOPIC.encode() in (m.value() or b"")
         ):
@@ -142,7 +141,7 @@ class TraceRemover:
     def _rewrite(self, writer: Writer, topic: str, redact: Callable[[int, bytes], bytes]) -> None:
         """Copy a topic to its own end without the erased content, and delete the originals."""
         now_ms = wall_ms()
-        end = self._broker.ends(topic, [0])[0]
+        end = self._broker.offsets.upper_ends(topic, [0])[0]
 
         def value_of(message: Message, age: float) -> bytes | None:
             value = message.value()
@@ -154,7 +153,7 @@ class TraceRemover:
         read = partial(self._broker.read, topic, 0, None, end)
         if not sum(value_of(message, _REWRITE_AT) != message.value() for message in read()):
             return
-        self._delete(topic, self._broker.starts(topic, [0]))  # fails without the right
+        self._delete(topic, self._broker.offsets.firsts(topic, [0]))  # fails without the right
         for message in in_first_order(read()):
             value, headers = value_of(message, _REDACT_AT), copy_headers(message)
             writer.put(self._config.topic(topic), 0, message.key(), value, headers=headers)
@@ -168,7 +167,8 @@ class TraceRemover:
     def _delete_failures(self, writer: Writer, erased: Erased) -> None:
         gone: set[bytes | None] = set()
         for topic, cls, began in _FAILURES:
-            for partition, end in self._broker.ends(topic, range(partitions_of(topic))).items():
+            ends = self._broker.offsets.upper_ends(topic, range(partitions_of(topic)))
+            for partition, end in ends.items():
                 newest = {m.key(): m for m in self._broker.read(topic, partition, None, end)}
                 for key, message in newest.items():
                     if (record := decoded(cls, message)) is None:

@@ -41,11 +41,10 @@ class UnreadSources:
 
     def read_groups(self, stop: threading.Event) -> None:
         """Once in each ``max_overdue``, until ``stop`` is set."""
-        config, admin = self._config, None
+        config, admin = self._config, clients.LastingAdmin(self._config)
         while not stop.wait(max(config.max_overdue.total_seconds(), _LEAST_S)):
-            admin = clients.admin(config) if admin is None else admin
             found = source_lags(
-                admin, config, config.read_timeout.total_seconds(), unread_only=True
+                admin.client, config, config.read_timeout.total_seconds(), unread_only=True
             )
             unread = {key: lag for key, lags in found.lags.items() if (lag := sum(lags.values()))}
             self.is_known &= found.is_complete  # no alert may end by a read that lacks its source

@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from typing import Any
@@ -30,7 +30,7 @@ from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.membership import GroupMember
-from headwater.kafka.offsets import EARLIEST, LATEST, offset_of, told_offsets
+from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import MISSING, OUT_OF_RANGE
 from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.survey import OffsetSurvey
@@ -63,8 +63,7 @@ _LAG_S, _RESTING_LAG_S = 1.0, 3.0
 _POLL_S = 0.2
 _COMMITS_A_TURN = 3
 """No fewer, because detectors judge the duration of commits only in windows that have five."""
-_FIRST_S = 0.5
-_ENDS_S = 1.0
+_OFFSETS_S = 0.5
 _AGAIN_S = 0.5
 """How long to wait before reading a partition again whose leader lacks the next event."""
 # Less read-ahead for each partition than a reader of a single one has. A shorter backoff would cost
@@ -126,6 +125,7 @@ class Compactor:
         lag_turns = int(config.max_compactor_lag.total_seconds() / (3 * LONG_S))
         self._most_turns = min(MOST_TURNS, lag_turns)
         self._bounds = bounds
+        self._survey = OffsetSurvey(config, soon_s=_OFFSETS_S)
         self._isolated = IsolatedNodes(config)
         self._writing = CommitSettings(
             strategy=strategy or Outweigh(),
@@ -176,8 +176,6 @@ class Compactor:
         self._readers = Readers(self._config, self._partitions)
         self._pool = ThreadPoolExecutor(2 * self._partitions + 4, "compactor")
         # The first request connects the client, so that later ones are fast.
-        self._admin = clients.admin(self._config)
-        self._stranded = clients.stranded_check(self._config)
         self._start_places(range(self._partitions))
         self._member = self._join()
         self._watch = EventWatch(self._config)
@@ -188,7 +186,8 @@ class Compactor:
             (self._timing.commit_s or LONG_S * self._most_turns) * 1000,
         )  # fmt: skip
         self._isolated.start()
-        self.reconciler = Reconciler(self._config, self._partitions, self._ledgers, self._told_ends)
+        ends_of = self._survey.ends
+        self.reconciler = Reconciler(self._config, self._partitions, self._ledgers, ends_of)
         self.reconciler.start()
         try:
             while not stop.is_set():
@@ -241,16 +240,10 @@ class Compactor:
     def _open_store(self, partition: int) -> SnapshotStore:
         return KafkaStore(self._config, partition, self._readers, self._readers.check_position)
 
-    def _told_ends(self, topic: str, numbers: Iterable[int]) -> dict[int, int]:
+    def _ends_of(self, numbers: Collection[int]) -> dict[int, int]:
         # Not by the group's consumer, for which this request was seen to take two minutes, whatever
         # the timeout.
-        return told_offsets(self._admin, topic, numbers, LATEST, _ENDS_S, committed=True)
-
-    def _ends_of(self, numbers: Iterable[int]) -> dict[int, int]:
-        ends = self._told_ends(self._topic, numbers)
-        if not ends and self._stranded.finds(self._admin):
-            self._admin = clients.admin(self._config)
-        return ends
+        return self._survey.ends("events", numbers)
 
     def _poll(self) -> list[Message]:
         now = time.monotonic()
@@ -315,8 +308,7 @@ class Compactor:
         number, offset = partition.number, partition.next_offset or 0
         self._reading.discard(number)
         self._stopped[number] = time.monotonic() + _AGAIN_S
-        told = told_offsets(self._admin, self._topic, [number], EARLIEST, _FIRST_S)
-        if offset < told.get(number, 0):
+        if offset < self._survey.firsts("events", [number]).get(number, 0):
             reason = f"the next events were deleted before they were read: {error.str()}"
             partition.park(reason, "`headwater doctor` says how to recover its agents")
         else:
@@ -413,7 +405,7 @@ class Compactor:
 
     def _on_assign(self, consumer: Consumer, assigned: list[TopicPartition]) -> None:
         numbers = [tp.partition for tp in assigned if tp.partition < self._partitions]
-        self._readers.check_together(numbers, OffsetSurvey(self._config, self._admin))
+        self._readers.check_together(numbers, self._survey)
         # Paused until the takeover has read the partition's position. The offset must be absolute:
         # the client asks the broker about a logical one, and the answer can override a later seek.
         # And it must exist: if a fetch before the pause fails, the client ignores later seeks.
@@ -438,10 +430,9 @@ class Compactor:
             )
         log.info("assigned: events%s", [tp.partition for tp in assigned])
 
-    def _start_places(self, numbers: Iterable[int]) -> list[TopicPartition]:
+    def _start_places(self, asked: Collection[int]) -> list[TopicPartition]:
         """The start offsets of partitions; 0 if the leader does not answer at once."""
-        asked = list(numbers)
-        told = told_offsets(self._admin, self._topic, asked, EARLIEST, _FIRST_S)
+        told = self._survey.firsts("events", asked)
         if len(told) < len(asked):
             log.debug("unknown start offsets of events%s", sorted(set(asked) - told.keys()))
         return [self._place(number, told.get(number, 0)) for number in asked]
@@ -533,6 +524,7 @@ class Compactor:
             self.reconciler.close()
         self._pool.shutdown(wait=True)
         self._readers.close()
+        self._survey.close()
         log.info("compactor %s stopped", self._config.node_id)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor, Future
 
 from headwater.errors import HeadwaterError
@@ -19,7 +19,7 @@ class Lag:
     as their leaders answer; it may block.
     """
 
-    def __init__(self, ask: Callable[[Iterable[int]], Mapping[int, int]] | None = None) -> None:
+    def __init__(self, ask: Callable[[Collection[int]], Mapping[int, int]] | None = None) -> None:
         self.ends: dict[int, int] = {}
         self.ask = ask
         self._looking: Future[None] | None = None
@@ -30,7 +30,7 @@ class Lag:
         if self._looking is None or self._looking.done():
             self._looking = pool.submit(self._ask, tuple(numbers))
 
-    def _ask(self, numbers: Iterable[int]) -> None:
+    def _ask(self, numbers: Collection[int]) -> None:
         try:
             if self.ask is not None:
                 self.ends.update(self.ask(numbers))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
@@ -98,7 +98,7 @@ class Reconciler:
         config: Config,
         partitions: int,
         ledgers: Callable[[], Mapping[int, Ledger]],
-        ends_of: Callable[[str, Iterable[int]], Mapping[int, int]],
+        ends_of: Callable[[str, range], Mapping[int, int]],
     ) -> None:
         self._config = config
         self._partitions = partitions
@@ -248,7 +248,7 @@ class Reconciler:
         if self._suspects or not self._is_read or self._failing_since_s is not None:
             return True
         numbers = range(partitions_of("routes"))
-        ends = self._ends_of(self._config.topic("routes"), numbers)
+        ends = self._ends_of("routes", numbers)
         is_same = len(ends) == len(numbers) and ends == known and now_s < since_s + _SAME_ENDS_S
         self._idle_ends = ends, since_s if is_same else now_s
         return not is_same

@@ -11,6 +11,7 @@ import headwater
 from consumers.retention.kafka import Broker
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.kafka.reader import Reader
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.writer import TransactionalWriter, Writer
 from headwater.tiers import Tier
 from tests.integration.test_no_harm import compact, write
@@ -36,7 +37,10 @@ def stage(headwater_kafka):
 @pytest.mark.parametrize(
     "dependency",
     [
-        pytest.param({Broker: "identity ends starts since read"}, marks=pytest.mark.long),
+        pytest.param(
+            {Broker: "identity read", OffsetSurvey: "firsts upper_ends since"},
+            marks=pytest.mark.long,
+        ),
         pytest.param({Reader: "get scan"}, marks=pytest.mark.long),
         {TransactionalWriter: "put commit"},
     ],

@@ -14,6 +14,7 @@ from headwater.clock import wall_ms
 from headwater.fleet.audit import audit, read_audit
 from headwater.fleet.feed import Sender, partitions_of
 from headwater.fleet.records import Escalation, FailureType
+from headwater.kafka import clients
 from headwater.kafka.topics import connect_fleet
 from headwater.kafka.writer import Writer
 from headwater.life import deleting
@@ -49,7 +50,7 @@ def prune(config, **options):
 
 def first_event(config):
     with closing(Broker(config)) as broker:
-        return broker.starts("events", [0])[0]
+        return broker.offsets.firsts("events", [0])[0]
 
 
 @pytest.fixture
@@ -174,7 +175,9 @@ def test_the_audit_is_not_deleted_until_its_copy_is_acknowledged(hw, config, mon
     later_ms = wall_ms() + TWO_DAYS_MS
     monkeypatch.setattr(traces, "wall_ms", lambda: later_ms)
     with monkeypatch.context() as patch:
-        patch.setattr(traces, "Writer", LosingWriter)
+        patch.setattr(
+            traces, "open_writer", lambda c, *_, **__: LosingWriter(clients.producer(c), 1)
+        )
         assert not remove_traces(config, {"gone": later_ms})
     assert texts() == ["gone", "stays"]
     assert remove_traces(config, {"gone": later_ms})
@@ -194,7 +197,7 @@ def test_an_erasure_keeps_the_failures_of_other_agents_and_of_a_successor(config
     assert remove_traces(config, {"a": 10})
     with closing(Broker(config)) as broker:
         for topic in ("recovery", "escalations"):
-            ends = broker.ends(topic, range(partitions_of(topic))).items()
+            ends = broker.offsets.upper_ends(topic, range(partitions_of(topic))).items()
             newest = {
                 m.key(): m.value() for p, end in ends for m in broker.read(topic, p, None, end)
             }

@@ -22,7 +22,6 @@ import msgspec
 from confluent_kafka import (
     Message,
 )
-from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from headwater.backup.archive import Archive
 from headwater.backup.exclusive import check_no_services, fence_compactor
@@ -40,10 +39,11 @@ from headwater.errors import Conflict, CorruptData, NotEmpty
 from headwater.fleet.deriving import agent_of
 from headwater.kafka import clients
 from headwater.kafka.layout import check_format
-from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets
+from headwater.kafka.offsets import delete_before
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import ALL, connect_topics
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import open_writer
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, is_state_key
 from headwater.log.lives import LIFE_KEY
@@ -389,24 +389,18 @@ class Target:
         self.partitions = partitions
         self._timeout_s = config.send_timeout.total_seconds()
         self._failure: Exception | None = None
-        self._writer = Writer(clients.producer(config, linger_ms=20), self._timeout_s, "restoring")
-        self._admin: AdminClient = clients.admin(config)
+        self._writer = open_writer(config, "restoring", linger_ms=20)
+        self._survey = OffsetSurvey(config, soon_s=None)
+        self._numbers = range(partitions)
         self._readers = ReaderPool(config, clients.UNDECIDED)
         self._lines: list[Line] = []
 
     def lines(self, topic: str) -> list[Line]:
         """All partitions of a topic, for writing at their ends."""
-        name, ends = self.config.topic(topic), self._offsets(topic, LATEST)
-        lines = [Line(name, p, end, self._fail) for p, end in enumerate(ends)]
+        name, ends = self.config.topic(topic), self._survey.upper_ends(topic, self._numbers)
+        lines = [Line(name, p, ends[p], self._fail) for p in self._numbers]
         self._lines += lines
         return lines
-
-    def _offsets(self, topic: str, spec: OffsetSpec) -> list[int]:
-        numbers = range(self.partitions)
-        timeout_s = self.config.read_timeout.total_seconds()
-        name = self.config.topic(topic)
-        offsets = list_offsets(self._admin, name, numbers, spec, timeout_s)
-        return [offsets[p] for p in numbers]
 
     def put(self, line: Line, key: bytes, value: bytes | None, timestamp: int | None) -> None:
         """Write the next record of a partition. ``timestamp``: ms since 1970, None for now."""
@@ -436,7 +430,7 @@ class Target:
                 self.put(line, RESTORE_KEY, b"", None)
         self.settle()
         ends = [line.end for line in lines]
-        delete_before(self._admin, name, dict(enumerate(ends)), self._timeout_s)
+        delete_before(self._survey.admin.client, name, dict(enumerate(ends)), self._timeout_s)
         return ends
 
     def read(self, topic: str, partition: int) -> list[Message]:
@@ -448,28 +442,29 @@ class Target:
         unfinished restore.
         """
         self._check_no_events()
-        ends = self._offsets("index", LATEST)
-        if not any(ends) or self.unfinished():
+        ends = self._survey.upper_ends("index", self._numbers)
+        if not any(ends.values()) or self.unfinished():
             return
-        for partition, end in enumerate(ends):
+        for partition, end in sorted(ends.items()):
             held = {m.key() or b"" for m in self.read("index", partition)} if end else ()
             if not all(key.startswith(b"!") for key in held):
                 raise NotEmpty(_HOLDS.format(self.config.topic("index"), partition, "agents"))
 
     def _check_no_events(self) -> None:
-        firsts, ends = self._offsets("events", EARLIEST), self._offsets("events", LATEST)
-        for partition, (first, end) in enumerate(zip(firsts, ends, strict=True)):
-            if end == first:
+        firsts = self._survey.firsts("events", self._numbers)
+        for partition, end in sorted(self._survey.upper_ends("events", self._numbers).items()):
+            if not (count := end - firsts[partition]):
                 continue
-            if end - first > 1 or self.read("events", partition)[0].key() != RESTORE_KEY:
+            if count > 1 or self.read("events", partition)[0].key() != RESTORE_KEY:
                 raise NotEmpty(_HOLDS.format(self.config.topic("events"), partition, "events"))
 
     def check_alone(self, index: Sequence[Line]) -> None:
         """After the index was written: fence the compactors that read it before, such as suspended
         ones, and raise if a service or an agent has started meanwhile.
         """
-        for line, end in zip(index, self._offsets("index", LATEST), strict=True):
-            if (line.start, line.end) != (0, end):  # a compactor writes there before it reads
+        ends = self._survey.upper_ends("index", self._numbers)
+        for line in index:  # a compactor writes there before it reads
+            if (line.start, line.end) != (0, ends[line.partition]):
                 fence_compactor(self.config, line.partition)
         self._check_no_events()
         check_no_services(self.config)

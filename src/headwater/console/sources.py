@@ -6,11 +6,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from confluent_kafka.admin import AdminClient
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
@@ -100,6 +99,7 @@ class SourceReads:
 
     def __init__(self, recovery: Recovery, statuses: StatusReader) -> None:
         self._recovery, self._statuses = recovery, statuses
+        self._admin = clients.LastingAdmin(recovery.config)
         self._known: dict[str, tuple[SectionRead, float]] = {}
         self._lock = threading.Lock()
 
@@ -117,7 +117,7 @@ class SourceReads:
 
     def close(self) -> None:
         """Disconnect."""
-        vars(self).pop("_admin", None)
+        self._admin.close()
 
     def _read(
         self, outage: HeadwaterError | None, key: str, read: Callable[[], Any]
@@ -138,12 +138,8 @@ class SourceReads:
                 del self._known[next(iter(self._known))]
         return found
 
-    @cached_property
-    def _admin(self) -> AdminClient:
-        return clients.admin(self._recovery.config)
-
     def _group_lags(self) -> GroupLags:
-        return source_lags(self._admin, self._recovery.config, _GROUPS_S).lags
+        return source_lags(self._admin.client, self._recovery.config, _GROUPS_S).lags
 
     def _places(self, kinds: list[str]) -> dict[str, int]:
         entries = self._statuses.places

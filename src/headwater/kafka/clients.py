@@ -358,6 +358,36 @@ def admin(config: Config, logger: Any = None, **properties: Any) -> AdminClient:
     return client
 
 
+class LastingAdmin:
+    """An admin client for an object that makes requests for long. It connects at its first use,
+    and again after :meth:`close`. Safe for use by several threads.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._stranded = stranded_check(config)
+        self._client: AdminClient | None = None
+
+    @property
+    def client(self) -> AdminClient:
+        """The present client. Freeing a client fails its open requests, so a caller that shares
+        this object keeps the reference until it has its answers.
+        """
+        if (client := self._client) is None:
+            client = self._client = admin(self._config)
+        return client
+
+    def replace_if_stranded(self) -> None:
+        """Call this after a request that no broker answered; see :class:`StrandedCheck`."""
+        if (client := self._client) is not None and self._stranded.finds(client):
+            self.close()
+
+    def close(self) -> None:
+        """Disconnect as soon as no call uses the client."""
+        self._stranded.reset()
+        self._client = None
+
+
 def metadata(client: AdminClient, config: Config) -> ClusterMetadata:
     """The cluster's brokers and topics, through a client from :func:`admin`.
 

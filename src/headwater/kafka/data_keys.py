@@ -28,7 +28,7 @@ from headwater.kafka import clients
 from headwater.kafka.key_cache import DISCARDED, FIRST, DataKeys, StoredKey, cached_keys, scan_keys
 from headwater.kafka.layout import mark_encrypted
 from headwater.kafka.reader import Reader
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import open_writer
 from headwater.wire import codec
 
 __all__ = [
@@ -74,8 +74,8 @@ def _write(config: Config, keys: Sequence[StoredKey]) -> None:
 
 
 def _send(config: Config, keys: Sequence[StoredKey], *, backdated: bool) -> None:
-    topic, timeout_s = config.topic("keys"), config.send_timeout.total_seconds()
-    with closing(Writer(clients.producer(config), timeout_s, f"writing to {topic}")) as writer:
+    topic = config.topic("keys")
+    with closing(open_writer(config, f"writing to {topic}")) as writer:
         for each in keys:
             key = each.key
             fields = {"key_id": key.id, "master": key.master, "wrapped": key.wrapped}

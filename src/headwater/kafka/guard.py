@@ -15,8 +15,6 @@ from concurrent.futures import wait
 from typing import NoReturn
 from weakref import WeakSet
 
-from confluent_kafka.admin import AdminClient
-
 from headwater.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TopicsReplaced
@@ -59,7 +57,7 @@ class TopicGuard:
         self._config = config
         self._lock = threading.RLock()
         self._users: WeakSet[object] = WeakSet()
-        self._admin: AdminClient | None = None
+        self._admin = clients.LastingAdmin(config)
         self._asked: AskedIds | None = None
         self._asked_s = suspended_clock()
         self._doubted_s = -math.inf
@@ -74,7 +72,7 @@ class TopicGuard:
         self._users.discard(user)
         if not self._users:
             with self._lock:
-                self._admin = self._asked = None
+                self._disconnect()
 
     def check(self, *, now: bool = False) -> None:
         """Raise :class:`TopicsReplaced` if a topic is another one; ``now``: by a new request."""
@@ -91,15 +89,13 @@ class TopicGuard:
         topic = self._config.topic(name)
         try:
             with self._lock:
-                if self._admin is None and self._users:
-                    self._admin = clients.admin(self._config)
-                admin = self._admin
+                admin = self._admin.client if self._users else None
             if admin is not None:
                 return told_id(ask_ids(admin, self._config, [topic])[topic], topic)
         except RetryableError as error:
             log.debug("%s", error)
             with self._lock:
-                self._admin = self._asked = None  # it may be stranded, or its broker frozen
+                self._disconnect()  # it may be stranded, or its broker frozen
         finally:
             admin = None  # an error's traceback would keep its threads
         return topic_id(self._config, name)
@@ -161,18 +157,21 @@ class TopicGuard:
             if self._asked is not None and all(each.done() for each in self._asked.values()):
                 self._take(self._asked)
             if self._asked is None:
-                self._admin = clients.admin(self._config) if self._admin is None else self._admin
-                self._asked = asked = ask_ids(self._admin, self._config, self.ids)
+                self._asked = asked = ask_ids(self._admin.client, self._config, self.ids)
                 patience_s = _DOUBTING_S if self._doubted_s >= self._asked_s else _PATIENCE_S
                 if not wait(asked.values(), patience_s).not_done:
                     self._take(asked)
         except HeadwaterError as error:
             log.debug("%s", error)
-            self._admin = self._asked = None  # it may be stranded
+            self._disconnect()  # it may be stranded
         # A doubt during the request needs another one; time spent waiting does not.
         self._asked_s = asked_s if self._asked is None else suspended_clock()
         if not self._users:
-            self._admin = self._asked = None
+            self._disconnect()
+
+    def _disconnect(self) -> None:
+        self._asked = None
+        self._admin.close()
 
     def _take(self, asked: AskedIds) -> None:
         self._asked = None

@@ -84,8 +84,8 @@ class TopicWatch:
 
     def __init__(self, config: Config, name: str) -> None:
         self._config, self._topic = config, config.topic(name)
-        self._admin: AdminClient | None = clients.admin(config)
-        self._last = id_by_full_name(self._admin, config, self._topic)
+        self._admin = clients.LastingAdmin(config)
+        self._last = id_by_full_name(self._admin.client, config, self._topic)
         self._seen = {self._last}
         """A broker that lags may report an earlier id again."""
         self._asked: Future[Any] | None = None
@@ -98,15 +98,14 @@ class TopicWatch:
         try:
             if self._asked is None and time.monotonic() >= self._due_s:
                 self._due_s = time.monotonic() + _WATCH_S
-                self._admin = clients.admin(self._config) if self._admin is None else self._admin
-                self._asked = _ask(self._admin, self._config, self._topic)
+                self._asked = _ask(self._admin.client, self._config, self._topic)
             if self._asked is None or not self._asked.done():
                 return False
             asked, self._asked = self._asked, None
             found = told_id(asked, self._topic)
         except HeadwaterError as error:
             log.debug("%s", error)
-            self._admin = None  # it may be stranded
+            self._admin.close()  # it may be stranded
             return False
         if found is None and self._last is not None:
             log.warning("%s does not exist; waiting until it is created again", self._topic)
@@ -116,4 +115,5 @@ class TopicWatch:
 
     def close(self) -> None:
         """Disconnect."""
-        self._admin, self._asked, self._due_s = None, None, float("inf")
+        self._asked, self._due_s = None, float("inf")
+        self._admin.close()

@@ -25,7 +25,7 @@ from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, Unsu
 from headwater.kafka import clients
 from headwater.kafka.headers import KEY_HEADER, first_data_key
 from headwater.kafka.reader import Reader, ReaderPool
-from headwater.kafka.writer import Headers, Writer
+from headwater.kafka.writer import Headers, open_writer
 from headwater.wire import MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
 
 log = logging.getLogger("headwater.kafka")
@@ -153,7 +153,7 @@ def append_layout(
     config: Config, value: bytes, headers: Headers, timeout: timedelta | None = None
 ) -> None:
     """Add a record to the layout topic."""
-    name, timeout_s = config.topic("layout"), (timeout or config.send_timeout).total_seconds()
-    with closing(Writer(clients.producer(config), timeout_s, f"writing to {name}")) as writer:
+    name = config.topic("layout")
+    with closing(open_writer(config, f"writing to {name}", timeout)) as writer:
         writer.put(name, 0, None, value, headers=headers)
         writer.settle()

@@ -1,8 +1,8 @@
-"""Where partitions begin and end, and moving where they begin: what only their leaders can tell.
+"""Requests to the leaders of partitions: listing offsets, and deleting records below an offset.
 
-An admin client asks whom it last knew as a leader, for as long as it was told to wait, and hands
-out whatever comes back; it does not learn from that. So leaders are looked up often, first
-attempts are short, and partitions whose leader was none are asked for again.
+An admin client sends these to the leader that it last knew, and does not refresh its metadata after
+an error. So leaders are looked up often, first attempts are short, and partitions without a leader
+are asked for again.
 """
 
 from __future__ import annotations
@@ -68,12 +68,20 @@ def watermarks(
 
 
 def list_offsets(
-    admin: AdminClient, topic: str, partitions: Iterable[int], spec: OffsetSpec, timeout_s: float
+    admin: AdminClient,
+    topic: str,
+    partitions: Iterable[int],
+    spec: OffsetSpec,
+    timeout_s: float,
+    *,
+    committed: bool = False,
 ) -> dict[int, int]:
-    """An offset of each partition, by its number; -1 for a time that no record has."""
+    """An offset of each partition, by its number; -1 for a time that no record has. With
+    ``committed``, the latest offset is the last stable one.
+    """
     places = [TopicPartition(topic, p) for p in partitions]
     with mapped(f"asking for offsets of {topic}"):
-        found, error = _of_leaders(admin, _listing(admin, spec), places, timeout_s)
+        found, error = _of_leaders(admin, _listing(admin, spec, committed), places, timeout_s)
         if error is not None:
             raise error
     return {partition: answer.offset for partition, answer in found.items()}
@@ -88,15 +96,14 @@ def told_offsets(
     *,
     committed: bool = False,
 ) -> dict[int, int]:
-    """The same of those partitions whose leaders tell within ``timeout_s`` and their round trips.
-    With ``committed``, the latest offset is the last stable one. For regular callers: while all
-    leaders answer, they are looked up only now and then.
+    """As :func:`list_offsets`, but leaves out the partitions whose leaders do not answer within
+    ``timeout_s`` and their round trips. While all leaders answer, it rarely looks them up.
     """
     timeout_s = max(timeout_s, _leaders_of(admin).patience_s(timeout_s, trips=2))
     places = [TopicPartition(topic, p) for p in partitions]
     trusted, now_s = _leaders_of(admin).trusted_until_s, time.monotonic()
     is_trusted = now_s < trusted.get(topic, -inf)
-    ask = _listing(admin, spec, committed=committed)
+    ask = _listing(admin, spec, committed)
     found, _ = _of_leaders(admin, ask, places, timeout_s, is_trusted=is_trusted)
     if len(found) < len(places):
         trusted.clear()
@@ -120,7 +127,7 @@ def delete_before(
             raise error
 
 
-def _listing(admin: AdminClient, spec: OffsetSpec, *, committed: bool = False) -> _Ask:
+def _listing(admin: AdminClient, spec: OffsetSpec, committed: bool) -> _Ask:
     level = IsolationLevel.READ_COMMITTED if committed else IsolationLevel.READ_UNCOMMITTED
 
     def ask(places: list[TopicPartition], left_s: float) -> _Answers:
@@ -141,7 +148,7 @@ def _of_leaders(
     *,
     is_trusted: bool = False,
 ) -> tuple[dict[int, Any], KafkaException | None]:
-    """Each partition's answer; and an error that is final, or the last, where one is missing."""
+    """The answers by partition; and, if one is missing, the error that ended the attempts."""
     began = time.monotonic()
     known, pauses = _leaders_of(admin), back_offs(_AGAIN_S, _LONGEST_AGAIN_S)
     timeouts = back_offs(known.patience_s(_FIRST_S), timeout_s)
@@ -185,12 +192,12 @@ def _result(answer: Future[Any]) -> Any:
 
 
 def _leaders_of(admin: AdminClient) -> KnownLeaders:
-    """A client from ``clients.admin`` keeps them between calls."""
+    """The leaders that a client knows. One from ``clients.admin`` keeps them between calls."""
     return getattr(admin, "known_leaders", None) or KnownLeaders(RoundTrips())
 
 
 def _patience_s(error: KafkaError) -> float:
-    """For how long an error may be one that passes. A broker may not have heard of a topic that
+    """For how long to retry after this error. A broker may not yet know a topic that
     others know; without a leader, the client reports that there is no entry; and a new leader
     refuses to delete records until it has learned from its followers that they are committed.
     """

@@ -172,11 +172,11 @@ class SourceConsumer:
         self._reader, self._store = reader, store
         self._group = source_group(config, kinds[0], topic)
         self._timeout_s = config.read_timeout.total_seconds()
-        self._admin = clients.admin(config)
-        if (found := id_by_full_name(self._admin, config, topic)) is None:
+        self._admin = clients.LastingAdmin(config)
+        if (found := id_by_full_name(self._admin.client, config, topic)) is None:
             raise TopicMismatch(f"the topic {topic} does not exist; create it")
         self._topic_id = found
-        self._events_id = told_ids(ask_ids(self._admin, config, [events]))[events] or ""
+        self._events_id = told_ids(ask_ids(self._admin.client, config, [events]))[events] or ""
         self.partitions: dict[int, SourcePartition] = {}
         self._lost: dict[int, SourcePartition] = {}
         self.gaps: list[tuple[RawRecord, int]] = []
@@ -297,6 +297,7 @@ class SourceConsumer:
     def close(self) -> None:
         """Leave the group."""
         self._member.close()
+        self._admin.close()
 
     @property
     def _consumer(self) -> Consumer:
@@ -307,7 +308,7 @@ class SourceConsumer:
 
     def _check_topic(self) -> None:
         """After a read, so that no record of a new topic counts as a repeat of the old one's."""
-        if id_by_full_name(self._admin, self._config, self._topic) != self._topic_id:
+        if id_by_full_name(self._admin.client, self._config, self._topic) != self._topic_id:
             raise Unavailable(f"the topic {self._topic} was deleted")
         self._checked_s = time.monotonic()
 
@@ -328,7 +329,7 @@ class SourceConsumer:
         if not (idle := [p for p in self.partitions.values() if p.last and not p.is_paused]):
             return []
         # One without a leader would hold up the others.
-        found = self._admin.list_topics(self._topic, timeout=self._timeout_s).topics[self._topic]
+        found = self._admin.client.list_topics(self._topic, self._timeout_s).topics[self._topic]
         led = {number for number, each in found.partitions.items() if each.leader >= 0}
         return [each for each in idle if each.number in led]
 

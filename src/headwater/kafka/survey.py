@@ -4,54 +4,58 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.admin import OffsetSpec
 
 from headwater.config import Config
-from headwater.kafka import clients
-from headwater.kafka.offsets import EARLIEST, LATEST, told_offsets
-
-_SOON_S = 0.25
+from headwater.kafka.clients import LastingAdmin
+from headwater.kafka.offsets import EARLIEST, LATEST, list_offsets, told_offsets
 
 
 class OffsetSurvey:
-    """Its answers lack the partitions whose leaders do not answer soon; callers then ask a reader,
-    which waits. Topics are named without the prefix.
+    """Returns offsets by partition number. Topics are named without the prefix. Thread-safe.
+
+    An answer lacks the partitions whose leaders take longer than ``soon_s`` and their round trips;
+    callers then ask a reader, which waits. With ``soon_s=None`` an answer has every partition, or
+    the call raises :class:`Unavailable` after the read timeout.
     """
 
-    def __init__(self, config: Config, admin: AdminClient | None = None) -> None:
-        self._config = config
-        self._stranded = clients.stranded_check(config)
-        self._admin = admin
-
-    @property
-    def admin(self) -> AdminClient:
-        """Its client, which connects at the first use."""
-        if self._admin is None:
-            self._admin = clients.admin(self._config)
-        return self._admin
+    def __init__(
+        self, config: Config, admin: LastingAdmin | None = None, *, soon_s: float | None = 0.25
+    ) -> None:
+        self.admin = admin or LastingAdmin(config)
+        self._config, self._soon_s = config, soon_s
 
     def firsts(self, name: str, partitions: Collection[int]) -> dict[int, int]:
         """The earliest offsets."""
-        return self._ask(name, partitions, EARLIEST, committed=False)
+        return self._ask(name, partitions, EARLIEST)
 
     def ends(self, name: str, partitions: Collection[int]) -> dict[int, int]:
-        """The last stable offsets."""
+        """The last stable offsets, below which no transaction is open."""
         return self._ask(name, partitions, LATEST, committed=True)
 
     def upper_ends(self, name: str, partitions: Collection[int]) -> dict[int, int]:
-        """The ends with open transactions."""
-        return self._ask(name, partitions, LATEST, committed=False)
+        """The end offsets, which include the records of open transactions."""
+        return self._ask(name, partitions, LATEST)
+
+    def since(self, name: str, partitions: Collection[int], at_ms: int) -> dict[int, int]:
+        """The offset of the first record since ``at_ms`` (ms since 1970), or else the upper end."""
+        # The ends first: a later end could lie above a record that arrived between the requests.
+        ends = self.upper_ends(name, partitions)
+        found = self._ask(name, ends, OffsetSpec.for_timestamp(max(at_ms, 0)))
+        return {p: offset if offset >= 0 else ends[p] for p, offset in found.items()}
 
     def _ask(
-        self, name: str, partitions: Collection[int], spec: OffsetSpec, *, committed: bool
+        self, name: str, partitions: Collection[int], spec: OffsetSpec, *, committed: bool = False
     ) -> dict[int, int]:
-        admin, topic = self.admin, self._config.topic(name)
-        found = told_offsets(admin, topic, partitions, spec, _SOON_S, committed=committed)
-        if partitions and not found and self._stranded.finds(admin):
-            self._admin = None
+        asked = self.admin.client, self._config.topic(name), partitions, spec
+        if self._soon_s is None:
+            timeout_s = self._config.read_timeout.total_seconds()
+            return list_offsets(*asked, timeout_s, committed=committed)
+        found = told_offsets(*asked, self._soon_s, committed=committed)
+        if partitions and not found:
+            self.admin.replace_if_stranded()
         return found
 
     def close(self) -> None:
-        """Disconnect."""
-        self._stranded.reset()
-        self._admin = None
+        """Disconnect, until the next request."""
+        self.admin.close()

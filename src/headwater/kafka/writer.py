@@ -7,6 +7,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -169,6 +170,16 @@ class Writer:
         # A fenced producer warns that it cannot abort. catch_warnings() is not for several threads.
         warnings.filterwarnings("ignore", "Producer .* failed during close", RuntimeWarning)
         self._clean_up(producer.close, "closing")
+
+
+def open_writer(
+    config: Config, doing: str, timeout: timedelta | None = None, **properties: Any
+) -> Writer:
+    """A writer with its own producer, which has these ``properties``. Its errors begin with
+    ``doing``. It waits for acknowledgements for ``timeout``, by default the send timeout.
+    """
+    timeout_s = (timeout or config.send_timeout).total_seconds()
+    return Writer(clients.producer(config, **properties), timeout_s, doing)
 
 
 class OnDemandWriter:

@@ -24,8 +24,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.fleet.copies import node_copies
-from headwater.kafka import clients
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import open_writer
 from headwater.life.reporting import try_owed_reports
 from headwater.life.restoring import owe_reports
 from headwater.log.deadletters import MESSAGE_BYTES, dead_letter, encode_letter
@@ -279,8 +278,7 @@ class Repairer:
 
     def _set_aside(self, agent_id: str, left: _LeftOut, repaired: Repaired, why: str) -> None:
         config, partition = self._context.config, self._recovery.partition_of(agent_id)
-        producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
-        writer = Writer(producer, config.send_timeout.total_seconds(), "writing dead letters")
+        writer = open_writer(config, "writing dead letters", message_max_bytes=MESSAGE_BYTES)
         begins = (
             f"was derived from {', '.join(repaired.derived_from)}"
             if repaired.derived_from

@@ -23,10 +23,9 @@ from headwater.errors import HeadwaterError, InboxFull
 from headwater.fleet.components import source_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.records import NodeMode
-from headwater.kafka import clients
 from headwater.kafka.reader import Topic
 from headwater.kafka.source_consumer import RawRecord, SourceConsumer, SourcePartition
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import Writer, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES, DeadLetter, encode_letter
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
@@ -320,9 +319,8 @@ class SourceIntake:
             return
         config, last = self._config, letters[-1]
         if self._writer is None:
-            producer = clients.producer(config, message_max_bytes=MESSAGE_BYTES)
-            timeout_s = config.send_timeout.total_seconds()
-            self._writer = Writer(producer, timeout_s, "writing dead letters")
+            doing = "writing dead letters"
+            self._writer = open_writer(config, doing, message_max_bytes=MESSAGE_BYTES)
         for letter in letters:
             self._writer.put(
                 config.topic("dead-letters"), 0, None, encode_letter(letter.of_kind(self.kind.name))

@@ -19,11 +19,10 @@ from headwater.agent.inboxes import offsets_in_inbox
 from headwater.clock import back_off
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError, RetryableError
-from headwater.kafka import clients
 from headwater.kafka.outcomes import header_pairs
 from headwater.kafka.reader import Topic
 from headwater.kafka.source_consumer import RawRecord
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import Writer, open_writer
 from headwater.life.lifecycle import Lifecycle
 from headwater.log.deadletters import DeadLetter, encode_letter
 from headwater.log.inboxes import SourcePosition
@@ -154,9 +153,7 @@ class LetterRedelivery:
         """Carry out the plan, and set the outcomes of its attempts. Full inboxes are tried until
         none has taken a letter for ``patience_s``.
         """
-        config = self._context.config
-        timeout_s = config.send_timeout.total_seconds()
-        with closing(Writer(clients.producer(config), timeout_s, "noting dead letters")) as writer:
+        with closing(open_writer(self._context.config, "noting dead letters")) as writer:
             until = self._write(writer, self._first_notes())
             crash_point("redelivery.after_assignment")
             if until:

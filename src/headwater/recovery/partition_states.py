@@ -55,15 +55,13 @@ def truncated_tables(config: Config, partitions: int) -> list[str]:
     """The partitions of the changelog tables that do not begin at offset 0. Compaction does not
     move their start, and neither does Headwater.
     """
-    from headwater.kafka import clients
     from headwater.kafka.guard import TABLES
-    from headwater.kafka.offsets import EARLIEST, list_offsets
+    from headwater.kafka.survey import OffsetSurvey
 
-    admin, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
-    found: list[str] = []
-    for topic in map(config.topic, TABLES):
-        starts = list_offsets(admin, topic, range(partitions), EARLIEST, timeout_s)
-        found += (f"{topic}[{number}]" for number in range(partitions) if starts[number])
+    survey, found = OffsetSurvey(config, soon_s=None), list[str]()
+    for name in TABLES:
+        starts = survey.firsts(name, range(partitions))
+        found += (f"{config.topic(name)}[{p}]" for p in range(partitions) if starts[p])
     return found
 
 

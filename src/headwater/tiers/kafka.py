@@ -22,7 +22,7 @@ from headwater.errors import ConfigError
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import TopicSpec, check_topics, create_missing, partition_counts
-from headwater.kafka.writer import OnDemandWriter, Writer
+from headwater.kafka.writer import OnDemandWriter, Writer, open_writer
 from headwater.tiers.store import TierEntry, vanished
 
 _URL = re.compile(
@@ -185,8 +185,7 @@ class KafkaStore:
         cluster = create_missing(admin, config, specs)
         self._partitions = len(cluster.topics[self._chunks].partitions)
         check_topics(admin, config, cluster, self._partitions, specs)
-        producer = clients.producer(config, linger_ms=0, queue_buffering_max_kbytes=64 << 10)
-        return Writer(producer, config.send_timeout.total_seconds())
+        return open_writer(config, "writing", linger_ms=0, queue_buffering_max_kbytes=64 << 10)
 
 
 def _config_of(url: str, config: Config | None) -> Config:

@@ -17,10 +17,11 @@ from headwater.crash import crash_point
 from headwater.errors import Conflict, RetryableError, TopicMismatch, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
-from headwater.kafka.offsets import EARLIEST, LATEST, delete_before, list_offsets, offset_of
+from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import partition_counts
-from headwater.kafka.writer import Writer
+from headwater.kafka.writer import Writer, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.upgrade.spool import FILLER_KEY, LogRecord
 
@@ -48,21 +49,22 @@ class TopicSet:
     def __init__(self, config: Config, guard: Callable[[], None] = lambda: None) -> None:
         self.config = config
         self._guard = guard
-        self._admin = clients.admin(config)
+        self._admin = clients.LastingAdmin(config)
+        self._survey = OffsetSurvey(config, self._admin, soon_s=None)
         self._timeout_s = config.read_timeout.total_seconds()
 
     def existing(self) -> dict[str, int]:
         """The number of partitions of each topic."""
-        found = partition_counts(self._admin, self.config)
+        found = partition_counts(self._admin.client, self.config)
         return {name.removeprefix(self.config.prefix): count for name, count in found.items()}
 
     def shape(self, name: str) -> TopicShape:
         """A topic as it is now, with the settings that it does not inherit from the brokers."""
-        topic = self.config.topic(name)
+        admin, topic = self._admin.client, self.config.topic(name)
         resource = ConfigResource(ResourceType.TOPIC, topic)
         with mapped(f"describing topic {topic}"):
-            found = self._admin.list_topics(topic, timeout=self._timeout_s).topics[topic]
-            asked = self._admin.describe_configs([resource], request_timeout=self._timeout_s)
+            found = admin.list_topics(topic, timeout=self._timeout_s).topics[topic]
+            asked = admin.describe_configs([resource], request_timeout=self._timeout_s)
             entries = asked[resource].result().values()
         own = [e for e in entries if ConfigSource(e.source) is ConfigSource.DYNAMIC_TOPIC_CONFIG]
         return TopicShape(
@@ -73,11 +75,8 @@ class TopicSet:
 
     def ranges(self, name: str, partitions: int) -> Ranges:
         """The offsets of a topic, with those of open transactions."""
-        topic, numbers = self.config.topic(name), range(partitions)
-        firsts, ends = (
-            list_offsets(self._admin, topic, numbers, spec, self._timeout_s)
-            for spec in (EARLIEST, LATEST)
-        )
+        numbers = range(partitions)
+        firsts, ends = self._survey.firsts(name, numbers), self._survey.upper_ends(name, numbers)
         return [(firsts[number], ends[number]) for number in numbers]
 
     def differing(self, shapes: Shapes) -> str | None:
@@ -101,7 +100,7 @@ class TopicSet:
         """Delete the topics, if they exist."""
         if topics := [self.config.topic(name) for name in names]:
             self._guard()
-            answers = self._admin.delete_topics(topics, request_timeout=self._timeout_s)
+            answers = self._admin.client.delete_topics(topics, request_timeout=self._timeout_s)
             _succeeded(answers, "deleting", KafkaError.UNKNOWN_TOPIC_OR_PART)
 
     def recreate(self, shapes: Shapes) -> None:
@@ -111,8 +110,7 @@ class TopicSet:
 
     def await_empty(self, partitions: Mapping[str, int]) -> None:
         """Wait until the brokers have these new topics, with so many partitions."""
-        # A new client: the other one remembers the deleted topics and their leaders.
-        self._admin = clients.admin(self.config)
+        self._admin.close()  # that client remembers the deleted topics and their leaders
         self._until(lambda: self._are_empty(partitions))
 
     def _recreated(self, shapes: Shapes) -> bool:
@@ -122,7 +120,7 @@ class TopicSet:
             NewTopic(self.config.topic(name), len(s.ranges), s.replication, config=s.settings)
             for name, s in shapes.items()
         ]
-        answers = self._admin.create_topics(wanted, request_timeout=self._timeout_s)
+        answers = self._admin.client.create_topics(wanted, request_timeout=self._timeout_s)
         # A process that starts now creates missing topics before it finds the upgrade.
         return _succeeded(answers, "creating", KafkaError.TOPIC_ALREADY_EXISTS)
 
@@ -152,7 +150,7 @@ class TopicSet:
         self.append(name, chain(fillers, records))
         crash_point("upgrade.filled")
         self._guard()
-        delete_before(self._admin, topic, {p: ranges[p][0] for p, _ in fillers}, timeout_s)
+        delete_before(self._admin.client, topic, {p: ranges[p][0] for p, _ in fillers}, timeout_s)
         if self.ranges(name, len(ranges)) != ranges:
             raise Conflict(f"another process wrote to {topic}: stop it, and run the command again")
 
@@ -162,10 +160,11 @@ class TopicSet:
         if (first := next(rest, None)) is None:
             return
         topic, timeout_s = self.config.topic(name), self.config.send_timeout.total_seconds()
-        producer = clients.producer(self.config, linger_ms=20, message_max_bytes=MESSAGE_BYTES)
-        with closing(Writer(producer, timeout_s, f"writing to {topic}")) as writer:
+        doing = f"writing to {topic}"
+        writer = open_writer(self.config, doing, linger_ms=20, message_max_bytes=MESSAGE_BYTES)
+        with closing(writer):
             with mapped(f"asking for the leaders of {topic}"):  # unasked, that can take a second
-                producer.list_topics(topic, timeout=timeout_s)
+                writer.producer.list_topics(topic, timeout=timeout_s)
             self._write(writer, topic, chain([first], rest))
 
     def _write(self, writer: Writer, topic: str, records: Iterable[tuple[int, LogRecord]]) -> None:

@@ -220,7 +220,7 @@ def test_an_interrupted_erasure_is_completed_with_the_failures(headwater_kafka, 
             job.run(wall_ms())
         for topic in ("recovery", "outcomes", "escalations"):
             with closing(Broker(config)) as broker:
-                ends = broker.ends(topic, range(partitions_of(topic))).items()
+                ends = broker.offsets.upper_ends(topic, range(partitions_of(topic))).items()
                 read = (m for p, end in ends for m in broker.read(topic, p, None, end))
                 assert set({m.key(): m.value() for m in read}.values()) == {None}
 
