@@ -22,6 +22,7 @@ from headwater.fleet.conditions import Condition
 from headwater.kafka.access import BACKUP
 from headwater.kafka.membership import Membership
 from headwater.kafka.topics import connect_topics
+from headwater.loops import End, LoopThreads
 from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 from headwater.tiers import Tier
 
@@ -94,7 +95,7 @@ class Backup:
         self._moments: MomentTaker | None = None
         self._passes = 0
         self._lock = threading.Lock()
-        self._failure: BaseException | None = None
+        self._failure: HeadwaterError | None = None
         self._joined = False
         self._busy_since_s: float | None = None
         self._errors: list[str] = []
@@ -119,8 +120,6 @@ class Backup:
             begun()
             self._routes = RouteCopier(self._source, self._archive)
             self._moments = MomentTaker(self._source, self._archive, self._segment_bytes)
-            ended = threading.Event()
-            work = threading.Thread(target=self._work, args=(stop, ended), name="backup")
             membership = Membership(
                 self._config,
                 BACKUP.group_id(self._config),
@@ -129,15 +128,16 @@ class Backup:
                 revoked=self._drop,
             )
             stack.callback(membership.close)
-            work.start()
+            loops = LoopThreads(prefix="")
+            loops.start("backup", lambda _: self._work(stop), End(self._fail))
             log.info("backup %s started: every %g s", self._config.node_id, self._interval_s)
             try:
-                while not stop.is_set() and not ended.is_set():
+                while loops.running and not stop.is_set():
                     membership.poll(_POLL_S)
                     self._joined = membership.member.joined
             finally:
                 stop.set()
-                work.join()
+                loops.stop(None)
         if self._failure is not None:
             raise self._failure
         log.info("backup %s stopped", self._config.node_id)
@@ -215,21 +215,19 @@ class Backup:
             hold=self._hold,
         )
 
-    def _work(self, stop: threading.Event, ended: threading.Event) -> None:
+    def _work(self, stop: threading.Event) -> None:
         reported = time.monotonic()
-        try:
-            while not stop.is_set():
-                began = time.monotonic()
-                self._pass(stop)
-                if time.monotonic() - reported > _REPORT_S:
-                    reported = time.monotonic()
-                    self._report()
-                stop.wait(self._wait_s(began))
-        except BaseException as error:  # noqa: BLE001 - raised again by run()
-            log.error("the backup stopped: %s", error)
-            self._failure = error
-        finally:
-            ended.set()
+        while not stop.is_set():
+            began = time.monotonic()
+            self._pass(stop)
+            if time.monotonic() - reported > _REPORT_S:
+                reported = time.monotonic()
+                self._report()
+            stop.wait(self._wait_s(began))
+
+    def _fail(self, error: HeadwaterError) -> None:
+        log.error("the backup stopped: %s", error)
+        self._failure = error  # run() raises it
 
     def _wait_s(self, began: float) -> float:
         # Begin with newly assigned partitions soon, unless they keep failing.

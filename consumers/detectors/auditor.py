@@ -41,7 +41,7 @@ from headwater.kafka.reader import LogEndsEarlier
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.survey import OffsetSurvey
 from headwater.log.snapshots import PROOF_ERRORS, Pointer, prove_chain
-from headwater.loops import LoopThreads
+from headwater.loops import LoopThreads, Restart
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import owned_heads
 from headwater.recovery.replay import ReplayStep, strict_snapshots
@@ -137,7 +137,7 @@ class StateAuditor:
 
     def start(self) -> None:
         """Start the thread."""
-        self._loops.start("auditor", lambda _: self._run())
+        self._loops.start("auditor", lambda _: self._run(), Restart())
 
     def close(self) -> None:
         """Stop the thread."""

@@ -13,8 +13,6 @@ missing: those of clients that died or record nothing, and all that came before 
 
 from __future__ import annotations
 
-import logging
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -24,16 +22,14 @@ from headwater.checking import Counterexample, Operation, Outcome
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.config.levels import CAUSAL, STRONG
-from headwater.errors import RetryableError
 from headwater.fleet.components import agent_component
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import ClientOperation, FailureEvent, FailureType, OperationKind
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.shared_consumer import SharedConsumer
+from headwater.loops import LoopThreads, Restart
 
 from .detector import Finding
-
-log = logging.getLogger("headwater.detectors")
 
 OPERATIONS = "operations"
 """The subject of these failures."""
@@ -203,17 +199,15 @@ class OperationDetector:
         self._feed = Feed(config, "operations", "end", via)
         self._windows = OperationWindows()
         self._found: dict[str, Finding] = {}
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="headwater-operations", daemon=True)
+        self._loops = LoopThreads()
 
     def start(self) -> None:
         """Start the thread."""
-        self._thread.start()
+        self._loops.every("operations", self._follow, Restart(longest_s=_PAUSE_S), 0.0)
 
     def close(self) -> None:
         """Stop the thread."""
-        self._stop.set()
-        self._thread.join()
+        self._loops.stop(None)
         self._feed.close()
 
     def findings(self, now_s: float) -> list[Finding]:
@@ -221,24 +215,13 @@ class OperationDetector:
         return [each for each in tuple(self._found.values()) if _is_recent(each.first_symptom_at)]
 
     def cleared(self, event: FailureEvent, now_s: float) -> str:
-        """It ends after an hour without another one: only people can correct a client."""
+        """The failure ends after an hour without a contradiction: only people can fix a client."""
         if event.subject != OPERATIONS:
             return ""
         last = self._found.get(event.component)
         if _is_recent(event.detected_at) or (last and _is_recent(last.first_symptom_at)):
             return ""
         return "no contradiction for an hour"
-
-    def _run(self) -> None:
-        while not self._stop.is_set():
-            try:
-                self._follow()
-            except RetryableError as error:
-                log.info("following operations failed, retrying: %s", error)
-                self._stop.wait(_PAUSE_S)
-            except Exception:
-                log.exception("following operations failed unexpectedly, retrying")
-                self._stop.wait(_PAUSE_S)
 
     def _follow(self) -> None:
         for message in self._feed.read(_POLL_S):

@@ -10,16 +10,15 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from itertools import chain
-from typing import Any
 
-from headwater.clock import Clock, next_in_phase, suspended_clock, wall_ms
+from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.errors import ConfigError, HeadwaterError, RetryableError, TopicMismatch
+from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.assignment import Assignment
 from headwater.fleet.conditions import Condition
 from headwater.fleet.feed import Feed, decoded, shared_consumer
@@ -47,8 +46,8 @@ from headwater.kafka.membership import Membership
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import HEARTBEATS, connect_fleet
+from headwater.loops import GuardedTask, PeriodicTask
 from headwater.process.endpoint import MetricFamily, counter, gauge, loop_problem
-from headwater.text import Throttle
 
 from .auditor import FIRST, AuditDetector, StateAuditor
 from .broker_delay import SAMPLE_S, BrokerDelay
@@ -65,48 +64,6 @@ from .saved_sweeps import SAVE_S, SweepSaver
 from .timeout import TimeoutDetector
 
 log = logging.getLogger("headwater.detectors")
-
-_ERROR_LOG_S = 60.0
-
-
-class GuardedTask:
-    """A task whose errors are counted in ``errors`` and logged, at most one a minute, so that one
-    detector does not stop the others. Configuration errors are raised.
-    """
-
-    def __init__(self, name: str, work: Callable[[Any], None]) -> None:
-        self.name = name
-        self.errors = 0
-        self._work = work
-        self._throttle = Throttle(_ERROR_LOG_S)
-
-    def __call__(self, argument: Any) -> None:
-        """Run the task."""
-        try:
-            self._work(argument)
-        except (ConfigError, TopicMismatch):
-            raise
-        except Exception:
-            self.errors += 1
-            if self._throttle.allow() is not None:
-                log.exception("detector task %s failed (%d errors so far)", self.name, self.errors)
-
-
-class PeriodicTask(GuardedTask):
-    """A guarded task that runs at intervals, with the time as its argument."""
-
-    def __init__(self, name: str, work: Callable[[float], None], every_s: float) -> None:
-        super().__init__(name, work)
-        self.due_s = float("-inf")
-        self._every_s = every_s
-
-    def run(self, now_s: float) -> None:
-        """Run the task if it is due."""
-        if now_s >= self.due_s:
-            # Counted from now: after a delay, missed runs are not repeated.
-            self.due_s = next_in_phase(now_s, self._every_s)
-            self(now_s)
-
 
 _HISTORY_LEASES = 5
 _SHORTEST_HISTORY_S = 10.0

@@ -7,11 +7,10 @@ A condition that cannot be observed has not ended.
 from __future__ import annotations
 
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from headwater.clock import suspended_clock, wall_ms
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.alerts import (
     condition_name,
@@ -35,7 +34,7 @@ from .unread_sources import SOURCE_UNREAD, UnreadSources
 ConditionKey = tuple[str, str]
 """The name of an alert, and a component."""
 
-_LOOK_S = 1.0
+LOOK_S = 1.0
 _LASTS_S = 5.0
 """For how long a condition must last before its alert fires, and be over before that resolves."""
 _CRASHES = 3
@@ -76,11 +75,6 @@ class AlertWatch:
         self._lag = 0
         self.overdue = OverdueWatch(config, fleet)
         self.sources = UnreadSources(config)
-
-    def run(self, stop: threading.Event) -> None:
-        """Watch until ``stop`` is set."""
-        while not stop.wait(_LOOK_S):
-            self.tend(suspended_clock())
 
     def tend(self, now_s: float) -> None:
         """Observe once, and write the changes that have been due for long enough."""

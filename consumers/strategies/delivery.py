@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from headwater.clock import back_off
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Escalation
+from headwater.loops import LoopThreads, Restart
 
 from .notifiers import Notifier, RateLimited
 
@@ -51,7 +52,8 @@ class DeliveryQueue:
         self._on_delivery = on_delivery
         self._changed = threading.Condition()
         self._waiting: list[Delivery] = []
-        self._running = self._closed = False
+        self._loops = LoopThreads(prefix="")
+        self._closed = False
         self._spaced_until_s = self._paused_until_s = float("-inf")
 
     def __len__(self) -> int:
@@ -70,9 +72,7 @@ class DeliveryQueue:
             if self._paused_until_s > delivery.queued_s:
                 delivery.tried.set()
             self._changed.notify_all()
-            if not self._running:
-                threading.Thread(target=self._run, name="notifier", daemon=True).start()
-                self._running = True
+            self._loops.on_demand("notifier", self._run, Restart(), self._changed)
             return delivery
 
     def close(self) -> None:
@@ -80,24 +80,27 @@ class DeliveryQueue:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
-            self._changed.wait_for(lambda: not self._running, _CLOSE_S)
+        self._loops.join(_CLOSE_S)
 
-    def _run(self) -> None:
+    def _run(self, _: threading.Event) -> None:
         while (delivery := self._next()) is not None:
             problem = self._attempt(delivery.escalation)
             delivery.attempts += 1
-            if not problem or delivery.attempts == 1:
-                self._on_delivery(delivery.escalation, self.notifier, problem)
-            with self._changed:
-                self._spaced_until_s = time.monotonic() + getattr(self.notifier, "spacing_s", 0.0)
-                delivery.due_s = time.monotonic() + back_off(
-                    delivery.attempts, _FIRST_S, _LONGEST_S
-                )
-                if not problem:
-                    self._remove(delivery)
-                elif delivery.due_s > delivery.queued_s + RETRY_FOR_S:
-                    self._drop(delivery)
-            delivery.tried.set()
+            try:
+                if not problem or delivery.attempts == 1:
+                    self._on_delivery(delivery.escalation, self.notifier, problem)
+            finally:  # or a bug in the callback would repeat the notification without end
+                self._conclude(delivery, problem)
+
+    def _conclude(self, delivery: Delivery, problem: str) -> None:
+        with self._changed:
+            self._spaced_until_s = time.monotonic() + getattr(self.notifier, "spacing_s", 0.0)
+            delivery.due_s = time.monotonic() + back_off(delivery.attempts, _FIRST_S, _LONGEST_S)
+            if not problem:
+                self._remove(delivery)
+            elif delivery.due_s > delivery.queued_s + RETRY_FOR_S:
+                self._drop(delivery)
+        delivery.tried.set()
 
     def _next(self) -> Delivery | None:
         with self._changed:
@@ -110,8 +113,6 @@ class DeliveryQueue:
                 if (left_s := due_s - time.monotonic()) <= 0:
                     return delivery
                 self._changed.wait(left_s)
-            self._running = False
-            self._changed.notify_all()
             return None
 
     def _attempt(self, escalation: Escalation) -> str:

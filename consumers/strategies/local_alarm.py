@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -11,7 +10,7 @@ from headwater.config import Config
 from headwater.fleet.alerts import escalation_of, resolved
 from headwater.fleet.conditions import Condition
 from headwater.fleet.records import Escalation
-from headwater.loops import LoopThreads
+from headwater.loops import LoopThreads, Restart
 
 from .delivery import REPEAT_S, DeliveryQueue
 from .notifiers import Notifier
@@ -47,12 +46,7 @@ class LocalAlarm:
     def running(self) -> Iterator[None]:
         """Observe from a thread of its own, within the block."""
         loops = LoopThreads()
-
-        def run(stop: threading.Event) -> None:
-            while not stop.wait(_LOOK_S):
-                self.tend(suspended_clock())
-
-        loops.start("alarm", run)
+        loops.every("alarm", lambda: self.tend(suspended_clock()), Restart(), _LOOK_S)
         try:
             yield
         finally:

@@ -37,7 +37,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet
 from headwater.life.selecting import resting
-from headwater.loops import LoopThreads
+from headwater.loops import LoopThreads, Restart
 from headwater.process.endpoint import MetricFamily, gauge, loop_problem
 from headwater.text import Content
 
@@ -45,7 +45,7 @@ from ..detectors.detector import Finding
 from ..detectors.failure_log import FailureLog
 from ..detectors.node_failure import process_failure
 from .admission import RecoveryAdmission, RecoveryLimits
-from .alerting import AlertWatch
+from .alerting import LOOK_S, AlertWatch
 from .context import STALL_S, ServiceContext
 from .escalation import Escalator
 from .fleet_view import FleetView
@@ -192,9 +192,9 @@ class RecoveryService:
             self._fleet.start()
             alerts = AlertWatch(self._config, self._fleet, escalator, self._is_mine)
             self._overdue = alerts.overdue
-            self._loops.start("alerts", alerts.run)
-            self._loops.start("overdue", self._overdue.read_log)
-            self._loops.start("sources", alerts.sources.read_groups)
+            self._loops.every("alerts", lambda: alerts.tend(suspended_clock()), Restart(), LOOK_S)
+            self._loops.start("overdue", self._overdue.read_log, Restart())
+            self._loops.start("sources", alerts.sources.read_groups, Restart())
             log.info(
                 "strategies %s started: %s",
                 self._config.node_id, ", ".join(each.name for each in self._strategies),

@@ -14,6 +14,7 @@ from headwater.fleet.records import RecoveryResult
 from headwater.fleet.tables import TableUpdate, TopicTables
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
+from headwater.loops import LoopThreads, Restart
 
 log = logging.getLogger("headwater.compactor")
 
@@ -29,19 +30,18 @@ class IsolatedNodes:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._by_failure: dict[str, list[str]] = {}
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="compactor-isolation", daemon=True)
+        self._loops = LoopThreads(prefix="compactor-")
 
     def __contains__(self, node_id: object) -> bool:
         return any(node_id in nodes for nodes in tuple(self._by_failure.values()))
 
     def start(self) -> None:
         """Start the thread."""
-        self._thread.start()
+        self._loops.start("isolation", self._run, Restart())
 
     def close(self) -> None:
         """Stop the thread, without waiting: it may be asking brokers that do not answer."""
-        self._stop.set()
+        self._loops.stop(0.0)
 
     def take(self, result: RecoveryResult) -> None:
         """Apply the newest record of a recovery."""
@@ -50,30 +50,30 @@ class IsolatedNodes:
         else:
             self._by_failure.pop(result.failure_id, None)
 
-    def _run(self) -> None:
-        while not self._stop.is_set():
+    def _run(self, stop: threading.Event) -> None:
+        while not stop.is_set():
             try:
-                if self._await_topic():
-                    self._follow()
+                if self._await_topic(stop):
+                    self._follow(stop)
             except HeadwaterError as error:
                 log.debug("recoveries are not followed: %s", error)
-                self._stop.wait(_AGAIN_S)
+                stop.wait(_AGAIN_S)
 
-    def _await_topic(self) -> bool:
-        """False once stopped. A feed would keep asking for a missing topic after that."""
+    def _await_topic(self, stop: threading.Event) -> bool:
+        """Wait for ``outcomes``; False if stopped first. A feed's own wait cannot be stopped."""
         admin, topic, attempt = clients.admin(self._config), self._config.topic("outcomes"), 0
         timeout_s = self._config.read_timeout.total_seconds()
         with mapped(f"looking for {topic}"):
             while topic not in admin.list_topics(timeout=timeout_s).topics:
                 attempt += 1
-                if self._stop.wait(back_off(attempt, _READ_S, _AGAIN_S)):
+                if stop.wait(back_off(attempt, _READ_S, _AGAIN_S)):
                     return False
         return True
 
-    def _follow(self) -> None:
+    def _follow(self, stop: threading.Event) -> None:
         tables = TopicTables({"outcomes": self._take}, keep_records=False)
         with closing(tables.follow(self._config, {"outcomes": "beginning"}, long_fetches=True)):
-            while not self._stop.is_set():
+            while not stop.is_set():
                 tables.read(_READ_S)
 
     def _take(self, update: TableUpdate) -> None:

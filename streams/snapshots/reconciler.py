@@ -37,6 +37,7 @@ from headwater.life.settling import settle_life
 from headwater.log.chain import partition_of
 from headwater.log.lists import OWING, LifeStage, stage_prefix
 from headwater.log.lives import Duty, LifeEntry
+from headwater.loops import LoopThreads, Restart
 from headwater.text import Throttle
 from headwater.waves import WAVE_SIZE
 
@@ -51,15 +52,15 @@ GRACE_S = 1.0
 _GRACE_TRIPS = 8
 """The most requests in a row that a caller makes between two records of an act."""
 _GRACE_OF_CALL_S = 0.015
-"""More for each agent that has changed: a caller may be serving all of them in one wave."""
+"""Added to the grace for each changed agent: a caller may be serving all of them in one wave."""
 _MOST_GRACES = 10
 _TICK_S = 0.25
 _ROUTES_S = 3.0
 """How often ``routes`` is read while no entry changes."""
 _SAME_ENDS_S = 30.0
-"""For so long, the same ends mean that it has nothing new. A new topic could have them, too."""
+"""How long unchanged ends of ``routes`` count as no news. A replaced topic may have the same."""
 _READ_TIMEOUT = timedelta(seconds=5)
-"""A read of ``routes`` waits for all of it if that topic has just been deleted."""
+"""Short, because a read of ``routes`` takes the whole timeout if the topic was just deleted."""
 _LONGEST_BACK_OFF_S = 60.0
 _WORKERS, _IN_FLIGHT = 4, 256
 _IDLE_CLIENT_S = 60.0
@@ -67,7 +68,7 @@ _REPORT_S = 30.0
 _FAILING_S = 60.0
 _AT_ONCE = 2000
 _IMPORT_ATTEMPTS = 3
-"""After so many, an agent no longer keeps its partition's lists from being complete."""
+"""After this many failed attempts, a partition's lists count as complete without the agent."""
 
 
 @dataclass(slots=True)
@@ -127,8 +128,9 @@ class Reconciler:
         self._read_s = self._used_s = 0.0
         self._grace_s = GRACE_S
         self._errors = Throttle(_REPORT_S)
-        self._stop, self._nudged = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._run, name="reconciler", daemon=True)
+        self._loops = LoopThreads(prefix="")
+        self._stop, self._nudged = self._loops.stopping, threading.Event()
+        self._round_due_s = 0.0
         self.settled = 0
         """How often a worker has completed something, or found nothing to complete."""
         self._failing_since_s: float | None = None
@@ -136,13 +138,11 @@ class Reconciler:
 
     def start(self) -> None:
         """Begin to work."""
-        self._thread.start()
+        self._loops.every("reconciler", self._tick, Restart(), _TICK_S, self._nudged, self._release)
 
     def close(self) -> None:
         """Stop. The next owner of a partition finds what is left."""
-        self._stop.set()
-        self._nudged.set()
-        self._thread.join(_REPORT_S)
+        self._loops.stop(_REPORT_S)
 
     @property
     def unsettled(self) -> int:
@@ -157,39 +157,34 @@ class Reconciler:
         errors = (each.error for each in suspects if now_s - each.since_s > _FAILING_S)
         return next(filter(None, errors), "")
 
-    def _run(self) -> None:
+    def _tick(self) -> float:
+        """Route woken agents at once, and run a round if one is due; the seconds until the next."""
         try:
-            while self._await_tick():
-                try:
-                    self._round(time.monotonic())
-                except Exception as error:  # noqa: BLE001 - the next round starts from the same facts
-                    self._error = self._report("lives are not reconciled", error)
-                    self._failing_since_s = self._failing_since_s or time.monotonic()
-                    self._stop.wait(_ROUTES_S)
-                else:
-                    self._failing_since_s = None
-        finally:
-            self._pool.shutdown(wait=False, cancel_futures=True)
-            self._disconnect()
-            self._directory.close()
-            self._readers.close()
-
-    def _await_tick(self) -> bool:
-        """Routes woken agents meanwhile. False once it is to stop."""
-        until_s = time.monotonic() + _TICK_S
-        while self._nudged.wait(max(until_s - time.monotonic(), 0)) and not self._stop.is_set():
-            self._nudged.clear()
+            self._route_woken()
+        except Exception as error:  # noqa: BLE001 - they are suspects, too
+            self._report("woken agents get their routes later", error)
+        if time.monotonic() >= self._round_due_s:
             try:
-                self._route_woken()
-            except Exception as error:  # noqa: BLE001 - they are suspects, too
-                self._report("woken agents get their routes later", error)
-            if time.monotonic() >= until_s:
-                break
-        return not self._stop.is_set()
+                self._round(time.monotonic())
+            except Exception as error:  # noqa: BLE001 - the next round starts from the same facts
+                self._error = self._report("lives are not reconciled", error)
+                self._failing_since_s = self._failing_since_s or time.monotonic()
+                self._stop.wait(_ROUTES_S)
+            else:
+                self._failing_since_s = None
+            self._round_due_s = time.monotonic() + _TICK_S
+        return max(0.0, self._round_due_s - time.monotonic())
+
+    def _release(self) -> None:
+        """Close all connections. The loop's thread does it, since :meth:`close` may not wait."""
+        self._pool.shutdown(wait=False, cancel_futures=True)
+        self._disconnect()
+        self._directory.close()
+        self._readers.close()
 
     def _route_woken(self) -> None:
         routes = {}
-        for lives in (ledger.lives for ledger in self._ledgers.values()):
+        for lives in (ledger.lives for ledger in self._ledgers.values() if ledger.lives.woken):
             epochs = dict(lives.woken.popleft() for _ in range(len(lives.woken)))
             for (key, epoch), life in zip(epochs.items(), lives.peek(epochs), strict=True):
                 if life.needs_route and life.status == RouteStatus.RUNNING:

@@ -329,5 +329,5 @@ def test_a_stopped_instance_does_not_keep_asking_for_the_topic_of_recoveries(hea
     isolated.start()
     time.sleep(0.5)
     isolated.close()
-    isolated._thread.join(60)
-    assert not isolated._thread.is_alive()
+    isolated._loops.join(60)
+    assert not isolated._loops.running

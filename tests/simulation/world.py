@@ -14,6 +14,7 @@ from typing import Any
 
 import headwater
 import headwater.crash
+import headwater.loops
 from consumers.detectors.failure_log import FailureTable
 from headwater import STRONG, Config
 from headwater.backup import Archive
@@ -252,6 +253,7 @@ class World:
         logging.disable(logging.CRITICAL)
         gc.disable()
         headwater.crash.hook = self.faults.crash_point
+        headwater.loops.log = _LoopLog("loops")
         self._populate()
         problem: BaseException | None = None
         details = ""
@@ -567,6 +569,14 @@ class World:
 
 def _run_client(kind: type[Client], world: World, name: str) -> None:
     kind(world, name).run()
+
+
+class _LoopLog(logging.Logger):
+    """Fails the run after an unexpected exception in a loop, which its policy would hide."""
+
+    def error(self, *_: object, exc_info: object = None) -> None:
+        if isinstance(exc_info, BaseException):
+            kernel.sim.fail(kernel.sim.running(), exc_info)
 
 
 def _cause(problem: BaseException) -> tuple[BaseException, str]:

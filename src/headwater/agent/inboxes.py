@@ -35,6 +35,7 @@ from headwater.log.inboxes import (
     wake_of,
 )
 from headwater.log.records import IdLike, as_id
+from headwater.loops import LoopThreads, Restart, as_headwater_error
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
@@ -104,7 +105,7 @@ def delete_inherited_inbox(context: Context, found: Recovered) -> None:
 
 
 def offsets_in_inbox(context: Context, agent_id: str) -> dict[str, list[int]]:
-    """What an id has got of its sources; nothing if its inbox needs a repair."""
+    """The offsets of source records that were delivered to an id; none if its inbox is damaged."""
     recovery, name = context.recovery, inbox_id(agent_id, context.recovery.partitions)
     with suppress(Unprovable):
         return offsets_of((recovery.glance(name, None) or recovery.look(name)).agent)
@@ -112,7 +113,7 @@ def offsets_in_inbox(context: Context, agent_id: str) -> dict[str, list[int]]:
 
 
 class RepeatedLetters(Exception):
-    """An agent that has since been deleted got all of them."""
+    """All letters of a start were delivered before, to an agent that has since been deleted."""
 
 
 def refuse_repeats(context: Context, letters: Sequence[Letter], found: Recovered) -> None:
@@ -146,8 +147,7 @@ class Inboxes:
         self._behind: dict[FollowedInbox, None] = {}
         self._prefetched: WeakValueDictionary[str, FollowedInbox] = WeakValueDictionary()
         self._sweep_s = 0.0
-        self._thread: threading.Thread | None = None
-        self._closed = False
+        self._loops = LoopThreads()
 
     @cached_property
     def context(self) -> Context:
@@ -200,7 +200,7 @@ class Inboxes:
         return inboxes
 
     def send(self, agent_id: str, payload: Any, **options: Any) -> int:
-        """:meth:`sending` by itself."""
+        """Run :meth:`sending` outside of a wave."""
         return alone(self.sending(agent_id, payload, **options))
 
     def sending(
@@ -298,12 +298,10 @@ class Inboxes:
     def close(self) -> None:
         """End the thread."""
         with self._changed:
-            self._closed = True
+            self._loops.stopping.set()
             self._writers.clear()
             self._changed.notify()
-            thread = self._thread
-        if thread is not None and thread.is_alive():
-            thread.join(_SWEEP_S)  # a read from brokers that do not answer ends by itself
+        self._loops.stop(_SWEEP_S)  # a read from brokers that do not answer ends by itself
 
     def _writer(self, agent_id: str) -> InboxWriter:
         with self._changed:
@@ -319,34 +317,34 @@ class Inboxes:
         return writer
 
     def _start(self) -> None:
-        if not self._closed and (self._thread is None or not self._thread.is_alive()):
-            self._thread = threading.Thread(target=self._run, name="headwater-inboxes", daemon=True)
-            self._thread.start()
+        self._loops.on_demand("inboxes", self._run, Restart(longest_s=_RETRY_S), self._changed)
 
-    def _run(self) -> None:
-        while inboxes := self._await_work():
+    def _run(self, stop: threading.Event) -> None:
+        while inboxes := self._await_work(stop):
             offsets = {each: each.offset for each in inboxes}
-            with suppress(HeadwaterError):  # each reports its own error below
-                self._load([each for each in inboxes if not each.copy.is_loaded])
-                self._advance(inboxes)
-            # An agent that was claimed meanwhile asks again, and shares the next round's reads.
-            same = (each for each, offset in offsets.items() if each.offset == offset)
-            failed = [each for each in same if not (self._closed or each.catch_up())]
-            with self._changed:
-                if failed and not self._behind:
-                    self._changed.wait(_RETRY_S)
-                self._behind |= dict.fromkeys(failed)
+            try:
+                with suppress(HeadwaterError):  # each reports its own error below
+                    self._load([each for each in inboxes if not each.copy.is_loaded])
+                    self._advance(inboxes)
+            finally:  # also after a bug in the shared reads: sessions wait for these inboxes
+                # An agent that was claimed meanwhile asks again, and shares the next round's reads.
+                same = (each for each, offset in offsets.items() if each.offset == offset)
+                failed = [each for each in same if not (stop.is_set() or each.catch_up())]
+                with self._changed:
+                    if failed and not self._behind:
+                        self._changed.wait(_RETRY_S)
+                    self._behind |= dict.fromkeys(failed)
             del inboxes, offsets, failed  # an inbox is followed as long as it is referenced
 
-    def _await_work(self) -> list[FollowedInbox]:
+    def _await_work(self, stop: threading.Event) -> list[FollowedInbox]:
+        """The inboxes to read next; none once it is stopped, or has no writers to drop either."""
         with self._changed:
-            while not self._closed and (self._behind or self._writers):
+            while not stop.is_set() and (self._behind or self._writers):
                 self._drop_writers()
                 if self._behind:
                     inboxes, self._behind = self._behind, {}
                     return list(inboxes)
                 self._changed.wait(_SWEEP_S)
-            self._thread = None
             return []
 
     def _drop_writers(self) -> None:
@@ -489,7 +487,7 @@ class FollowedInbox:
                 copy.adopt(found)
 
     def lag(self) -> tuple[Recovered, int] | None:
-        """If it is loaded, but needs more than the follower has: a copy, and how far to read."""
+        """A copy to advance, and up to which offset, if the follower lacks its records."""
         with self._lock:
             copy = self.copy
             if self._is_closed or self._is_current() or not copy.is_loaded:
@@ -517,7 +515,8 @@ class FollowedInbox:
             with self._lock:
                 self.copy.read(self.offset)
                 self._broken, self._read_until = None, self.copy.next_offset
-        except HeadwaterError as error:
+        except Exception as cause:  # noqa: BLE001 - a bug fails this session, and no other
+            error = as_headwater_error("reading an inbox", cause)
             log.warning("agent %s: its inbox cannot be read: %s", self._agent_id, error)
             if not isinstance(error, TerminalError):
                 return False

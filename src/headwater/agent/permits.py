@@ -13,6 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from functools import cached_property
 from itertools import takewhile
 from operator import attrgetter
@@ -34,23 +35,25 @@ from headwater.log.limits import (
     QueueEntry,
     limit_name,
 )
+from headwater.loops import LoopThreads, Restart
 from headwater.state.patch import SET, Op, encode_patch
 from headwater.text import Throttle, error_text
 
 log = logging.getLogger("headwater.limits")
 
 _MOST_LISTED = 32
-"""Of a process's waiters for one key, the log has only the first: as many as there are permits."""
+"""The log lists only a process's first waiters for a key: one for each permit, up to this many."""
 _WATCH_S, _SWEEP_S, _LINGER_S = 0.1, 2.0, 10.0
 _SWEPT_KEYS = 100
-"""Of the keys without a ticket here, a sweep visits only the next so many."""
+"""How many keys without a ticket in this process one sweep visits."""
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.05, 1.0
 _LONGEST_TIMER_S = 60.0
 """Due times are of the wall clock, which may be set; timers are not."""
 _WARN_EVERY_S = 30.0
 _MOST_REPORTED = 50
 _SLOW_PROBE = 0.25
-"""A share of the lease."""
+"""A probe that takes more than this share of the holder's lease proves nothing."""
+_RESTART = Restart(longest_s=_LONGEST_RETRY_S)
 
 
 class Permits(PermitStore):
@@ -68,10 +71,10 @@ class Permits(PermitStore):
         self.writers: dict[str, LimitWriter] = {}
         self.expired: frozenset[PermitHolder] = frozenset()
         self.is_closing = False
-        self.closed = threading.Event()
+        self._writing, self._watching = LoopThreads(), LoopThreads()
+        self.closed = self._writing.stopping
         self._asked_us = 0
         self._used: dict[tuple[str, bool], Allowance] = {}
-        self._watcher: threading.Thread | None = None
 
     @cached_property
     def context(self) -> Context:
@@ -138,12 +141,9 @@ class Permits(PermitStore):
         writer = self.writers.get(state_id)
         if writer is None:
             writer = LimitWriter(self, state_id)
-            writer.thread.start()
+            writer.start(self._writing)
             self.writers[state_id] = writer
-        if self._watcher is None:
-            watcher = threading.Thread(None, self._watch, "headwater-holders", daemon=True)
-            watcher.start()
-            self._watcher = watcher
+        self._watching.on_demand("holders", self._watch, _RESTART, self.lock)
         return writer
 
     def end(self, ticket: Ticket) -> None:
@@ -154,12 +154,12 @@ class Permits(PermitStore):
                 writer.wake.set() if ticket.is_listed else writer.forget(ticket)
 
     def interrupt(self, ticket: Ticket) -> None:
-        """If its step was abandoned, the permit returns as that of a call that hangs."""
+        """End a ticket, unless its step was abandoned: that call may still run, for a lease."""
         if ticket.owner is None or ticket.owner._blocked is None:
             self.end(ticket)
 
     def fail(self, tickets: Iterable[Ticket], error: HeadwaterError) -> None:
-        """End those of the tickets that still wait, with an error."""
+        """End the tickets with an error, except for those that were granted or have ended."""
         for ticket in tickets:
             with self.lock:
                 if not ticket.is_waiting:
@@ -169,12 +169,12 @@ class Permits(PermitStore):
             ticket.notify()
 
     def close(self, timeout_s: float) -> None:
-        """Withdraw all waiters, and wait so long for the log to have that, and every release.
-        Permits that are in use return when the lease expires.
+        """Withdraw all waiters, and wait up to ``timeout_s`` until the log has all withdrawals and
+        releases. Permits that are in use return when the lease expires.
         """
         with self.lock:
             self.is_closing = True
-            writers, watcher = list(self.writers.values()), self._watcher
+            writers = list(self.writers.values())
         until_s = time.monotonic() + timeout_s
         try:
             for writer in writers:
@@ -184,17 +184,12 @@ class Permits(PermitStore):
                 writer.thread.join(max(0.0, until_s - time.monotonic()))
         finally:
             self.closed.set()
-        if watcher is not None:
-            watcher.join(timeout_s)
+            self._watching.stop(timeout_s)
 
-    def _watch(self) -> None:
-        holders, generation = HolderWatch(self.context, self.heartbeats), 0
-        try:
-            while not self.closed.wait(_WATCH_S):
-                with self.lock:
-                    if not (writers := list(self.writers.values())):
-                        self._watcher = None
-                        return
+    def _watch(self, stop: threading.Event) -> None:
+        generation = 0
+        with closing(HolderWatch(self.context, self.heartbeats)) as holders:
+            while not stop.wait(_WATCH_S) and (writers := list(self.writers.values())):
                 self._end_abandoned(t for writer in writers for t in writer.all_tickets())
                 before = generation, self.expired
                 self.expired = holders.expired({h for writer in writers for h in writer.others})
@@ -202,8 +197,6 @@ class Permits(PermitStore):
                 if (generation, self.expired) != before:
                     for writer in writers:
                         writer.sweep_soon()
-        finally:
-            holders.close()
 
     def _end_abandoned(self, tickets: Iterable[Ticket]) -> None:
         """A block whose session has ended may still be in its call, and gets a lease to end it."""
@@ -240,7 +233,7 @@ class HolderWatch:
         self._warnings = Throttle(_WARN_EVERY_S)
 
     def expired(self, holders: set[PermitHolder]) -> frozenset[PermitHolder]:
-        """Those of the holders that are known to have expired. A generation does so for good."""
+        """The holders whose leases are known to have expired. An expired generation stays so."""
         now_s = self._lease.clock.now()
         self._seen_s = {each: self._seen_s.get(each, now_s) for each in sorted(holders)}
         self._expired &= holders
@@ -305,7 +298,10 @@ class LimitWriter:
         self._sweep_s = -math.inf
         self._used_s = time.monotonic()
         self._warnings = Throttle(_WARN_EVERY_S)
-        self.thread = threading.Thread(target=self._run, name="headwater-limit", daemon=True)
+
+    def start(self, loops: LoopThreads) -> None:
+        """Start the thread, which ends once the limit is no longer in use."""
+        self.thread = loops.start("limit", self._run, _RESTART, self._state.close)
 
     def all_tickets(self) -> list[Ticket]:
         """The tickets of all keys."""
@@ -333,24 +329,21 @@ class LimitWriter:
         self._sweep_s = -math.inf
         self.wake.set()
 
-    def _run(self) -> None:
+    def _run(self, stop: threading.Event) -> None:
         failures, failing_since_s = 0, math.inf
-        try:
-            while not (self._permits.closed.is_set() or self._retire()):
-                began_s = time.monotonic()
-                try:
-                    self.wake.clear()
-                    pause_s = self._attempt()
-                except Exception as error:  # noqa: BLE001 - no permit would be released
-                    failures, failing_since_s = failures + 1, min(failing_since_s, began_s)
-                    self._report(error, time.monotonic() - failing_since_s)
-                    self._permits.closed.wait(back_off(failures, _FIRST_RETRY_S, _LONGEST_RETRY_S))
-                else:
-                    failures, failing_since_s = 0, math.inf
-                    if not self._is_finished():
-                        self.wake.wait(min(pause_s, _LONGEST_TIMER_S if self.tickets else _SWEEP_S))
-        finally:
-            self._state.close()
+        while not (stop.is_set() or self._retire()):
+            began_s = time.monotonic()
+            try:
+                self.wake.clear()
+                pause_s = self._attempt()
+            except Exception as error:  # noqa: BLE001 - waiters get it after the send timeout
+                failures, failing_since_s = failures + 1, min(failing_since_s, began_s)
+                self._report(error, time.monotonic() - failing_since_s)
+                stop.wait(back_off(failures, _FIRST_RETRY_S, _LONGEST_RETRY_S))
+            else:
+                failures, failing_since_s = 0, math.inf
+                if not self._is_finished():
+                    self.wake.wait(min(pause_s, _LONGEST_TIMER_S if self.tickets else _SWEEP_S))
 
     def _is_finished(self) -> bool:
         if self._permits.is_closing:

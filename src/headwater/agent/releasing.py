@@ -17,6 +17,7 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import AgentReport
 from headwater.log.records import Encoder
+from headwater.loops import LoopThreads, Restart
 from headwater.recovery import Recovered
 from headwater.recovery.recover import HeadsOnly
 
@@ -25,6 +26,8 @@ log = logging.getLogger("headwater.release")
 _FIRST_S, _LONGEST_S = 0.05, 5.0
 _REPORTED = 500
 """The most agents in a client's heartbeat."""
+_RESTART = Restart(longest_s=0.5)
+"""Soon, since other agents wait. The agents that failed have a back-off of their own."""
 
 
 @dataclass(slots=True)
@@ -44,9 +47,9 @@ class _Unused:
 class Claims:
     """The claims that this process has made, by nonce. Safe for any thread.
 
-    A claim is *live* from before it is written until its session ends: so long nothing else in this
-    process takes the agent. An agent whose claim has ended is released by a thread of its own,
-    again and again until the log says so: no other process could have it as long as this one lives.
+    A claim is *live* from before it is written until its session ends. While it is, nothing else in
+    this process takes the agent. A thread releases the agents of ended claims, and retries until
+    the log confirms it: otherwise no other process could claim them while this one's lease holds.
     """
 
     def __init__(self, config: Config, partitions: int, lease: Lease) -> None:
@@ -59,23 +62,21 @@ class Claims:
         self._given_up: queue.SimpleQueue[tuple[str, _Unused] | None] = queue.SimpleQueue()
         self._left: dict[str, _Unused] = {}
         self._lock = threading.Lock()
-        self._thread: threading.Thread | None = None
+        self._loops = LoopThreads()
+        self._is_closing = False
 
     def __contains__(self, nonce: bytes | None) -> bool:
         return nonce in self._live
 
     def add(self, claims: Mapping[bytes, AgentReport]) -> None:
-        """Claims that are about to be written, by nonce."""
+        """Register claims, by nonce, before they are written."""
         with self._lock:
-            if self._thread is None:
-                self._thread = threading.Thread(
-                    target=self._run, name="headwater-release", daemon=True
-                )
-                self._thread.start()
+            # The thread starts here, and stays: a destructor that calls give_up cannot start one.
+            self._loops.on_demand("release", self._run, _RESTART, self._lock)
         self._live.update(claims)
 
     def discard(self, *nonces: bytes) -> None:
-        """These have ended, and what they own stays this process's, to be claimed anew at once."""
+        """Forget claims without releasing their agents, which this process will claim again."""
         for nonce in nonces:
             self._live.pop(nonce, None)
 
@@ -105,8 +106,8 @@ class Claims:
         *,
         late: bool = False,
     ) -> None:
-        """No session uses these claims of an agent, or ever will: release it in the background.
-        ``recovered`` is the agent as it was read before, the caller's no longer.
+        """Release an agent in the background, because no session will use these claims.
+        ``recovered`` is the agent as it was last read; the caller must not use it any more.
         """
         unused = _Unused(set(nonces), recovered, late)
         self._given_up.put((agent_id, unused))
@@ -114,23 +115,19 @@ class Claims:
 
     def close(self, timeout_s: float) -> None:
         """Try once more to release what is left, for no longer than ``timeout_s``."""
-        if self._thread is not None:
-            self._given_up.put(None)
-            self._thread.join(timeout_s)
+        self._given_up.put(None)
+        self._loops.join(timeout_s)  # before the stop, which could prevent the last attempt
+        self._loops.stop(0.0)
 
-    def _run(self) -> None:
-        closing = False
-        while not closing:
-            closing = self._take()
+    def _run(self, _: threading.Event) -> None:
+        while not self._is_closing:
+            self._is_closing = closing = self._take()
             now_s = time.monotonic()
             due = {name: e for name, e in self._left.items() if closing or e.next_s <= now_s}
             for each in due.values():
                 each.attempts += 1
                 each.next_s = now_s + back_off(each.attempts, _FIRST_S, _LONGEST_S)
-            try:
-                self._release(due)
-            except Exception:  # whatever it is, the next agents need this thread
-                log.exception("%d agents without a session are not released yet", len(due))
+            self._release(due)
 
     def _take(self) -> bool:
         """Wait until there is something to do; whether the connection is being closed."""
@@ -166,7 +163,7 @@ class Claims:
             heads.close()
 
     def _release_in(self, heads: HeadsOnly, due: Mapping[str, _Unused]) -> None:
-        """The same for the agents of one partition."""
+        """:meth:`_release` for the agents of one partition."""
         try:
             known = [each.recovered or heads.look(agent_id) for agent_id, each in due.items()]
             for group in heads.advance_many(known):
@@ -189,7 +186,7 @@ class Claims:
         self._lease.send_claims(owned)
 
     def _record(self, recovered: Recovered) -> tuple[int, bytes, bytes]:
-        """A RELEASE that extends this very head, so that it ends no other claim; with its place."""
+        """Partition, key and value of a RELEASE. It extends this head, so ends no later claim."""
         head = recovered.head
         log.info("agent %s: releasing it, no session here uses it", head.agent_id)
         encoder = Encoder(

@@ -16,6 +16,7 @@ from headwater.client import Client
 from headwater.client.aio import AsyncClient
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError, HeadwaterError
+from headwater.loops import LoopThreads, Restart
 
 log = logging.getLogger("headwater.signals")
 
@@ -55,7 +56,9 @@ def checkpoint_on_signals(
 
 
 class _Keeper:
-    """The handler only wakes a thread: it may run in the midst of anything, a lock held."""
+    """Makes the checkpoints on a thread. The signal handler only wakes that thread, because it may
+    have interrupted code that holds a lock.
+    """
 
     def __init__(self, client: Client, within: timedelta) -> None:
         self.before: dict[signal.Signals, Any] = {}
@@ -65,8 +68,8 @@ class _Keeper:
         # The one queue whose put() may be called from a handler that interrupts another put().
         self._calls: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         self._main = threading.main_thread().ident or 0
-        self._thread = threading.Thread(target=self._run, name="headwater-signals", daemon=True)
-        self._thread.start()
+        self._loops = LoopThreads()
+        self._loops.start("signals", self._run, Restart(longest_s=0.5))
 
     def handle(self, number: int, frame: FrameType | None) -> None:
         """The handler: the first signal wakes the thread; the next one, which the thread sends once
@@ -87,15 +90,15 @@ class _Keeper:
     def end(self) -> None:
         """Stop waiting for signals."""
         self._calls.put(None)
-        self._thread.join()
+        self._loops.join(None)  # not stop(): a signal that is still queued must be passed on
 
-    def _run(self) -> None:
+    def _run(self, _: threading.Event) -> None:
         while (number := self._calls.get()) is not None:
             try:
                 self._keep(signal.Signals(number).name)
             finally:
                 if self._keeping:
-                    # To the main thread itself: only so is a call interrupted that it waits in.
+                    # Sent to the main thread, so that it interrupts a blocking call there.
                     signal.pthread_kill(self._main, number)
 
     def _keep(self, name: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import operator
 import threading
@@ -31,11 +30,8 @@ from headwater.kafka.errors import mapped
 from headwater.kafka.layout import read_layout
 from headwater.kafka.topics import connect_topics
 from headwater.log.lists import LifeStage
-from headwater.loops import LoopThreads
+from headwater.loops import LoopThreads, Restart
 from headwater.recovery import Recovery
-from headwater.text import error_text
-
-log = logging.getLogger("headwater.console")
 
 _TOPICS = ("heartbeats", "metrics", "routes", *INCIDENT_TOPICS)
 _HISTORY_MS = {"heartbeats": round(HISTORY_S * 1000), "metrics": PLOTTED_MS}
@@ -82,7 +78,7 @@ class FollowedCluster:
         self.uncounted = "they are still being counted"
         """Why the counts may be out of date."""
         self.resting_kinds: set[str] | None = None
-        """Read once: any later kind appears in the routes."""
+        """The kinds of agents without a route. Read once: any later kind appears in the routes."""
         self.counted = threading.Event()
         self._census: AgentCensus | None = None
         self._census_asked_s = -math.inf
@@ -123,7 +119,7 @@ class FollowedCluster:
             self.uncounted = f"the compactor is over {unread:,} events behind" if unread else ""
 
     def _count(self, stop: threading.Event) -> None:
-        """Until it is closed, or the log has become shorter, as after a restore."""
+        """Count agents until it is closed, or the log has become shorter, as after a restore."""
         recovery, finder = self.reads.recovery, self.statuses.finder
         ends = [0] * recovery.partitions
         while not stop.is_set():
@@ -166,9 +162,9 @@ class ClusterWatch:
         self._cluster: FollowedCluster | None = None
         self._asked_s = 0.0
         self._known = threading.Event()
-        self._stop = threading.Event()
+        self._loops = LoopThreads()
+        self._stop = self._loops.stopping
         self._lock = threading.Lock()
-        self._thread: threading.Thread | None = None
 
     def cluster(self, *, reachable: bool = False) -> FollowedCluster:
         """The cluster as last read. Raises the problem if there is none yet, or if it has to be
@@ -176,10 +172,7 @@ class ClusterWatch:
         """
         with self._lock:
             self._asked_s = time.monotonic()
-            if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="headwater-console")
-                self._thread.daemon = True
-                self._thread.start()
+            self._loops.on_demand("console", self._run, Restart(self._report, _AGAIN_S), self._lock)
         self._known.wait(_FIRST_PAGE_S)
         problem, cluster = self.problem, self._cluster
         if problem is not None and (reachable or cluster is None):
@@ -190,15 +183,13 @@ class ClusterWatch:
 
     def close(self) -> None:
         """Disconnect."""
-        self._stop.set()
-        if (thread := self._thread) is not None:
-            thread.join()
+        self._loops.stop(None)
 
     def _is_wanted(self) -> bool:
         return not self._stop.is_set() and time.monotonic() - self._asked_s < _IDLE_S
 
-    def _run(self) -> None:
-        while True:
+    def _run(self, stop: threading.Event) -> None:
+        while self._is_wanted():
             with ExitStack() as stack:
                 try:
                     self._follow(stack)
@@ -206,15 +197,9 @@ class ClusterWatch:
                     self._cluster = None
                 except HeadwaterError as error:
                     self._report(error)
-                except Exception as error:
-                    log.exception("following the cluster failed")
-                    self._report(Unavailable(error_text(error)))
-            self._stop.wait(_AGAIN_S if self.problem else 0)
-            with self._lock:
-                if not self._is_wanted():
-                    self._known.clear()
-                    self._thread = self._cluster = self.problem = None
-                    return
+            stop.wait(_AGAIN_S if self.problem else 0)
+        self._known.clear()
+        self._cluster = self.problem = None
 
     def _report(self, problem: HeadwaterError | None) -> None:
         # The frames of a traceback would keep their clients connected.
@@ -222,7 +207,7 @@ class ClusterWatch:
         self._known.set()
 
     def _follow(self, stack: ExitStack) -> None:
-        """Until the console is idle, or a missing topic appears, as at the first node's start."""
+        """Read until the console is idle, or a missing topic appears, as when a node starts."""
         config, admin = self._config, clients.admin(self._config)
         existing = clients.metadata(admin, config).topics
         # Without a layout, connecting would write one.

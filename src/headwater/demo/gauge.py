@@ -1,10 +1,10 @@
-"""What compactors have done so far, as the index topic tells."""
+"""What compactors have done so far, according to the index topic."""
 
 from __future__ import annotations
 
 import logging
-import threading
 import time
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -14,24 +14,30 @@ from headwater.kafka import clients
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Reader
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
+from headwater.loops import LoopThreads, Restart
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.demo.gauge")
 
 
 class Gauge:
-    """Follows the index in a thread of its own: who took which partition over, and who commits."""
+    """Follows the index on a thread, and notes each compactor's takeovers and commits."""
 
     def __init__(self, config: Config, partitions: int) -> None:
         self._config = config
         self._partitions = partitions
         self._owned: dict[str, set[int]] = {}
         self._commits: dict[str, list[float]] = {}
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="headwater-demo-gauge", daemon=True)
+        self._starts: list[int | None] = [None] * partitions
+        self._loops = LoopThreads()
 
     def __enter__(self) -> Self:
-        self._thread.start()
+        reader = Reader(self._config, clients.SCANS)
+        look, pause_s = (
+            partial(self._look, reader),
+            self._config.timing.heartbeat.total_seconds() / 2,
+        )
+        self._loops.every("demo-gauge", look, Restart(), pause_s, on_end=reader.close)
         return self
 
     def __exit__(
@@ -40,8 +46,7 @@ class Gauge:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._stop.set()
-        self._thread.join()
+        self._loops.stop(None)
 
     def owns_all(self, compactor: str) -> bool:
         """Whether this compactor has taken every partition over, at one time or another."""
@@ -56,23 +61,17 @@ class Gauge:
         times = self._commits.get(compactor)
         return times[0] if times else None
 
-    def _run(self) -> None:
-        reader = Reader(self._config, clients.SCANS)
-        starts: list[int | None] = [None] * self._partitions
-        try:
-            while not self._stop.wait(self._config.timing.heartbeat.total_seconds() / 2):
-                for partition in range(self._partitions):
-                    try:
-                        starts[partition] = self._look(reader, partition, starts[partition])
-                    except RetryableError as error:
-                        log.debug("looking again: %s", error)
-        finally:
-            reader.close()
+    def _look(self, reader: Reader) -> None:
+        for partition in range(self._partitions):
+            try:
+                self._read(reader, partition)
+            except RetryableError as error:
+                log.debug("looking again: %s", error)
 
-    def _look(self, reader: Reader, partition: int, start: int | None) -> int | None:
-        for batch in reader.scan(self._config.topic("index"), partition, start):
+    def _read(self, reader: Reader, partition: int) -> None:
+        for batch in reader.scan(self._config.topic("index"), partition, self._starts[partition]):
             for message in batch:
-                start = offset_of(message) + 1
+                self._starts[partition] = offset_of(message) + 1
                 key, value = message.key(), message.value()
                 if value is not None and key in (OWNER_KEY, POSITION_KEY):
                     compactor = str(codec("Position").decode(value)["node_id"])
@@ -80,4 +79,3 @@ class Gauge:
                         self._owned.setdefault(compactor, set()).add(partition)
                     else:
                         self._commits.setdefault(compactor, []).append(time.monotonic())
-        return start

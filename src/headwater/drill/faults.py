@@ -35,6 +35,7 @@ from headwater.fleet.records import (
 )
 from headwater.local.process import Identity
 from headwater.log.chain import partition_of
+from headwater.loops import LoopThreads, Restart
 from headwater.recovery.layers import BACKUP, LOG, REPLICA
 
 _STOPPED_S, _RUNNING_S = 0.6, 0.02
@@ -51,33 +52,29 @@ class IntermittentStop:
     def __init__(self, process: Identity, lease_s: float) -> None:
         self._process = process
         self._stopped_s = min(lease_s / 2, _STOPPED_S)
-        self._stop = threading.Event()
-        self._thread = threading.Thread(
-            target=self._run, name="drill-intermittent-stop", daemon=True
-        )
-        self._thread.start()
+        self._loops = LoopThreads(prefix="drill-")
+        self._loops.start("intermittent-stop", self._run, Restart(longest_s=_STOPPED_S))
 
-    def _run(self) -> None:
-        while not self._stop.is_set() and self._process.signal(signal.SIGSTOP):
-            self._stop.wait(self._stopped_s)
-            self._let_run()
+    def _run(self, stop: threading.Event) -> None:
+        while not stop.is_set() and self._process.signal(signal.SIGSTOP):
+            stop.wait(self._stopped_s)
+            self._let_run(stop)
 
-    def _let_run(self) -> None:
-        """On a busy machine the process must wait for a core. If that counted as its turn, it would
-        lose its lease and its links, which is a different failure.
+    def _let_run(self, stop: threading.Event) -> None:
+        """Resume the process until it has had some CPU time. If its wait for a core on a busy
+        machine counted, it would lose its lease and its links, which is a different failure.
         """
         before_s = self._process.cpu_s()
         self._process.signal(signal.SIGCONT)
         for _ in range(_MOST_TURNS):
-            self._stop.wait(_RUNNING_S)
+            stop.wait(_RUNNING_S)
             now_s = self._process.cpu_s()
             if before_s is None or now_s is None or now_s - before_s >= _LEAST_CPU_S:
                 return
 
     def end(self) -> None:
         """Let the process run."""
-        self._stop.set()
-        self._thread.join()
+        self._loops.stop(None)
         self._process.signal(signal.SIGCONT)
 
 

@@ -11,7 +11,6 @@ import os
 import re
 import tempfile
 import threading
-import time
 from collections.abc import Sequence
 from datetime import timedelta
 from hashlib import sha256
@@ -21,6 +20,7 @@ from typing import ClassVar
 from headwater.agent.session import Session
 from headwater.agent.steps import Wait
 from headwater.drill.step_log import BEGUN, DONE, StepLog
+from headwater.loops import LoopThreads, Restart
 from headwater.node.hosted import HostedAgent
 from headwater.node.schedules import SHADOW_KIND
 from headwater.state.ids import prefixed_id
@@ -125,9 +125,8 @@ def _fill(directory: Path, disk: Path) -> None:
         while True:
             file.write(_BLOCK)
 
-    def hold() -> None:
+    def hold(stop: threading.Event) -> None:
         while not (directory / _FREE).exists():
-            time.sleep(_POLL_S)
-        file.close()
+            stop.wait(_POLL_S)
 
-    threading.Thread(target=hold, name="drill-full-disk", daemon=True).start()
+    LoopThreads(prefix="drill-").start("full-disk", hold, Restart(), file.close)

@@ -8,6 +8,8 @@ import contextlib
 import socket
 import threading
 
+from headwater.loops import LoopThreads, Restart
+
 _CHUNK = 1 << 16
 _CONNECT_S = 1.0
 _POLL_S = 0.1
@@ -20,10 +22,11 @@ class TcpProxy:
         self._target = target
         self._open = threading.Event()
         self._open.set()
-        self._ended = threading.Event()
+        loops = LoopThreads(prefix="drill-")
+        self._ended = loops.stopping
         self._server = socket.create_server((target[0], 0))
         self.address = f"{target[0]}:{self._server.getsockname()[1]}"
-        threading.Thread(target=self._accept, name="drill-proxy", daemon=True).start()
+        loops.start("proxy", self._accept, Restart())
 
     def block(self) -> None:
         """Transfer nothing from now on."""
@@ -42,8 +45,8 @@ class TcpProxy:
             self._server.shutdown(socket.SHUT_RDWR)
         self._server.close()
 
-    def _accept(self) -> None:
-        while not self._ended.is_set():
+    def _accept(self, stop: threading.Event) -> None:
+        while not stop.is_set():
             try:
                 client, _ = self._server.accept()
             except OSError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -14,7 +13,7 @@ from confluent_kafka import Message
 
 from headwater.clock import suspended_clock
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError, TerminalError, Unavailable
+from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.feed import Feed, FeedStart, decoded, partition_for, shared_consumer
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import NodeTable
@@ -30,8 +29,7 @@ from headwater.fleet.records import (
 from headwater.fleet.routes import FINISHED_KEPT, RouteTable
 from headwater.kafka import clients
 from headwater.kafka.shared_consumer import SharedConsumer
-
-log = logging.getLogger("headwater.fleet")
+from headwater.loops import End, LoopThreads
 
 _RECORDS = {
     "routes": Route,
@@ -59,8 +57,8 @@ class TopicTables:
     """The newest record of each key, with tombstones applied. Empty until :meth:`follow`.
 
     ``on`` has a callback for each topic but the heartbeats, which runs after the table has changed.
-    Commands and replies have only that, and so have metrics if there is one; without
-    ``keep_records``, so have failures, outcomes and escalations. One thread reads the topics;
+    Commands and replies have no table, and metrics have none if they have a callback. Failures,
+    outcomes and escalations have tables only with ``keep_records``. One thread reads the topics;
     others hold ``lock`` while they iterate over a table.
     """
 
@@ -91,8 +89,8 @@ class TopicTables:
         self._consumer: SharedConsumer | None = None
         self._timeout_s = 0.0
         self._changes = 0
-        self._stop = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._loops = LoopThreads()
+        self._is_started = False
 
     def follow(
         self,
@@ -212,23 +210,17 @@ class TopicTables:
 
     def start(self) -> None:
         """Read on a thread from now on."""
-        self._thread = threading.Thread(target=self._run, name="headwater-tables", daemon=True)
-        self._thread.start()
+        self._is_started = True
+        # No restart: the feed has moved past a batch that may be applied only in part.
+        self._loops.start("tables", self._run, End(self._fail), self.wake)
 
-    def _run(self) -> None:
-        while not self._stop.is_set() and self.fault is None:
-            try:
-                self.read(_READ_S if self._consumer is None else _SHARED_READ_S)
-            except RetryableError as error:
-                log.warning("reading the fleet's topics failed, retrying: %s", error)
-                self._stop.wait(_READ_S)
-            except HeadwaterError as error:
-                self.fault = error
-            except Exception as error:
-                log.error("reading the fleet's topics failed unexpectedly", exc_info=True)
-                self.fault = TerminalError(f"reading the fleet's topics failed: {error!r}")
-        self._stop.set()
-        self.wake()
+    def _run(self, stop: threading.Event) -> None:
+        while not stop.is_set():
+            self.read(_READ_S if self._consumer is None else _SHARED_READ_S)
+
+    def _fail(self, error: HeadwaterError) -> None:
+        self.fault = error
+        self._loops.stopping.set()  # ends the waits of wait_for
 
     def wait_for(self, true: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until ``true`` returns True; it is called again after each change. Returns its last
@@ -237,9 +229,9 @@ class TopicTables:
         deadline_s, changes = time.monotonic() + timeout_s, self._changes
         while not true():  # without the lock: it may take long
             wait_s = min(deadline_s - time.monotonic(), _LOOK_S)  # it may depend on time
-            if wait_s <= 0 or self._stop.is_set():
+            if wait_s <= 0 or self._loops.stopping.is_set():
                 return False
-            if self._thread is None:
+            if not self._is_started:
                 self.read(wait_s)
                 continue
             with self.lock:
@@ -256,11 +248,10 @@ class TopicTables:
 
     def close(self) -> None:
         """Stop reading; the tables stay."""
-        self._stop.set()
+        self._loops.stopping.set()
         if self._consumer is not None:
             self._consumer.arrived.set()
-        if self._thread is not None:
-            self._thread.join()
+        self._loops.stop(None)
         for feed in self._feeds.values():
             feed.close()
         if self._consumer is not None:

@@ -36,6 +36,7 @@ from headwater.kafka.round_trips import round_trips_of
 from headwater.log.lives import START_HEADER
 from headwater.log.past import PAST_HEADER, CausalPast, decode_past
 from headwater.log.records import StateChange, parse
+from headwater.loops import LoopThreads, Restart
 
 log = logging.getLogger("headwater.follower")
 
@@ -56,7 +57,7 @@ _RELAXED = _QUIET | {"fetch.min.bytes": 1 << 20, "fetch.wait.max.ms": 1000}
 _QUIET_S = 10.0
 """After so long without a record or a new partition, brokers hold each fetch for longer."""
 _CROWD, _CROWDED_S, _PAUSE_S = 4, 0.2, 0.025
-"""Once records of so many keys have come together, fetches are paced for so long, by that pause."""
+"""After a batch with `_CROWD` keys, fetches are `_PAUSE_S` apart for `_CROWDED_S`."""
 
 _BUFFER_BYTES = 16 << 20
 _RECENT_BYTES, _RECENT_S = 4 << 20, 60.0
@@ -87,7 +88,7 @@ class _KeyBuffer:
         return [each for weak in self.subscriptions.values() if (each := weak()) is not None]
 
     def move(self, empty_until: int, since: int) -> None:
-        """Begin at ``since``. Up to ``empty_until``, what is given up had no record of the key."""
+        """Begin at ``since``. Subscribers may skip to ``empty_until``: the key has none before."""
         for each in self.subscribers():
             if max(each.next_offset, each.empty_until) >= self.since:
                 each.empty_until = empty_until
@@ -111,7 +112,7 @@ class _FollowedPartition:
     recent_by_key: dict[bytes | None, list[Message]] = field(default_factory=dict)
     recent_since: int = 0
     aged: int = 0
-    """How many of the recent records are forgotten next."""
+    """How many of the oldest recent records the next :meth:`forget_aged` drops."""
     is_assigned: bool = False
     is_prompt: bool = False
     """Whether waiting for the consumer is likely to be faster than a read of one's own."""
@@ -221,7 +222,7 @@ class Subscription:
         return self._follower.wait(self._partition, until, timeout_s)
 
     def close(self) -> None:
-        """End it."""
+        """End the subscription."""
         self.notify = None
         # Another thread may still be reading, and the buffer will lack later records.
         self._buffer = _NOTHING_BUFFERED
@@ -257,8 +258,7 @@ class Follower:
         self._has_news = self._doubts_leaders = False
         self._sweep_s = self._aged_s = self._active_s = self._crowded_until_s = -inf
         self._awaited = threading.Event()
-        self._thread: threading.Thread | None = None
-        self._closed = threading.Event()
+        self._loops = LoopThreads()
 
     def subscribe(
         self,
@@ -287,11 +287,8 @@ class Follower:
             if key not in followed.buffers:
                 followed.buffers[key] = self._new_buffer(followed, key, start)
             made = Subscription(self, followed, key, start, notify)
-            if not (self._closed.is_set() or (self._thread and self._thread.is_alive())):
-                self._thread = threading.Thread(
-                    target=self._run, name="headwater-follower", daemon=True
-                )
-                self._thread.start()
+            # A new consumer continues at the positions, so a restart loses no record.
+            self._loops.on_demand("follower", self._run, Restart(self._fail, _AGAIN_S), self.lock)
         if notify and (made.peek() is not None or start < made.buffered_since or self.failure):
             notify()
         return made
@@ -364,11 +361,7 @@ class Follower:
 
     def close(self) -> None:
         """Disconnect, and notify all subscribers."""
-        with self.lock:
-            self._closed.set()
-            thread = self._thread
-        if thread is not None and thread.is_alive():
-            thread.join()
+        self._loops.stop(None)
         self._fail(SessionClosed("this connection was closed"))
 
     def _new_buffer(self, partition: _FollowedPartition, key: bytes, start: int) -> _KeyBuffer:
@@ -385,7 +378,7 @@ class Follower:
 
     # What follows is the follower's own thread.
 
-    def _run(self) -> None:
+    def _run(self, stop: threading.Event) -> None:
         while self._is_needed():
             tuning = self._tuning
             try:
@@ -395,7 +388,7 @@ class Follower:
                 if str(error) != str(self.failure):
                     log.warning("not following events for now: %s", error)
                 self._fail(None if isinstance(error, RetryableError) else error)
-                self._closed.wait(_AGAIN_S)
+                stop.wait(_AGAIN_S)
 
     def _follow(self, consumer: Consumer, tuning: dict[str, Any]) -> None:
         """Read until another consumer is needed, or none."""
@@ -423,12 +416,11 @@ class Follower:
 
     def _is_needed(self) -> bool:
         with self.lock:
-            # An exception while a thread is being started can leave two of them.
-            if self._closed.is_set() or self._thread is not threading.current_thread():
+            if self._loops.stopping.is_set():
                 return False
             self._remove_ended()
             if not self._partitions:
-                self._thread, self._tuning, self.failure = None, _RELAXED, None
+                self._tuning, self.failure = _RELAXED, None
             return bool(self._partitions)
 
     def _remove_ended(self) -> None:

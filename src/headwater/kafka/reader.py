@@ -31,6 +31,7 @@ from headwater.kafka.scanner import (
     read_batch,
     runs,
 )
+from headwater.loops import LoopThreads, Restart
 from headwater.threads import check_cancelled
 
 __all__ = [
@@ -77,7 +78,7 @@ class Reader(Scanner):
 
 
 class _PoolSlot:
-    """A place in a pool. One that an exception loses is free again, because it is held weakly."""
+    """A place in a pool. The pool holds it weakly, so an exception cannot leak it."""
 
     reader: Reader | None = None
     borrower: int | None = None
@@ -111,8 +112,7 @@ class ReaderPool:
         self._waiting: deque[queue.SimpleQueue[_PoolSlot]] = deque()
         self._moved_s = 0.0
         self._doubts = 0
-        self._sweeper: threading.Thread | None = None
-        self._closed = threading.Event()
+        self._loops = LoopThreads()
 
     def tune(self, tuning: dict[str, Any]) -> None:
         """Override properties of the readers that it makes from now on."""
@@ -145,13 +145,12 @@ class ReaderPool:
     def close(self) -> None:
         """Close the readers that are idle now, and the others as they come back."""
         with self._lock:
-            self._closed.set()
-            idle, self._idle, sweeper = self._idle, deque(), self._sweeper
+            self._loops.stopping.set()
+            idle, self._idle = self._idle, deque()
         for slot in idle:
             slot.close()
         self.guard.detach(self)
-        if sweeper is not None and sweeper.is_alive():
-            sweeper.join()
+        self._loops.stop(None)
 
     def _take(self) -> _PoolSlot:
         with self._lock:
@@ -198,26 +197,18 @@ class ReaderPool:
             if self._waiting:
                 self._waiting.popleft().put(slot)
                 return
-            if not self._closed.is_set():
+            if not self._loops.stopping.is_set():
                 self._idle.append(slot)
-                self._start_sweeper()
+                if len(self._slots) > self.kept:
+                    with suppress(RuntimeError):  # the program is ending, and starts no thread
+                        self._loops.on_demand("pool", self._sweep, Restart(), self._lock)
                 return
         slot.close()
 
-    def _start_sweeper(self) -> None:
-        if len(self._slots) > self.kept and not (self._sweeper and self._sweeper.is_alive()):
-            self._sweeper = threading.Thread(target=self._sweep, name="headwater-pool", daemon=True)
-            with suppress(RuntimeError):  # the program is ending
-                self._sweeper.start()
-
-    def _sweep(self) -> None:
-        while not self._closed.wait(_SPARE_IDLE_S / 2):
+    def _sweep(self, stop: threading.Event) -> None:
+        while len(self._slots) > self.kept and not stop.wait(_SPARE_IDLE_S / 2):
             while (slot := self._expired()) is not None:
                 slot.close()
-            with self._lock:
-                if len(self._slots) <= self.kept:
-                    self._sweeper = None
-                    return
 
     def _expired(self) -> _PoolSlot | None:
         with self._lock:

@@ -16,9 +16,10 @@ from typing import Any
 from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError, TerminalError
+from headwater.errors import HeadwaterError, RetryableError
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import mapped
+from headwater.loops import End, LoopThreads
 
 log = logging.getLogger("headwater.kafka")
 
@@ -96,8 +97,7 @@ class SharedConsumer:
         self._assigned: dict[str, TopicQueue] = {}
         self._paused: set[str] = set()
         self._error: HeadwaterError | None = None
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="headwater-topics", daemon=True)
+        self._loops = LoopThreads()
 
     def follow(self, topic: str, starts: Mapping[int, int]) -> TopicQueue:
         """Read a topic from these offsets of its partitions on. Each topic has one reader: an
@@ -111,24 +111,17 @@ class SharedConsumer:
 
     def start(self) -> None:
         """Connect. A topic that is added later waits for the fetch before it."""
-        self._thread.start()
+        # No restart: only the consumer knows the positions, so a new one would repeat records.
+        self._loops.start("topics", self._run, End(self._fail))
 
     def close(self) -> None:
         """Disconnect."""
-        self._stop.set()
-        if self._thread.ident is not None:
-            self._thread.join()
+        self._loops.stop(None)
 
-    def _run(self) -> None:
-        try:
-            with closing(AssignedConsumer(self._config, self._tuning, _DOING)) as consumer:
-                while not self._stop.is_set():
-                    self._poll(consumer)
-        except HeadwaterError as error:
-            self._fail(error)
-        except Exception as error:
-            log.exception("%s failed unexpectedly", _DOING)
-            self._fail(TerminalError(f"{_DOING} failed: {error!r}"))
+    def _run(self, stop: threading.Event) -> None:
+        with closing(AssignedConsumer(self._config, self._tuning, _DOING)) as consumer:
+            while not stop.is_set():
+                self._poll(consumer)
 
     def _fail(self, error: HeadwaterError) -> None:
         self._error = error
@@ -146,7 +139,7 @@ class SharedConsumer:
             messages = consumer.read(_POLL_S)
         except RetryableError as error:
             log.warning("%s; retrying", error)
-            self._stop.wait(_POLL_S)
+            self._loops.stopping.wait(_POLL_S)
             return
         if consumer.client is not client:
             self._paused.clear()

@@ -17,6 +17,7 @@ from headwater.errors import HeadwaterError, RetryableError, TooStale
 from headwater.log.fold import Agent, fold
 from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.past import CausalPast
+from headwater.loops import LoopThreads, Restart
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.agent_log import AgentLog
 from headwater.recovery.bulk import look_many, not_found
@@ -91,8 +92,8 @@ class Replica:
         self._due: dict[str, None] = {}
         self._size_bytes = 0
         self._jobs = ElasticThreads(32, "headwater-replica")
-        self._thread: threading.Thread | None = None
-        self._closed = threading.Event()
+        self._loops = LoopThreads()
+        self._closed = self._loops.stopping
 
     def __len__(self) -> int:
         return len(self._held)
@@ -180,11 +181,9 @@ class Replica:
         """Stop following."""
         with self._lock:
             self._closed.set()
-            thread = self._thread
             for held in list(self._held.values()):
                 self._drop(held)
-        if thread is not None and thread.is_alive():
-            thread.join()
+        self._loops.stop(None)
         self._jobs.retire()
 
     def _keep(self, found: Recovered, size_bytes: int) -> None:
@@ -199,12 +198,12 @@ class Replica:
         self._held[agent_id] = _Held(state, found.agent, records, size_bytes, now_s, is_shared)
         self._size_bytes += size_bytes
         notify()
-        if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=self._run, name="headwater-replica", daemon=True)
-            self._thread.start()
+        # A restart is safe: a failed fold leaves its agent torn, which drops it. Readers fold for
+        # themselves meanwhile.
+        self._loops.on_demand("replica", self._run, Restart(), self._lock)
 
     def _make_room(self, size_bytes: int) -> bool:
-        """With the lock: whether there is room for so much more."""
+        """Drop the least recently read agents if needed; whether the bytes fit. Needs the lock."""
         room_bytes = self._limit_bytes - size_bytes
         is_full = self._size_bytes > room_bytes or len(self) >= _MOST_AGENTS
         if is_full and room_bytes >= 0 and not self._standby:
@@ -227,9 +226,9 @@ class Replica:
         held.log.close()
         return True
 
-    def _run(self) -> None:
+    def _run(self, stop: threading.Event) -> None:
         sweep_s = 0.0
-        while not self._closed.wait(_FOLD_S):
+        while self._held and not stop.wait(_FOLD_S):
             for agent_id in list(self._due):
                 self._due.pop(agent_id, None)
                 if (held := self._held.get(agent_id)) is not None and self._advance(held):
@@ -239,9 +238,6 @@ class Replica:
                     sweep_s = now_s + _SWEEP_S
                     for held in [h for h in self._held.values() if now_s - h.read_s > _IDLE_S]:
                         self._drop(held)
-                if not self._held:
-                    self._thread = None
-                    return
 
     def _advance(self, held: _Held, until: int = 0) -> Future[None] | None:
         """Fold what has arrived, without waiting. Returns the job that reads further, if one is
@@ -362,7 +358,7 @@ def copied(found: Recovered) -> Recovered:
 
 
 def _unknown_past(partition: int, next_offset: int) -> CausalPast:
-    """For snapshots, transactions, and records that the follower has not seen: whatever they depend
-    on was acknowledged by now.
+    """The causal past of snapshots, transactions, and records that the follower has not seen. All
+    that is known of it is that it was acknowledged by now.
     """
     return CausalPast({partition: next_offset}, suspended_clock(), frozenset({partition}))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -14,9 +13,9 @@ from itertools import islice
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
-from headwater.clock import back_off, jittered, suspended_clock
+from headwater.clock import suspended_clock
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError, Unavailable, UndecodableRecord
+from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
@@ -27,29 +26,30 @@ from headwater.log.lives import LIFE_KEY, LifeEntry, life_in
 from headwater.log.pages import NO_ROOT, ROOT_KEY, PageRoot, RootPointer, decode_root, is_paged
 from headwater.log.skips import SKIP_KEY, decode_skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
+from headwater.loops import LoopThreads, Restart
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.text import suggested
 from headwater.wire import codec
-
-log = logging.getLogger("headwater.index")
 
 # Brokers answer as soon as there is a record. A shorter wait would only make idle followers fetch
 # more often, for as long as they live.
 _TUNING = clients.SCANS | {"fetch.wait.max.ms": 500}
 _POLL_S, _CHOOSE_S = 0.1, 0.5
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
+_LONGEST_PAUSE_S = 30.0
 _DOING = "following the index"
 # How many offsets a search for single records covers at first, and by what each step is larger.
 _FIRST_LOOK = 2048
 _FURTHER = 4
 FOLLOWED_ENTRIES = 4096
-"""How many entries of a partition a follower keeps, of those that pages cover."""
+"""How many entries of a partition a follower keeps in memory although pages have them, too."""
 _LONGEST_TAIL = 16_384
-"""Offsets. A root is far more recent, unless a compactor without pages has taken over."""
+"""After this many offsets, a polled tail begins anew at the newest root. Roots are far more
+frequent, unless a compactor without pages has taken over.
+"""
 _REUSE_S = 10.0
 _RENEW_S = 25.0
 _KNOWN_S, _BEHIND_S = 90.0, 0.5
-"""How long a read serves callers that have the events after it; and callers that lack some."""
+"""How long :meth:`PolledIndex.known` reuses a read that reaches its position; and any other."""
 
 
 @dataclass(slots=True)
@@ -373,10 +373,10 @@ class IndexFollower:
         self._progress = 0
         self._lock = threading.Lock()
         self._ready = threading.Event()
-        self._stop = threading.Event()
         self._failure: HeadwaterError | None = None
-        self._thread = threading.Thread(target=self._run, name="headwater-index", daemon=True)
-        self._thread.start()
+        self._loops = LoopThreads()
+        # Each restart reads the index anew, so retryable errors back off as far as others.
+        self._loops.start("index", self._run, Restart(self._fail, longest_retry_s=_LONGEST_PAUSE_S))
 
     def narrow(self, wanted: Callable[[], Collection[int]]) -> None:
         """Follow only the partitions that ``wanted`` returns at the time. No call waits for one."""
@@ -422,31 +422,23 @@ class IndexFollower:
 
     def close(self) -> None:
         """Stop following."""
-        self._stop.set()
-        self._thread.join()
+        self._loops.stop(None)
 
-    def _run(self) -> None:
-        failures = 0
-        while not self._stop.is_set():
-            began_s = time.monotonic()
-            try:
-                with closing(AssignedConsumer(self._config, _TUNING, _DOING)) as consumer:
-                    self._follow(consumer)
-            except RetryableError as error:
-                log.warning("reading the index anew: %s", error)
-            except HeadwaterError as error:
-                log.error("recoveries fail until the index can be read: %s", error)
-                self._failure = error
-                self._ready.set()
-            failures = failures + 1 if time.monotonic() - began_s < _LONGEST_PAUSE_S else 1
-            self._stop.wait(jittered(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)))
+    def _run(self, stop: threading.Event) -> None:
+        with closing(AssignedConsumer(self._config, _TUNING, _DOING)) as consumer:
+            self._follow(consumer, stop)
 
-    def _follow(self, consumer: AssignedConsumer) -> None:
+    def _fail(self, error: HeadwaterError) -> None:
+        """Let look-ups raise an error until the index has been read to its ends again."""
+        self._failure = error
+        self._ready.set()
+
+    def _follow(self, consumer: AssignedConsumer, stop: threading.Event) -> None:
         """Begin anew. Until the ends are reached, lookups use what was read before."""
         partitions: dict[int, IndexTail] = {}
         behind: dict[int, int] = {}
         choose_s = -math.inf
-        while not self._stop.is_set():
+        while not stop.is_set():
             if time.monotonic() >= choose_s:
                 choose_s = time.monotonic() + _CHOOSE_S
                 self._assign(consumer, partitions, behind)

@@ -23,6 +23,7 @@ from headwater.kafka.layout import format_headers, read_layout
 from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.reader import Reader
 from headwater.kafka.writer import Headers, Writer
+from headwater.loops import LoopThreads, Restart
 
 _KEY = b"!lease"
 _RENEWALS = 4
@@ -110,19 +111,16 @@ class UpgradeLock:
 @contextmanager
 def locked(config: Config, lease_s: float, command: str = "upgrade") -> Iterator[UpgradeLock]:
     """Hold the lock for the length of the block. Acquiring it takes at least ``lease_s``."""
-    stop = threading.Event()
+    loops, pause_s = LoopThreads(), lease_s / _RENEWALS
 
     def keep() -> None:
-        while not stop.wait(lease_s / _RENEWALS):
-            with suppress(HeadwaterError):  # the holder's next check raises it, if it lasts
-                lock.renew()
+        with suppress(HeadwaterError):  # the holder's next check raises it, if it lasts
+            lock.renew()
 
     with closing(UpgradeLock(config, lease_s, command)) as lock:
         lock.acquire()
-        keeper = threading.Thread(target=keep, name="headwater-upgrade-lease", daemon=True)
-        keeper.start()
+        loops.every("upgrade-lease", keep, Restart(longest_s=pause_s), pause_s)
         try:
             yield lock
         finally:
-            stop.set()
-            keeper.join()
+            loops.stop(None)

@@ -13,7 +13,6 @@ from consumers.detectors.auditor import StateAuditor
 from consumers.detectors.data_inconsistency import AuditScope, agrees, answers, copy_differs
 from consumers.detectors.failure_log import FailureTable
 from consumers.detectors.node_failure import process_failure, unseen_nodes
-from consumers.detectors.service import GuardedTask
 from consumers.detectors.state_corruption import (
     StatusChange,
     TransitionHistory,
@@ -38,6 +37,7 @@ from headwater.fleet.routes import RouteTable
 from headwater.log.fold import new_agent
 from headwater.log.sealing import seal
 from headwater.log.snapshots import Snapshot, full_snapshot, snapshot_key
+from headwater.loops import GuardedTask
 from headwater.state.values import pack
 from tests.support.damage import flipped
 

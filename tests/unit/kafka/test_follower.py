@@ -72,7 +72,7 @@ def test_the_follower_ends_with_its_last_subscription_and_begins_again(process, 
         followed(log)
         closed.close()
         del dropped
-        eventually(lambda: log.follower._thread is None, 30, "it has ended")
+        eventually(lambda: not log.follower._loops._serving, 30, "it has ended")
 
 
 def test_a_change_that_follows_what_was_read_reads_nothing(process):

@@ -86,7 +86,7 @@ def test_idle_readers_are_closed(connected, monkeypatch, kept):
         pool.kept = kept
         with pool.lend(), pool.lend(), pool.lend():
             assert len(connected) == 3
-        eventually(lambda: pool._sweeper is None, 30, "the pool has shrunk")
+        eventually(lambda: not pool._loops._serving, 30, "the pool has shrunk")
         assert len(connected) == kept
 
 
