@@ -1,4 +1,4 @@
-"""Between asyncio and threads: blocking calls on threads, and wakes of tasks from other threads.
+"""Between asyncio and threads: blocking calls on threads, and waits that can be cancelled.
 
 A thread cannot be stopped from outside. When the task of a blocking call is cancelled, the call is
 stopped at its next wait, where :func:`check_cancelled` raises, and the task's CancelledError is
@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import math
 import os
 import queue
 import sys
 import threading
+import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Executor, Future
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -146,7 +148,20 @@ class CallThreads:
         self.places: dict[str, asyncio.Semaphore] = {}
 
 
-_cancelled: ContextVar[threading.Event | None] = ContextVar("headwater_cancelled", default=None)
+class _Cancellation:
+    """Tells a blocking call that its task no longer waits for it."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self.waits: set[WakeUp] = set()
+
+    def set(self) -> None:
+        self.is_set = True
+        for each in list(self.waits):
+            each.set()
+
+
+_cancelled: ContextVar[_Cancellation | None] = ContextVar("headwater_cancelled", default=None)
 
 Caller: TypeAlias = "asyncio.Task[Any] | threading.Thread"
 
@@ -182,7 +197,7 @@ def detached(call: Callable[[], T]) -> T:
 def is_cancelled() -> bool:
     """Whether the task that waits for this thread's call was cancelled."""
     cancelled = _cancelled.get()
-    return cancelled is not None and cancelled.is_set()
+    return cancelled is not None and cancelled.is_set
 
 
 def check_cancelled() -> None:
@@ -191,6 +206,108 @@ def check_cancelled() -> None:
     """
     if is_cancelled():
         raise CallCancelled
+
+
+class WakeUp:
+    """Lets any thread wake one waiter, which is a thread or a task. A wake-up is kept until the
+    next wait, so check your condition, and then wait.
+
+    It takes no lock, so a finalizer or a signal handler may call :meth:`set`.
+    """
+
+    __slots__ = ("_is_set", "_sleeper")
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._sleeper: list[Callable[[], object]] = []
+        """What wakes the present wait. Only one caller can pop it, however many set at once."""
+
+    def set(self, *_: object) -> None:
+        """End the present wait, or else the next one. Ignores a callback's arguments."""
+        self._is_set = True
+        if self._sleeper:
+            with contextlib.suppress(IndexError):
+                self._sleeper.pop()()
+
+    def wait(self, timeout_s: float = math.inf) -> bool:
+        """Block until :meth:`set` or the timeout; whether it was set. Raises `CallCancelled`."""
+        cancelled, asleep = _cancelled.get() or _Cancellation(), threading.Lock()
+        asleep.acquire()
+        try:
+            # Both come before the checks, so that nothing is missed in between.
+            self._sleeper.append(asleep.release)
+            cancelled.waits.add(self)
+            if not (self._is_set or cancelled.is_set):
+                asleep.acquire(
+                    timeout=max(0, timeout_s) if timeout_s < threading.TIMEOUT_MAX else -1
+                )
+        finally:
+            cancelled.waits.discard(self)
+            self._sleeper.clear()
+        check_cancelled()
+        return self._take()
+
+    async def wait_async(self, timeout_s: float = math.inf) -> bool:
+        """:meth:`wait` for a task, which holds no thread meanwhile."""
+        woken, its = asyncio.Event(), waker()
+        timer = None if timeout_s == math.inf else its.loop.call_later(timeout_s, woken.set)
+        try:
+            self._sleeper.append(partial(its.wake, woken))
+            if not self._is_set:
+                await woken.wait()
+        finally:
+            self._sleeper.clear()
+            if timer is not None:
+                timer.cancel()
+        return self._take()
+
+    def _take(self) -> bool:
+        if was_set := self._is_set:  # an unconditional reset could lose a concurrent wake-up
+            self._is_set = False
+        return was_set
+
+
+def pause(seconds: float) -> None:
+    """``time.sleep`` that raises :class:`CallCancelled` as soon as its call is cancelled."""
+    time.sleep(seconds) if _cancelled.get() is None else WakeUp().wait(seconds)
+
+
+def wait_until(is_over: Callable[[], object], pause_s: float, timeout_s: float = math.inf) -> bool:
+    """Poll a condition that has no notification; False after the timeout. See :func:`pause`."""
+    deadline_s = time.monotonic() + timeout_s
+    while not is_over():
+        if time.monotonic() >= deadline_s:
+            return False
+        pause(pause_s)
+    return True
+
+
+def call_within(timeout_s: float, submit: Callable[[], Future[T]]) -> Future[T] | None:
+    """Wait for a call that ``submit`` hands to a thread with its context. None if it has not ended
+    in time. It then stops at its next wait, but is not awaited: it may be blocked in a request.
+    """
+    cancelled, context, has_ended = _Cancellation(), copy_context(), WakeUp()
+    context.run(_cancelled.set, cancelled)
+    try:
+        call = context.run(submit)
+        call.add_done_callback(has_ended.set)
+        has_ended.wait(timeout_s)
+        return call if call.done() else None
+    finally:
+        cancelled.set()
+
+
+async def task_within(timeout_s: float, work: Awaitable[T]) -> asyncio.Future[T] | None:
+    """:func:`call_within` for a coroutine."""
+    task = asyncio.ensure_future(work)
+    try:
+        await asyncio.wait([task], timeout=timeout_s)
+    except asyncio.CancelledError:
+        task.cancel()
+        with _shielded():
+            await asyncio.wait([task])
+        raise
+    return None if task.cancel() else task
 
 
 async def in_thread(
@@ -213,7 +330,7 @@ def places_of_loop(kind: str, count: int) -> asyncio.Semaphore:
 
 async def as_task_call(submit: Callable[[], Future[T]]) -> T:
     """Like :func:`in_thread`, for a call that ``submit`` hands to a thread with its context."""
-    cancelled, context = threading.Event(), copy_context()
+    cancelled, context = _Cancellation(), copy_context()
     context.run(_cancelled.set, cancelled)
     ended = context.run(submit)
     if (stopped := await _finished(ended, cancelled)) is None:
@@ -236,14 +353,18 @@ async def close_in_thread(close: Callable[[], object]) -> None:
     Within a cancelled scope, anyio cancels every ``await``, also that of a block's exit.
     """
     ended = _of_loop(CallThreads).sessions.submit(copy_context().run, close)
-    anyio = sys.modules.get("anyio")
-    # Without the shield, anyio would cancel the wait again in each turn of the loop.
-    with contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+    with _shielded():
         stopped = await _finished(ended, None)
     retire_threads()
     if stopped is not None:
         raise stopped from ended.exception()
     ended.result()
+
+
+def _shielded() -> contextlib.AbstractContextManager[object]:
+    """Without the shield, anyio would cancel a wait again in each turn of the loop."""
+    anyio = sys.modules.get("anyio")
+    return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
 async def in_watch_thread(call: Callable[..., T], *args: Any, **options: Any) -> T:
@@ -281,7 +402,7 @@ async def _run(
     options: Mapping[str, Any] = MappingProxyType({}),
     undo: Callable[[T], object] | None = None,
 ) -> T:
-    cancelled, caller = threading.Event(), current_caller()
+    cancelled, caller = _Cancellation(), current_caller()
 
     def run() -> T:
         _cancelled.set(cancelled)
@@ -300,22 +421,22 @@ async def _run(
 
 
 async def _finished(
-    call: Future[Any], cancelled: threading.Event | None
+    call: Future[Any], cancelled: _Cancellation | None
 ) -> asyncio.CancelledError | None:
     """Wait until a call has ended; the cancellation that came meanwhile. That sets ``cancelled``,
     and withdraws a call that no thread has begun. Without the event, the call is always made.
     """
-    stopped, has_ended, wake = None, asyncio.Event(), waker().wake
-    call.add_done_callback(lambda _: wake(has_ended))
-    while not has_ended.is_set():
+    stopped, has_ended = None, WakeUp()
+    call.add_done_callback(has_ended.set)
+    while not call.done():
         try:
-            await has_ended.wait()
+            with contextlib.nullcontext() if stopped is None else _shielded():
+                await has_ended.wait_async()
         except asyncio.CancelledError as error:
             stopped = error
             if cancelled is not None:
                 cancelled.set()
-                if call.cancel():
-                    break
+                call.cancel()
     return stopped
 
 
@@ -361,5 +482,5 @@ def _of_loop(kind: type[L]) -> L:
 
 
 def waker() -> Waker:
-    """That of the running loop."""
+    """The `Waker` of the running loop."""
     return _of_loop(Waker)

@@ -1,7 +1,6 @@
 """Two ways in which a step could begin after its cancellation."""
 
 from datetime import timedelta
-from itertools import count
 from unittest.mock import Mock
 
 import pytest
@@ -22,8 +21,8 @@ def test_a_released_session_begins_no_step():
 
 
 def test_a_node_confirms_no_hold_beyond_the_end_that_a_deposed_leader_reports():
-    host = Mock(clock=count().__next__)
-    host.life.recovery.config.read_timeout = timedelta(seconds=2)
+    host = Mock()
+    host.life.recovery.config.read_timeout = timedelta(seconds=0.02)
     host.life.recovery.scans.topic("routes").end.return_value = 5
     holds = NodeHolds(host, Mock(), dict, lambda _, end: end <= 5)
     holds.catch_up({0: 5})

@@ -18,7 +18,7 @@ from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.guard import SeenEnds
 from headwater.kafka.quotas import quota_clause
 from headwater.log.records import READERS, Kind
-from headwater.threads import check_cancelled
+from headwater.threads import pause
 
 _REMEMBERED = 8
 _AGAIN_S = 0.005
@@ -80,8 +80,7 @@ class Barriers:
         self._context.publisher.wait(lambda: barrier.done or barrier.lost, timeout_s)
         if not barrier.done and time.monotonic() < deadline_s:
             barrier.lost = True
-            check_cancelled()
-            time.sleep(_AGAIN_S)
+            pause(_AGAIN_S)
         return barrier.done
 
     def renew(self, partition: int) -> Barrier:

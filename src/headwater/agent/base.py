@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -40,7 +39,7 @@ from headwater.state.types import Stored
 from headwater.state.values import copy_value, heaviest, pack
 from headwater.state.version import STATE_VERSION, version_of
 from headwater.state.views import MapView
-from headwater.threads import Caller, current_caller
+from headwater.threads import Caller, current_caller, pause
 from headwater.tracing import is_tracing
 
 T = TypeVar("T")
@@ -226,7 +225,7 @@ class SessionBase(FormerSession):
             if self._turn.ask(place, current_caller()) and not self._open:
                 return read(self._document if part is None else part)
             while (copy := self._copy_undisturbed(place, part, rewind)) is None:
-                time.sleep(_COPY_AGAIN_S)
+                pause(_COPY_AGAIN_S)
         finally:
             self._turn.give_back(place)
         return read(copy)

@@ -21,6 +21,7 @@ from typing import Literal, NamedTuple
 from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
 from headwater.agent.lease import INCARNATION_BYTES, Lease, heartbeat_partition
 from headwater.agent.releasing import Claims
+from headwater.agent.waits import AgentWait
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
@@ -400,12 +401,15 @@ class Takeover:
                 except RetryableError as error:
                     log.info("the log is not read for releases now: %s", error)
                 read_s = time.monotonic()
-            if self._reader is not None:
-                self._reader.read(_POLL_S)
-            elif self._reads:
+            if self._reads and self._reader is None:
                 wait(self._reads, _POLL_S, FIRST_COMPLETED)
+                continue
+            owners = AgentWait(f"the claim of agent {next(iter(wanted), '')!r}")
+            if self._reader is None:
+                owners.wait(_POLL_S)
             else:
-                time.sleep(_POLL_S)
+                with owners.blocking():
+                    self._reader.read(_POLL_S)
 
     def _refusal(self, head: Head, owner: bytes, *, ours: bool) -> AgentOwned | None:
         """Why an agent is not to be claimed, or not any more: another process was faster."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -46,7 +45,7 @@ from headwater.state.model import broken_rule, invalid_state
 from headwater.state.objects import StoredObject, not_named
 from headwater.state.types import NO_TYPES, Types, needs_format_3
 from headwater.text import clean_text, error_text
-from headwater.threads import in_session_thread
+from headwater.threads import in_session_thread, pause
 from headwater.tracing import span
 
 P = ParamSpec("P")
@@ -513,7 +512,7 @@ class Effect(EffectBlock):
             if self._typed:
                 self._require_format()
             for pause_s in self._pauses_for_siblings():
-                time.sleep(pause_s)
+                pause(pause_s)
             if not self._idempotent:
                 self._mine.admit_call(self._turn)
             self._session.ensure_ownership()

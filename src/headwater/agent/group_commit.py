@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 from headwater.clock import back_off
 from headwater.errors import HeadwaterError
-from headwater.threads import check_cancelled
+from headwater.threads import check_cancelled, pause
 from headwater.waves import Staged, apart, in_wave
 
 T = TypeVar("T")
@@ -50,10 +50,7 @@ def give_way(losses: int, contention_s: float = 0.0) -> None:
         longest_s = back_off(losses, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
     else:
         return
-    until_s = time.monotonic() + longest_s * secrets.randbelow(1000) / 1000
-    while (left_s := until_s - time.monotonic()) > 0:
-        check_cancelled()
-        time.sleep(min(left_s, _LONGEST_PAUSE_S))
+    pause(longest_s * secrets.randbelow(1000) / 1000)
 
 
 def repeat(attempt: Callable[[], T], timeout_s: float) -> T:

@@ -5,23 +5,22 @@ from __future__ import annotations
 import asyncio
 import copy
 import math
-import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Self
 
 from headwater.agent.current import current_agent
 from headwater.agent.retry_after import LONGEST_RETRY_AFTER_S, retry_after_s
 from headwater.agent.session import Session
 from headwater.agent.tickets import PermitStore, Ticket
+from headwater.agent.waits import AgentWait
 from headwater.config.convert import as_count
 from headwater.config.durations import parse_duration
 from headwater.errors import ConfigError, describe
 from headwater.log.limits import Allowance, limit_address
 from headwater.state.ids import IdLike, as_id
-from headwater.threads import Caller, current_caller, waker
+from headwater.threads import Caller, current_caller
 
 _MOST = 2**31
 _CHECK_S = 0.05
@@ -83,7 +82,7 @@ class Limit:
         return made
 
     def __enter__(self) -> None:
-        granted = threading.Event()
+        granted = AgentWait(f"a permit of limit {self.name!r}")
         block = self._new_block(granted.set)
         block.store.check_may_block()
         with self._entering(block):
@@ -91,11 +90,11 @@ class Limit:
                 granted.wait()
 
     async def __aenter__(self) -> None:
-        granted = asyncio.Event()
-        block = self._new_block(partial(waker().wake, granted))
+        granted = AgentWait(f"a permit of limit {self.name!r}")
+        block = self._new_block(granted.set)
         with self._entering(block):
             if block.ticket.is_waiting:
-                await granted.wait()
+                await granted.wait_async()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         block = self._take_block()

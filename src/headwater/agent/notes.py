@@ -38,6 +38,7 @@ from headwater.log.notes import (
 )
 from headwater.log.records import Kind, encode_outside
 from headwater.state.types import NO_TYPES
+from headwater.threads import pause
 
 _NOTE = "a checkpoint's label and metadata"
 _NOTE_TYPES = NO_TYPES.limited(MAX_NOTE_BYTES)
@@ -131,7 +132,7 @@ def _send_once(context: Context, flight: list[Sent], timeout_s: float) -> None:
     while not all(_queue(context, sent) for sent in flight) and time.monotonic() < deadline:
         # The send buffer is full of changes, which were first; or a quota holds the note back.
         context.publisher.wait(lambda: False, _RETRY_S)
-        time.sleep(_RETRY_S)
+        pause(_RETRY_S)
     left_s = max(0.0, deadline - time.monotonic())
     context.publisher.wait(lambda: all(sent.done for sent in flight if sent.queued), left_s)
     context.publisher.check_rights()

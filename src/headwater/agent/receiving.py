@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -12,12 +10,13 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
 
+from headwater.agent.waits import AgentWait
 from headwater.errors import HeadwaterError
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxLimits, InboxReceipt, Letter
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.state.replies import ReplyTerms
-from headwater.threads import in_session_thread, waker
+from headwater.threads import in_session_thread
 from headwater.waves import Staged
 
 Notify = Callable[[], None]
@@ -217,31 +216,28 @@ class SessionInbox:
 
     def wait(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until ``is_ready()``. False only after the brokers have confirmed that."""
-        deadline_s, wake = time.monotonic() + timeout_s, threading.Event()
+        deadline_s, wake = time.monotonic() + timeout_s, AgentWait("a message")
         cancel = self.listen(wake.set)
         try:
             while not is_ready():
                 if (left_s := deadline_s - time.monotonic()) <= 0:
                     self.feed.sync()
                     return is_ready()
-                wake.wait(left_s if left_s < threading.TIMEOUT_MAX else None)
-                wake.clear()
+                wake.wait(left_s)
         finally:
             cancel()
         return True
 
     async def wait_async(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
         """:meth:`wait` for a task; it takes no thread meanwhile."""
-        wake = asyncio.Event()
-        cancel = self.listen(partial(waker().wake, wake))
+        deadline_s, wake = time.monotonic() + timeout_s, AgentWait("a message")
+        cancel = self.listen(wake.set)
         try:
-            async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
-                while not is_ready():
-                    await wake.wait()
-                    wake.clear()
-        except TimeoutError:
-            await in_session_thread(self.feed.sync)
-            return is_ready()
+            while not is_ready():
+                if (left_s := deadline_s - time.monotonic()) <= 0:
+                    await in_session_thread(self.feed.sync)
+                    return is_ready()
+                await wake.wait_async(left_s)
         finally:
             cancel()
         return True

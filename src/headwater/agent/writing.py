@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager
@@ -45,7 +44,7 @@ from headwater.state.replies import SHIFT
 from headwater.state.runtime import keep_runtime, runtime_of
 from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
 from headwater.state.values import pack
-from headwater.threads import Caller, current_caller, in_session_thread
+from headwater.threads import Caller, current_caller, in_session_thread, pause
 from headwater.tracing import is_tracing, span
 
 log = logging.getLogger("headwater.session")
@@ -337,7 +336,7 @@ class WritingSession(SessionBase, ABC):
             self._turn.evict(current_caller())
             if self._blocked is None:
                 for pause_s in self._pauses_before_release():
-                    time.sleep(pause_s)
+                    pause(pause_s)
                 if self._has_follow_up:
                     self._follow_up()
                 with self._turn():

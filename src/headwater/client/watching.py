@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
@@ -18,6 +17,7 @@ from math import inf
 from typing import Any, Generic, TypeVar
 
 from headwater.agent.context import Context
+from headwater.agent.waits import AgentWait
 from headwater.config.convert import as_count
 from headwater.errors import (
     AgentNotFound,
@@ -28,7 +28,7 @@ from headwater.errors import (
 )
 from headwater.life.confirming import ask_again, confirmed
 from headwater.life.lifecycle import Lifecycle
-from headwater.life.outcomes import DELETED, WatchOutcome, outcome_at
+from headwater.life.outcomes import DELETED, STATUS_KINDS, WatchOutcome, outcome_at
 from headwater.log.fold import RESETTING, VERSIONED, Admission, Agent, fold
 from headwater.log.records import StateChange
 from headwater.recovery import Recovered
@@ -38,7 +38,7 @@ from headwater.recovery.travel import past_of
 from headwater.state.json_patch import json_patch, replacing
 from headwater.state.life import outcome_of
 from headwater.state.patch import decode_patch
-from headwater.threads import check_cancelled, in_watch_thread, waker
+from headwater.threads import check_cancelled, in_watch_thread
 
 log = logging.getLogger("headwater.client")
 
@@ -90,7 +90,8 @@ class Watch(FollowedAgent, ABC, Generic[T]):
     """
 
     def __init__(self, context: Context, agent_id: str, timeout: timedelta | None) -> None:
-        super().__init__(context.recovery, agent_id)
+        self._arrived = AgentWait(f"the next version of agent {agent_id!r}")
+        super().__init__(context.recovery, agent_id, self._arrived.set)
         self._context, self._replica = context, context.replica
         self._timeout_s = inf if timeout is None else timeout.total_seconds()
         self._deadline_s = inf
@@ -106,37 +107,27 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         self._lifecycle = lifecycle
 
     def __iter__(self) -> Iterator[T]:
-        arrived = threading.Event()
-        self._notify = arrived.set
         with closing(self):
             while True:
                 check_cancelled()
-                arrived.clear()
                 self._read(block=True)
                 if self._ready:
                     yield self._ready.popleft()
                 elif (left_s := self._left_s()) > 0:
-                    arrived.wait(min(left_s, _AGAIN_S))
+                    self._arrived.wait(min(left_s, _AGAIN_S))
                 else:
                     return
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        arrived = asyncio.Event()
-        self._notify = partial(_wake_once, waker().wake, arrived, armed := [None])
         with closing(self):
             while True:
-                arrived.clear()
-                armed[:] = [None]
                 is_done = self._read(block=False)
                 is_done = is_done or await in_watch_thread(self._read, block=True)
                 if self._ready:
                     yield self._ready.popleft()
                     await asyncio.sleep(0)  # a backlog must not keep other tasks waiting
                 elif (left_s := self._left_s()) > 0:
-                    left_s = left_s if is_done else min(left_s, _AGAIN_S)
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(None if left_s == inf else left_s):
-                            await arrived.wait()
+                    await self._arrived.wait_async(left_s if is_done else min(left_s, _AGAIN_S))
                 else:
                     return
 
@@ -164,7 +155,8 @@ class Watch(FollowedAgent, ABC, Generic[T]):
             return False
         outcome: WatchOutcome | None = DELETED
         if not self._ended:
-            outcome = outcome_at(self._lifecycle, self.agent, self.next_offset)
+            assert self._found is not None
+            outcome = outcome_at(self._lifecycle, self._found, self.next_offset)
             if outcome is not None and not self._is_current:
                 ask = partial(self._newest_outcome, self._lifecycle)
                 outcome = ask_again(self._context, [self._agent_id], ask)
@@ -178,15 +170,14 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         """None if the agent has further versions, which the watch is yet to read."""
         found = self._replica.newest(self._agent_id)
         is_same = found.version == self.head.version
-        return outcome_at(lifecycle, found.agent, found.next_offset) if is_same else None
+        return outcome_at(lifecycle, found, found.next_offset) if is_same else None
 
     def _wants_more(self) -> bool:
         return not (self._ready or self._ended)
 
     def _note(self, change: StateChange, admission: Admission) -> None:
         self._is_current = True
-        # A pause or a quarantine is a note, which may also precede the agent's last change.
-        self._may_have_finished |= change.kind in ("BARRIER", "RELEASE", "DELETE")
+        self._may_have_finished |= change.kind in STATUS_KINDS
 
     def _take(self, change: StateChange, offset: int) -> None:
         assert self._found is not None
@@ -231,15 +222,6 @@ class Watch(FollowedAgent, ABC, Generic[T]):
     @abstractmethod
     def _unchanged(self) -> T:
         """An item that repeats the last version, for an outcome that came without a change."""
-
-
-def _wake_once(
-    wake: Callable[[asyncio.Event], None], event: asyncio.Event, armed: list[None]
-) -> None:
-    """A task that does not read costs its loop nothing, however many records arrive."""
-    if armed:
-        armed.clear()
-        wake(event)
 
 
 class StateWatch(Watch[WatchedState]):

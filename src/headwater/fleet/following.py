@@ -20,6 +20,7 @@ from headwater.fleet.routes import Routes, RouteTable
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
 from headwater.log.causes import COMMANDED, QUEUED, is_cause
+from headwater.threads import pause
 
 _POLL_S = 0.05
 
@@ -63,7 +64,7 @@ def place_sleepers(config: Config, asleep: Sequence[Route], timeout_s: float) ->
         for route in asleep:
             call_to_node(directory, route)
         while len(placed) < len(asleep) and time.monotonic() < deadline:
-            time.sleep(_POLL_S)
+            pause(_POLL_S)
             found = (directory.route(route.agent_id, _POLL_S) for route in asleep)
             placed = {route.agent_id: route for route in found if route and route.node_id}
     return placed

@@ -18,6 +18,7 @@ from headwater.clock import back_offs
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable
+from headwater.threads import pause
 
 _FIRST_ATTEMPT_S = 2.0
 _NEVER_S = 3600.0
@@ -42,7 +43,7 @@ def describe_group(
         waited_s = time.monotonic() - began_s + pause_s
         if not is_retryable(answer) or waited_s >= timeout_s:
             raise KafkaException(answer)
-        time.sleep(pause_s)
+        pause(pause_s)
 
 
 def _ask(

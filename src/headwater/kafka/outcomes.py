@@ -19,6 +19,7 @@ from headwater.kafka.headers import ATTEMPT_HEADER, HEADER, headers_of, raw_head
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.log.deadletters import Header
+from headwater.threads import pause
 
 __all__ = [
     "ATTEMPT_HEADER",
@@ -134,7 +135,7 @@ class TransactionOutcomes:
                     f"{self._topic}[{partition}]: a transaction is open since offset {stable}, and "
                     f"did not end in {self._timeout_s:g} s; try again, or run `headwater doctor`"
                 )
-            time.sleep(next(pauses))
+            pause(next(pauses))
 
     def _end_oldest(self, partition: int, offset: int, end: Callable[[str], None]) -> None:
         """End the transaction whose first record is at ``offset``."""

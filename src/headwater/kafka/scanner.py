@@ -29,6 +29,7 @@ from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.quotas import quota_clause
 from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
 from headwater.kafka.stranded import StrandedCheck
+from headwater.threads import pause
 
 log = logging.getLogger("headwater.reader")
 
@@ -406,7 +407,7 @@ class Scanner:
             again = isinstance(fault, RetryableError) and attempt <= self._retries
             if time.monotonic() >= deadline or not (new or again):
                 break
-            time.sleep(jittered(back_off(attempt, _AGAIN_S, _LONGEST_AGAIN_S)))
+            pause(jittered(back_off(attempt, _AGAIN_S, _LONGEST_AGAIN_S)))
         raise fault
 
     def _attempt(

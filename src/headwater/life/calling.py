@@ -7,40 +7,42 @@ import math
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from headwater.agent.current import current_agent
 from headwater.agent.inboxes import message_key
 from headwater.agent.receiving import on_node_loop
 from headwater.agent.staging import asking_end
+from headwater.agent.waits import AgentWait, AwaitedAgent
 from headwater.errors import (
     AgentFailed,
     AgentNotFound,
     CallFailed,
     ConfigError,
+    InDoubt,
     ReplyExpired,
     ResultTimeout,
     Unavailable,
 )
-from headwater.fleet.records import RouteStatus
+from headwater.kafka.round_trips import round_trips_of
 from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
+from headwater.life.outcomes import STATUS_KINDS, may_have_ended, read_status
 from headwater.life.results import ResultWatch, describe_wait
-from headwater.life.selecting import glanced_life, route_of_life
 from headwater.log.fold import Admission, fold
 from headwater.log.records import StateChange
-from headwater.recovery.bulk import noted_agent
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.followed import FollowedAgent
 from headwater.recovery.inboxes import unread_messages
 from headwater.state.calls import released_calls
 from headwater.state.inbox import InboxCursor
 from headwater.state.life import outcome_of, start_of, wait_of
+from headwater.state.model import Document
 from headwater.state.patch import decode_patch
 from headwater.state.replies import (
     REPLIES,
@@ -53,12 +55,22 @@ from headwater.state.replies import (
 )
 from headwater.state.runtime import DEFERRED, runtime_of
 from headwater.state.values import unpack
-from headwater.threads import ElasticThreads, check_cancelled, waker
+from headwater.threads import ElasticThreads, call_within, task_within
 from headwater.waves import Staged, alone, apart
 
+T = TypeVar("T")
+
 _THREADS = 16
+_LEAST_S, _LEAST_TRIPS = 3.0, 16
+"""A shorter timeout still leaves this long to store the message, or such a call could never end."""
 _CHECK_S = 1.0
 """So often a caller checks its connection, and has a failed read repeated. Needs no request."""
+
+
+def _is_open(runtime: Any, message_id: int, cursor: InboxCursor | None = None) -> bool:
+    """Whether an agent has yet to take a call's message, or has deferred its reply."""
+    is_unread = (cursor or InboxCursor.of(runtime)).is_unread(message_id)
+    return is_unread or str(message_id) in runtime.get(DEFERRED, ())
 
 
 class AgentCalls:
@@ -109,19 +121,23 @@ class AgentCall:
         self._payload, self._topic = payload, topic
         self.is_own = (own := current_agent()) is not None and own.agent_id == agent_id
         self.timeout_s = math.inf if timeout is None else timeout.total_seconds()
-        self._began_s = time.monotonic()
-        self._deadline_s = self._began_s + self.timeout_s
-        self.notify: Callable[[], object] = bool
+        config, began_s = self._context.config, time.monotonic()
+        least_s = round_trips_of(config).patience_s(_LEAST_S, _LEAST_TRIPS)
+        if not self.timeout_s:  # it asks only for a reply that exists, however slow the brokers are
+            least_s = (config.read_timeout + config.send_timeout).total_seconds()
+        self._deadline_s = began_s + self.timeout_s
+        self._stored_by_s = began_s + max(self.timeout_s, least_s)
+        self.wake = AgentWait(f"the reply of agent {agent_id!r}")
         self.end: int | None = None
         """The end of the agent's partition after the call began."""
         self.life: int | None = None
         self.released: Collection[int] = ()
-        """The calls whose keys that life has released."""
+        """The ids of earlier calls whose keys that life has released for new use."""
         self.message_id = 0
         self.seen: dict[int, StoredReply] = {}
         """The replies that arrived before the message's id was known."""
         self.attempts = 0
-        """Of its message, when that was last found to be redelivered."""
+        """How often the agent had failed with the message, when it was last seen redelivered."""
         self.is_slow = False
         self.delay = ""
         """Why there is no reply yet; empty until the reader has looked for it."""
@@ -134,37 +150,52 @@ class AgentCall:
                 "call() would block the event loop of this node's agents; in an async step, use "
                 "`await headwater.AsyncClient(self.hw).call(...)`"
             )
-        wake = threading.Event()
-        self.notify = wake.set
-        with self.served() as reader:
+        with self._waiting(), self.served() as reader:
             while self.outcome is None:
                 if self.may_send():
-                    alone(self.sending(reader))
-                elif not wake.wait(self._pause_s()):
+                    self._send(self.sending(reader))
+                elif not self.wake.wait(self._pause_s()):
                     self._check(reader)
-                wake.clear()
-                check_cancelled()
             return self.value()
+
+    def _send(self, sending: Staged[None]) -> None:
+        if self.timeout_s == math.inf:
+            alone(sending)
+        elif sent := call_within(self._left_s(), partial(self._context.waves.submit, sending)):
+            sent.result()
+        else:
+            raise self._in_doubt()
 
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread. Concurrent calls share their requests."""
-        wake, waves = asyncio.Event(), self._context.waves
-        self.notify = partial(waker().wake, wake)
-        asking = asking_end(self._context.recovery, self.agent_id)
-        self.end = await waves.of_reads.join(asking, "call")
-        with self.served() as reader:
+        waves, asking = self._context.waves, asking_end(self._context.recovery, self.agent_id)
+        self.end = await self._in_time(waves.of_reads.join(asking, "call"), self._unsent)
+        with self._waiting(), self.served() as reader:
             while self.outcome is None:
                 if self.may_send():
-                    await waves.join(self.sending(reader), "send")
-                    continue
-                pause_s = self._pause_s()
-                try:
-                    async with asyncio.timeout(pause_s):
-                        await wake.wait()
-                except TimeoutError:
+                    await self._in_time(waves.join(self.sending(reader), "send"), self._in_doubt)
+                elif not await self.wake.wait_async(self._pause_s()):
                     self._check(reader)
-                wake.clear()
             return self.value()
+
+    async def _in_time(self, work: Awaitable[T], error: Callable[[], Exception]) -> T:
+        if self.timeout_s == math.inf:
+            return await work
+        if (ended := await task_within(self._left_s(), work)) is None:
+            raise error()
+        return ended.result()
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        self.wake.awaited = AwaitedAgent(self._context.config, self.agent_id, self._is_endless)
+        try:
+            yield
+        finally:
+            self.wake.awaited = None  # or the call and its reply would be a reference cycle
+
+    def _is_endless(self, callee: Document) -> bool:
+        is_waiting = self.timeout_s == math.inf and self.message_id and self.outcome is None
+        return bool(is_waiting) and _is_open(runtime_of(callee), self.message_id)
 
     def served(self) -> AbstractContextManager[ReplyReader]:
         """See :meth:`AgentCalls.serving`."""
@@ -189,17 +220,29 @@ class AgentCall:
             self.message_id = yield from send(self.life, ())
         reader.read_soon()
 
+    def _left_s(self) -> float:
+        return self._stored_by_s - time.monotonic()
+
+    def _unsent(self) -> Unavailable:
+        return Unavailable(f"agent {self.agent_id!r} was not read in time; nothing was sent")
+
+    def _in_doubt(self) -> InDoubt:
+        """Not a `ResultTimeout`, which promises that the message is stored."""
+        return InDoubt(
+            f"agent {self.agent_id!r}: the brokers did not confirm the call's message in time, so "
+            "it may or may not arrive; if the call has a key, repeat it with the same key"
+        )
+
     def _pause_s(self) -> float:
-        """A call does not time out before its message is stored, and its reply was looked for."""
-        left_s = self._deadline_s - time.monotonic() if self.delay else math.inf
+        """The timeout applies once the reply was looked for, so that a stored one is found."""
+        left_s = self._deadline_s - time.monotonic() if self.delay else self._left_s()
         return min(max(0.0, left_s), _CHECK_S)
 
     def _check(self, reader: ReplyReader) -> None:
         self._calls.check()
         if not self.message_id:
-            patience_s = max(self.timeout_s, self._context.config.read_timeout.total_seconds())
-            if time.monotonic() >= self._began_s + patience_s:
-                raise Unavailable(f"agent {self.agent_id!r} was not read in time; nothing was sent")
+            if self._left_s() <= 0:
+                raise self._unsent()
         elif time.monotonic() >= self._deadline_s:
             self.finish(self.timed_out())
         elif reader.has_failed or not self.is_slow:
@@ -210,7 +253,7 @@ class AgentCall:
         """End the wait."""
         if self.outcome is None:
             self.outcome = outcome
-            self.notify()
+            self.wake.set()
 
     def unanswered(self, when: str = "") -> str:
         """Says why there is no reply yet."""
@@ -327,7 +370,7 @@ class ReplyReader(FollowedAgent):
         if call.key and not ending:
             call.released = released_calls(runtime_of(self.agent.document), self._context.now_ms())
         call.life = self.head.version
-        call.notify()
+        call.wake.set()
         return None
 
     def _failure(
@@ -336,7 +379,7 @@ class ReplyReader(FollowedAgent):
         """Why a call that has no reply will get none."""
         agent_id, message_id = self._agent_id, call.message_id
         runtime, is_unread = runtime_of(self.agent.document), cursor.is_unread(message_id)
-        is_open = is_unread or str(message_id) in runtime.get(DEFERRED, ())
+        is_open = _is_open(runtime, message_id, cursor)
         if (call.life or 0) < self._deleted_version:
             return AgentNotFound(f"agent {agent_id!r} was deleted before it replied")
         is_undone = not is_open and str(message_id) in runtime.get(UNDONE, ())
@@ -366,7 +409,7 @@ class ReplyReader(FollowedAgent):
             call.attempts = cursor.attempts[message_id]
         is_first, call.delay = not call.delay, self._delay(is_unread=is_unread)
         if is_first:
-            call.notify()  # its timeout counts now
+            call.wake.set()  # its timeout counts now
         return None
 
     def _has_left_inbox(self, message_id: int) -> bool:
@@ -389,9 +432,7 @@ class ReplyReader(FollowedAgent):
         if not outcome_of(self.agent.document):
             if self._knows_status or not is_slow:
                 return None
-            life = glanced_life(recovery, agent_id, self.next_offset)
-            route = route_of_life(*(life or noted_agent(recovery, agent_id)))
-            if route is None or not (route.given_up or route.status is RouteStatus.DONE):
+            if not may_have_ended(read_status(self._owner.life, agent_id, self.next_offset)[1]):
                 self._knows_status = True
                 return None
         ending: Exception = CallFailed(agent_id, "it has finished without a reply")
@@ -423,7 +464,7 @@ class ReplyReader(FollowedAgent):
         self.adopt(found)
 
     def _note(self, change: StateChange, admission: Admission) -> None:
-        self._knows_status &= change.kind not in ("BARRIER", "RESTORE", "RELEASE")
+        self._knows_status &= change.kind not in STATUS_KINDS
 
     def _take(self, change: StateChange, offset: int) -> None:
         """Replies are taken from the change, since a later one may remove them or the agent."""

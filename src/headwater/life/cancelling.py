@@ -8,7 +8,6 @@ that change it spawns no more, and its state lists all of its children.
 from __future__ import annotations
 
 import secrets
-import time
 from collections import defaultdict, deque
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
@@ -54,7 +53,7 @@ from headwater.state.model import Document
 from headwater.state.reports import own_round
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import spawns_of
-from headwater.threads import ElasticThreads, detached
+from headwater.threads import ElasticThreads, detached, pause
 from headwater.waves import Staged, apart, in_wave, shared
 
 _COMPLETION_S = 10.0
@@ -199,7 +198,7 @@ class Cancellation:
             if request.cancel is None or count <= before:
                 return request.cancel is None
             before = count
-            time.sleep(_STALLED_S)
+            pause(_STALLED_S)
         return False
 
     def _cancel(self, batch: Sequence[SelectedLife]) -> None:

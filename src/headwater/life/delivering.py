@@ -8,7 +8,6 @@ If that process dies, the reconciler calls :meth:`Deliveries.reopen`.
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -66,7 +65,7 @@ from headwater.state.life import (
 )
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
-from headwater.threads import check_cancelled
+from headwater.threads import WakeUp
 from headwater.tracing import continuing
 from headwater.waves import Staged, alone, apart
 
@@ -332,7 +331,7 @@ class _AgentWatch(FollowedAgent):
     """The agent of one delivery. It subscribes only if it has to read more than ``found``."""
 
     def __init__(self, recovery: Recovery, found: Recovered) -> None:
-        self._arrived = threading.Event()
+        self._arrived = WakeUp()
         super().__init__(recovery, found.agent_id, self._arrived.set)
         self.agent_id, self.found = found.agent_id, found
         self.agent, self.next_offset, self.is_loaded = found.agent, found.next_offset, True
@@ -344,10 +343,8 @@ class _AgentWatch(FollowedAgent):
         """Take in the next records, if they arrive in time."""
         before = self.head
         while self.head is before and (left_s := deadline_s - time.monotonic()) > 0:
-            self._arrived.clear()
             self.read_arrived(block=True)
             if self.head is before:
-                check_cancelled()
                 self._arrived.wait(min(left_s, _STEP_S))
 
     def adopt(self, found: Recovered) -> None:

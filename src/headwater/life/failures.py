@@ -64,9 +64,10 @@ BLOCKED = StepFault(
 )
 
 
-def timed_out(deadline_s: float) -> StepFault:
-    """The fault of a step that exceeded its deadline."""
-    return StepFault(text=f"a step took longer than {deadline_s:g} s", cause=causes.TIMEOUT)
+def timed_out(deadline_s: float, awaited: str = "") -> StepFault:
+    """The fault of a step that exceeded its deadline, perhaps while it waited for something."""
+    text = f"a step took longer than {deadline_s:g} s" + f", waiting for {awaited}" * bool(awaited)
+    return StepFault(text=text, cause=causes.TIMEOUT)
 
 
 def raised(problem: BaseException, retry_s: float | None = None) -> StepFault:

@@ -5,7 +5,6 @@ Otherwise each member would hand its place or permit to the next one (docs/decis
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -30,7 +29,7 @@ from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import agent_heads, agent_lives, look_many
 from headwater.state.life import children_of, outcome_of, start_of
 from headwater.state.spawns import spawns_of
-from headwater.threads import check_cancelled
+from headwater.threads import check_cancelled, pause
 from headwater.waves import Staged, apart
 
 T = TypeVar("T")
@@ -226,7 +225,7 @@ class FamilyHold:
             # A node that could not read the routes replies with an error, and is asked again.
             left = {name: left[name] for name in names if not answers[name]}
             if names := [name for name in names if all(r.error for r in answers[name])]:
-                time.sleep(0.0 if left else _POLL_S)
+                pause(0.0 if left else _POLL_S)
                 names = sorted(self._nodes(kinds).keys() & names)
         return names
 

@@ -1,4 +1,4 @@
-"""Whether and how a watched agent has ended, by the rules of a wait for its result."""
+"""Whether and how an agent has ended: the one rule of ``result``, ``call`` and ``watch``."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.agent.steps import is_asked_again
+from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.status import STATUSES, life_of, situation_of
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.selecting import glanced_life, route_of_life
-from headwater.log.fold import Agent
+from headwater.log.fold import Head
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
+from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
 from headwater.state.life import outcome_of
+from headwater.state.model import Document
 from headwater.state.tagged import to_tagged
 from headwater.state.types import NO_TYPES, Types
 
@@ -43,19 +46,58 @@ class WatchOutcome:
 DELETED = WatchOutcome(status="deleted", error="it was deleted")
 
 
-def outcome_at(lifecycle: Lifecycle, agent: Agent, until: int) -> WatchOutcome | None:
+STATUS_KINDS = frozenset({"BARRIER", "RESTORE", "RELEASE", "DELETE"})
+"""After these records, a waiter reads the status again. A pause or a quarantine is not in the
+state, but in a note: a BARRIER, which may also precede the owner's last change and its release.
+"""
+
+
+def outcome_at(lifecycle: Lifecycle, found: Recovered, until: int) -> WatchOutcome | None:
     """The outcome of an agent that has the records below ``until``, unless more work follows."""
-    recovery, agent_id, document = lifecycle.recovery, agent.head.agent_id, agent.document
-    if (stored := outcome_of(document)) is not None:
-        if is_asked_again(lifecycle.context, agent_id, document, until):
-            return None
-        status, types = STATUSES[situation_in(document)].value, recovery.types
-        return WatchOutcome(status=status, error=stored.error, _stored=stored.value, _types=types)
-    head, life = glanced_life(recovery, agent_id, until) or noted_agent(recovery, agent_id)
-    if head.version != agent.head.version or (route := route_of_life(head, life)) is None:
+    if outcome_of(document := found.agent.document) is not None:
+        return stored_outcome(lifecycle, found.agent_id, document, until)
+    head, route = read_status(lifecycle, found.agent_id, until)
+    return outcome_by_status(lifecycle, found, route) if head.version == found.version else None
+
+
+def stored_outcome(
+    lifecycle: Lifecycle, agent_id: str, document: Document, until: int | None
+) -> WatchOutcome | None:
+    """The outcome in a state, unless a message below the offset ``until`` reopens the agent."""
+    if (stored := outcome_of(document)) is None:
         return None
-    situation = situation_of(head, life_of(document), route, None)
+    if until is not None and is_asked_again(lifecycle.context, agent_id, document, until):
+        return None
+    status, types = STATUSES[situation_in(document)].value, lifecycle.recovery.types
+    return WatchOutcome(status=status, error=stored.error, _stored=stored.value, _types=types)
+
+
+def read_status(
+    lifecycle: Lifecycle, agent_id: str, until: int | None = None
+) -> tuple[Head, Route | None]:
+    """An agent's head, and its route as the log has it. With ``until``, it needs no request if the
+    connection has followed the records below that offset.
+    """
+    recovery = lifecycle.recovery
+    glanced = None if until is None else glanced_life(recovery, agent_id, until)
+    head, life = glanced or noted_agent(recovery, agent_id)
+    if not life.kind:  # a release of format 3 has noted no start, or there was none
+        return head, lifecycle.directory.route(agent_id)
+    return head, route_of_life(head, life)
+
+
+def may_have_ended(route: Route | None) -> bool:
+    """False if :func:`outcome_by_status` is None for any state, which then need not be read."""
+    return route is not None and (route.given_up or route.status is RouteStatus.DONE)
+
+
+def outcome_by_status(
+    lifecycle: Lifecycle, found: Recovered, route: Route | None
+) -> WatchOutcome | None:
+    """The outcome of an agent whose state has none: it needs a person, or was never started."""
+    situation = situation_of(found.head, life_of(found.agent.document), route, None)
     reaction, status = RULES[situation, LifeEvent.RESULT], STATUSES[situation].value
-    if reaction is Reaction.RAISE:
-        return WatchOutcome(status=status, error=f"it is {status}: {route.reason}")
-    return WatchOutcome(status=status) if reaction is Reaction.RETURN else None
+    if route is None or reaction is Reaction.WAIT or not lifecycle.lives.is_routed(found, route):
+        return None
+    error = f"it is {status}: {route.reason}" if reaction is Reaction.RAISE else None
+    return WatchOutcome(status=status, error=error)

@@ -5,37 +5,42 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from headwater.agent.staging import asking_end, glancing
-from headwater.agent.steps import is_asked_again
+from headwater.agent.waits import AgentWait, AwaitedAgent
 from headwater.errors import AgentFailed, AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.status import STATUSES, life_of, situation_of
+from headwater.fleet.status import STATUSES, life_of
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
+from headwater.life.outcomes import (
+    STATUS_KINDS,
+    WatchOutcome,
+    may_have_ended,
+    outcome_by_status,
+    read_status,
+    stored_outcome,
+)
 from headwater.life.selecting import glanced_life, route_of_life
-from headwater.log.fold import PATCHING, Admission, Agent, Head, advance
-from headwater.log.lives import NO_LIFE, LifeEntry
+from headwater.log.fold import PATCHING, Admission, Agent, advance
+from headwater.log.lives import NO_LIFE
 from headwater.log.records import StateChange
-from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
+from headwater.log.rules import Situation
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_agent
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
 from headwater.state.model import Document, new_document
 from headwater.state.values import pack
 from headwater.text import Content, utc
-from headwater.threads import check_cancelled, in_thread, waker
+from headwater.threads import in_thread, pause
 from headwater.waves import Staged, apart
 
 log = logging.getLogger("headwater.client")
@@ -70,7 +75,7 @@ class ResultWatch(FollowedAgent):
         self, life: Lifecycle, check: Callable[[], None], agent_id: str, timeout: timedelta | None
     ) -> None:
         super().__init__(life.recovery, agent_id)
-        self._context, self._statuses, self._lives = life.context, life.statuses, life.lives
+        self._life, self._context = life, life.context
         self._check = check
         self.timeout_s = math.inf if timeout is None else timeout.total_seconds()
         self._round_trips = round_trips_of(life.context.config)
@@ -91,32 +96,34 @@ class ResultWatch(FollowedAgent):
 
     def wait(self) -> Any:
         """See ``Client.result``."""
-        wake = threading.Event()
-        self._notify = wake.set
+        wake = self._new_wait()
         with closing(self):
             while (done := self._look()) is None:
-                wake.wait(self._pause_s())
                 if self._records > _UNPACED:
-                    time.sleep(_PACE_S)
-                wake.clear()
-                check_cancelled()
+                    pause(_PACE_S)
+                wake.wait(self._pause_s())
             return done.value
 
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread while nothing happens."""
-        wake = asyncio.Event()
-        self._notify = partial(waker().wake, wake)
+        wake = self._new_wait()
         with closing(self):
             done = await self._context.waves.of_reads.join(self._beginning(), "result")
             while done is None:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._pause_s()):
-                        await wake.wait()
                 if self._records > _UNPACED:
                     await asyncio.sleep(_PACE_S)
-                wake.clear()
+                await wake.wait_async(self._pause_s())
                 done = None if self._is_quiet() else await in_thread(self._look)
             return done.value
+
+    def _new_wait(self) -> AgentWait:
+        name, is_endless = self._agent_id, self.timeout_s == math.inf
+        awaited = AwaitedAgent(
+            self._context.config, name, lambda d: is_endless and not outcome_of(d)
+        )
+        wake = AgentWait(f"the result of agent {name!r}", awaited)
+        self._notify = wake.set
+        return wake
 
     def _beginning(self) -> Staged[Done | None]:
         """The first :meth:`_look`, for which concurrent calls share their request."""
@@ -139,8 +146,8 @@ class ResultWatch(FollowedAgent):
         """Note the status while the follower has it, which saves the requests of a later check."""
         with suppress(Unavailable):
             glanced = glanced_life(self._recovery, self._agent_id, found.next_offset)
-            if glanced is not None and glanced[1].status == RouteStatus.RUNNING:
-                self._read_status(glanced)
+            if glanced and glanced[1].kind and glanced[1].status == RouteStatus.RUNNING:
+                self._route, self._knows_status = route_of_life(*glanced), True
 
     def _is_quiet(self) -> bool:
         """Take in what has arrived, without blocking; whether :meth:`_look` can be skipped."""
@@ -183,7 +190,7 @@ class ResultWatch(FollowedAgent):
                 # Only the route says why a node has given it back.
                 route = self._context.directory.route(self._agent_id) or route
                 doing = _whereabouts(route, wait)
-            situation, report = self._statuses.describe(self.head, self._entry, route)
+            situation, report = self._life.statuses.describe(self.head, self._entry, route)
         except HeadwaterError:  # the caller expects a ResultTimeout
             return None, doing
         if situation is Situation.FAILING and report is not None:
@@ -247,10 +254,11 @@ class ResultWatch(FollowedAgent):
         if not self.is_loaded:
             self._glance(glanced)
         self.read_arrived(block=True)
-        has_ended = self._is_released and self._has_state and outcome_of(self.agent.document)
-        if has_ended and not self._is_asked_again(self.agent.document, self.next_offset):
-            self._context.causality.recovered(self.partition, self.next_offset)
-            self._done = self._outcome(self.agent.document)
+        document, until = self.agent.document, self.next_offset
+        is_known = self._is_released and self._has_state
+        if is_known and (outcome := stored_outcome(self._life, self._agent_id, document, until)):
+            self._context.causality.recovered(self.partition, until)
+            self._done = self._result(outcome, document)
         elif self._is_released:
             self._glance()
 
@@ -266,7 +274,7 @@ class ResultWatch(FollowedAgent):
 
     def _note(self, change: StateChange, admission: Admission) -> None:
         self._is_current = True
-        if change.kind in ("BARRIER", "RESTORE"):
+        if change.kind in STATUS_KINDS:
             self._knows_status = False
             self._look_at(self._long_s)
 
@@ -297,15 +305,11 @@ class ResultWatch(FollowedAgent):
             return True  # in the second case, the error names its present wait
         if self._knows_status or not is_due:
             return False
-        self._read_status(glanced_life(self._recovery, self._agent_id, self.next_offset))
-        route = self._route
-        return route is not None and (route.given_up or route.status is RouteStatus.DONE)
+        self._read_status(self.next_offset)
+        return may_have_ended(self._route)
 
-    def _read_status(self, glanced: tuple[Head, LifeEntry] | None = None) -> None:
-        head, life = glanced or noted_agent(self._recovery, self._agent_id)
-        self._route = route_of_life(head, life)
-        if not life.kind:  # a release of format 3 has noted no start, or there was none
-            self._route = self._context.directory.route(self._agent_id)
+    def _read_status(self, until: int | None = None) -> None:
+        _, self._route = read_status(self._life, self._agent_id, until)
         self._knows_status = True
 
     def _glance(self, found: Recovered | None = None) -> None:
@@ -335,34 +339,25 @@ class ResultWatch(FollowedAgent):
         self._wait, self._entry = wait_of(found.agent.document), life_of(found.agent.document)
         self._has_changed = self._is_released = False
         document = found.agent.document
-        is_reopened = self._is_asked_again(document, found.next_offset)
-        self._done = None if is_reopened else self._outcome(document)
+        outcome = stored_outcome(self._life, self._agent_id, document, found.next_offset)
+        self._done = self._result(outcome, document)
         if self._done is None:
             self.adopt(found)
             self._has_state, self._knows_status = True, False
             self._look_at(self._long_s)
 
-    def _is_asked_again(self, document: Document, until: int) -> bool:
-        """Whether its outcome is about to be removed."""
-        return bool(is_asked_again(self._context, self._agent_id, document, until))
-
-    def _outcome(self, document: Document) -> Done | None:
-        if (outcome := outcome_of(document)) is None:
-            return None
-        if outcome.error is not None:
+    def _result(self, outcome: WatchOutcome | None, document: Document) -> Done | None:
+        if outcome is not None and outcome.error is not None:
             raise failure_of(self._agent_id, document, outcome.error)
-        return Done(self._context.recovery.types.load(outcome.value))
+        return None if outcome is None else Done(outcome.value)
 
     def _result_by_status(self, found: Recovered) -> Done | None:
-        if (route := self._route) is None:
-            return None
         document = found.agent.document
-        reaction = RULES[situation_of(found.head, self._entry, route, None), LifeEvent.RESULT]
-        if reaction is Reaction.WAIT or not self._lives.is_routed(found, route):
-            return None
-        if reaction is Reaction.RETURN:  # an agent without a start stores no outcome for DONE
-            return self._outcome(self._recovery.look(self._agent_id).agent.document) or Done()
-        raise failure_of(self._agent_id, document, f"it is {route.status.lower()}: {route.reason}")
+        outcome = outcome_by_status(self._life, found, self._route)
+        if outcome is not None and outcome.error is None:  # it may have finished since `found`
+            document = self._recovery.look(self._agent_id).agent.document
+            outcome = stored_outcome(self._life, self._agent_id, document, None) or outcome
+        return self._result(outcome, document)
 
 
 def describe_wait(wait: StoredWait) -> str:

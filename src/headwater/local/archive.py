@@ -13,7 +13,6 @@ import hashlib
 import logging
 import os
 import tempfile
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -146,10 +145,11 @@ def _run(java: Java, kafka: Distribution, scratch: Path, archive: Path, group: i
         group=group,
     )
     timeout = PolledTimeout(_TRAINING_S)
-    while not live_brokers(node.port):
-        if broker.exit_status is not None or timeout.has_expired():
-            return broker
-        time.sleep(0.05)
+    is_over = timeout.wait_for(
+        lambda: broker.exit_status is not None or bool(live_brokers(node.port)), 0.05
+    )
+    if not is_over or broker.exit_status is not None:
+        return broker
     _exercise(f"127.0.0.1:{node.port}")
     broker.identity.signal(15)
     timeout.wait_for(lambda: not broker.running, 0.05)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -142,7 +142,7 @@ class Brokers:
             parts.append(f"  (log: {path})")
         return "\n".join(parts)
 
-    def end(self, nodes: Iterable[int], *, orderly_s: float = 0.0) -> None:
+    def end(self, nodes: Collection[int], *, orderly_s: float = 0.0) -> None:
         """Ends these brokers: with SIGTERM and this much time to finish, then with SIGKILL."""
         identities = [self.processes[node] for node in nodes if node in self.processes]
         if orderly_s:
@@ -156,22 +156,18 @@ class Brokers:
             identity.wait_gone(10.0)
         self._reap()
 
-    def _await_closed(self, nodes: Iterable[int], timeout_s: float) -> None:
+    def _await_closed(self, nodes: Collection[int], timeout_s: float) -> None:
         """Waits until the brokers are gone, or have closed their data and marked it so.
 
         A cluster's last controllers would go on for 5 s, waiting for a quorum that is not coming
         back. Their own log needs no closing: each append to it is synced.
         """
-        timeout = PolledTimeout(timeout_s)
-        open_nodes = [node for node in nodes if node in self.processes]
-        while open_nodes and not timeout.has_expired():
-            open_nodes = [
-                node
-                for node in open_nodes
-                if self.processes[node].alive
-                and not (self.directory / f"node-{node}" / _CLOSED_MARK).exists()
-            ]
-            time.sleep(_POLL_S)
+
+        def is_open(node: int) -> bool:
+            is_closed = (self.directory / f"node-{node}" / _CLOSED_MARK).exists()
+            return node in self.processes and self.processes[node].alive and not is_closed
+
+        PolledTimeout(timeout_s).wait_for(lambda: not any(map(is_open, nodes)), _POLL_S)
 
     def _reap(self) -> None:
         for node, child in list(self._children.items()):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import fcntl
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from headwater.clock import PolledTimeout
 from headwater.errors import LocalKafkaError
 from headwater.forks import closed_in_forks
 
@@ -21,15 +21,12 @@ def file_lock(path: Path, *, what: str, timeout_s: float) -> Iterator[None]:
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     try:
-        deadline = time.monotonic() + timeout_s
         with closed_in_forks(descriptor):
-            while not _try_lock(descriptor):
-                if time.monotonic() >= deadline:
-                    raise LocalKafkaError(
-                        f"another process has been busy with {what} for {timeout_s:.0f} s "
-                        f"(it holds {path}); try again when it is done"
-                    )
-                time.sleep(0.05)
+            if not PolledTimeout(timeout_s).wait_for(lambda: _try_lock(descriptor), 0.05):
+                raise LocalKafkaError(
+                    f"another process has been busy with {what} for {timeout_s:.0f} s "
+                    f"(it holds {path}); try again when it is done"
+                )
             yield
     finally:
         os.close(descriptor)

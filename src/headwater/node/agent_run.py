@@ -10,7 +10,8 @@ from headwater.agent.current import as_current
 from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
-from headwater.errors import EffectUnknown
+from headwater.agent.waits import StepWaits
+from headwater.errors import EffectUnknown, HeadwaterError
 from headwater.node.hosted import HostedAgent
 from headwater.node.kind_queue import RunningPlace
 from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
@@ -28,7 +29,7 @@ class AgentRun:
 
     __slots__ = (
         "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle", "interrupted",
-        "is_built_in", "place", "session", "task", "timer",
+        "is_built_in", "place", "session", "task", "timer", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -48,8 +49,16 @@ class AgentRun:
         """Raises if the step that has begun may no longer be called."""
         self.task: Any = None
         self.timer: Any = None
+        self.waits: StepWaits | None = None
+        """Those of its step, unless that has returned."""
         self._make = make
         self._agent: HostedAgent | None = None
+
+    def invalidate(self, error: HeadwaterError) -> None:
+        """Refuse all further changes with this error, and raise it in the waits of the step."""
+        self.control.invalidate(error)
+        if self.waits is not None:
+            self.waits.interrupt(error)
 
     def step(self) -> Any:
         """Call the agent's step. The first one also creates the agent's object, and lets it decide

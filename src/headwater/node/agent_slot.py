@@ -322,7 +322,7 @@ class AgentSlot:
             error = SessionClosed(f"agent {self.agent_id!r} was stopped before its step")
             with self._lock:
                 if self.abandon(run):
-                    run.control.invalidate(error)
+                    run.invalidate(error)
             raise error
 
     def end_step(self, run: AgentRun, pause_s: float | None) -> float | None:
@@ -456,7 +456,7 @@ class AgentSlot:
             if self.abandon(run) is None:
                 return False
             # Within the lock: the agent is claimed again at once.
-            run.control.invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
+            run.invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
             self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
             self.next_step_s = self._retry_s = self._clock() + seconds
             self.deferred_steps += counts

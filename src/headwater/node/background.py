@@ -19,7 +19,6 @@ Task = Callable[[], object]
 
 _RETRY_S, _LONGEST_RETRY_S = 0.5, 4.0
 _RETRIES = 120
-_MOST_SPARE = 2000
 
 
 class DueTasks:
@@ -75,7 +74,7 @@ class DueTasks:
 
     @property
     def _room(self) -> int:
-        return self._limit + min(self._spare, _MOST_SPARE) - self._threads
+        return self._limit + self._spare - self._threads
 
     def stop(self) -> None:
         """Start no more tasks."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,6 +22,7 @@ from headwater.log.causes import ERROR, Cause
 from headwater.node.background import TaskPool
 from headwater.node.outbox import Outbox
 from headwater.text import error_text
+from headwater.threads import pause, wait_until
 
 log = logging.getLogger("headwater.node")
 
@@ -91,7 +91,7 @@ class ReplyStream:
                 due_s = suspended_clock() + _KEEP_ALIVE_S
                 self.flush()
                 self._reply([], final=False)
-            time.sleep(_POLL_S)
+            pause(_POLL_S)
 
     def finish(self, error: str = "", cause: Cause = ERROR) -> None:
         """Send the final reply, once; ``error`` says why the command was refused or failed."""
@@ -263,13 +263,7 @@ class CommandQueue:
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until all commands are done; whether they were in time."""
-        deadline = suspended_clock() + timeout_s
-        pause = threading.Event()
-        while self._open:
-            if suspended_clock() > deadline:
-                return False
-            pause.wait(0.02)
-        return True
+        return wait_until(lambda: not self._open, 0.02, timeout_s)
 
     def _forget(self) -> None:
         now_s = suspended_clock()

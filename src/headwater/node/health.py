@@ -7,7 +7,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from headwater.fleet.records import NodeMode, PeerReport
 from headwater.forks import closed_in_forks
 from headwater.node.fleet import FleetFollower
 from headwater.process.endpoint import PATHS, Monitor
-from headwater.threads import Waker, waker
+from headwater.threads import WakeUp
 
 log = logging.getLogger("headwater.node")
 
@@ -86,7 +86,7 @@ class HealthEndpoint:
         self._bound = threading.Event()
         self._peers: dict[str, PeerHealth] = {}
         self._next_peer = 0
-        self._sleeping: tuple[Waker, asyncio.Event] | None = None
+        self._woken = WakeUp()
         self.monitor: Monitor | None = None
         """Its paths are served here, too."""
 
@@ -96,8 +96,7 @@ class HealthEndpoint:
 
     def wake(self) -> None:
         """Let :meth:`run` see its event now, and not only before its next probes."""
-        if (sleeping := self._sleeping) is not None:
-            sleeping[0].wake(sleeping[1])
+        self._woken.set()
 
     def await_address(self) -> str:
         """Wait until it listens, and return its address. Raises :class:`ConfigError`."""
@@ -147,14 +146,11 @@ class HealthEndpoint:
         async with ClientSession(
             connector=connector, timeout=ClientTimeout(total=self._interval_s)
         ) as session:
-            self._sleeping = waker(), (woken := asyncio.Event())
             while not stop.is_set():
                 began_s = suspended_clock()
                 await self._probe_peers(session)
                 left_s = self._interval_s - (suspended_clock() - began_s)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(woken.wait(), max(0.01, min(left_s, self._interval_s)))
-                woken.clear()
+                await self._woken.wait_async(max(0.01, min(left_s, self._interval_s)))
 
     async def _health(self, _: web.Request) -> web.Response:
         state = self._describe()

@@ -8,10 +8,10 @@ import asyncio
 import logging
 import math
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import NamedTuple
 
 from headwater.agent.tickets import PermitStore, Ticket
@@ -26,6 +26,7 @@ from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
 from headwater.node.limited import needs_place
 from headwater.state.life import start_of
+from headwater.threads import wait_until
 
 log = logging.getLogger("headwater.node")
 
@@ -133,14 +134,12 @@ class NodeHolds:
         """Return when the node has read all holds, and at least to ``ends``, since a deposed leader
         reports an old end. Raises :class:`Unavailable`.
         """
-        recovery, clock = self._host.life.recovery, self._host.clock
-        deadline_s = clock() + recovery.config.read_timeout.total_seconds()
+        recovery = self._host.life.recovery
+        timeout_s = recovery.config.read_timeout.total_seconds()
         for partition in range(partitions_of("routes")):
             end = max(recovery.scans.topic("routes").end(partition), ends.get(partition, 0))
-            while not self._has_read(partition, end):
-                if clock() > deadline_s:
-                    raise Unavailable("the node has not read the newest routes yet")
-                time.sleep(_POLL_S)
+            if not wait_until(partial(self._has_read, partition, end), _POLL_S, timeout_s):
+                raise Unavailable("the node has not read the newest routes yet")
 
     def tick(self) -> None:
         """Do what is due, without I/O. For one thread."""

@@ -540,7 +540,7 @@ class AgentHost:
     ) -> None:
         """Refuse all further changes of abandoned runs, and cancel their steps."""
         for _, run in ended:
-            run.control.invalidate(error)
+            run.invalidate(error)
         for driver in (self.async_steps, self.thread_steps):
             driver.forget(*(run for slot, run in ended if self.driver(slot) is driver))
             driver.cancel(*(r for s, r in ended if r.interrupted and self.driver(s) is driver))
@@ -548,7 +548,7 @@ class AgentHost:
 
     def time_out(self, slot: AgentSlot) -> None:
         """Abandon a step that exceeded its deadline."""
-        run, fault = slot.run, failures.timed_out(slot.kind.deadline_s)
+        run, fault = slot.run, failures.timed_out(slot.kind.deadline_s, self._awaited(slot))
         if run is None or (verdict := slot.fail(run, fault)) is None:
             return
         text = fault.text
@@ -557,6 +557,18 @@ class AgentHost:
         slot.kind.statistics.timed_out()
         log.warning("agent %s: %s", slot.agent_id, text)
         self._carry_out(slot, verdict)
+
+    def _awaited(self, slot: AgentSlot) -> str:
+        """Names what a step waits for, and whether the step itself keeps that agent queued."""
+        run = slot.run
+        if run is None or run.waits is None or not (waits := list(run.waits.open)):
+            return ""
+        name = "" if (awaited := waits[0].awaited) is None else awaited.agent_id
+        other, route = self.slots.get(name), self.routes.known(name)
+        is_queued = other.awaits_limit if other else route is not None and route.pending
+        is_same = run.place and route and self.kinds_by_name.get(route.kind) is slot.kind
+        hint = ", which needs one of the places in max_running that its callers keep"
+        return waits[0].what + hint * bool(is_queued and is_same)
 
     def _on_step_end(
         self, slot: AgentSlot, run: AgentRun, result: Any, problem: BaseException | None
@@ -603,7 +615,7 @@ class AgentHost:
             log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))
             return
         self.changed.add(slot)
-        run.control.invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
+        run.invalidate(SessionClosed(f"agent {slot.agent_id!r}: its step failed"))
         if verdict.action is FailureAction.DEFER:
             again = "agent %s: its step is repeated in %.1f s: %s"
             log.getChild("retries").info(again, slot.agent_id, fault.retry_s, Content(text))

@@ -11,7 +11,7 @@ import logging
 import os
 import sys
 import threading
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from headwater.agent.receiving import on_node_loop
+from headwater.agent.waits import StepWaits
 from headwater.clock import suspended_clock
 from headwater.node.agent_run import AgentRun
 from headwater.node.agent_slot import NEVER, AgentSlot
@@ -38,6 +39,8 @@ T = TypeVar("T")
 _TICK_S, _IDLE_TICK_S = 0.05, 0.5
 _BLOCKED_S = 0.25
 _THREADS_OF_RUN = _OWN_THREADS = 32
+_MOST_WAITING = 2000
+"""While so many threads wait in steps, their kinds begin no further step."""
 _RUN: ContextVar[AgentRun | None] = ContextVar("headwater_run", default=None)
 
 OnStepEnd = Callable[[AgentSlot, AgentRun, Any, BaseException | None], bool]
@@ -217,22 +220,23 @@ class StepLoop:
             if self._idle_tick is not None:
                 self._idle_tick.cancel()
                 self._tick()
-            run.task = self._loop.create_task(self._step(slot, run))
+            run.waits = waits = StepWaits(run.session)
+            run.task = self._loop.create_task(self._step(slot, run, waits))
             self._runs[run.task] = run
         elif wait_s < NEVER:
             run.timer = self._loop.call_later(wait_s, self._schedule, slot, run)
 
-    async def _step(self, slot: AgentSlot, run: AgentRun) -> None:
+    async def _step(self, slot: AgentSlot, run: AgentRun, waits: StepWaits) -> None:
         result, problem = None, None
         _RUN.set(run)
         on_node_loop.set(True)
         try:
-            with ObservedStep(run.session, slot.kind.name):
+            with waits, ObservedStep(run.session, slot.kind.name):
                 result = await run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit must not end the loop either
             problem = error
         end_forked_process(self._pid, problem)
-        run.task = None
+        run.task, run.waits = None, None if waits.has_returned else waits
         if self._on_end(slot, run, result, problem):
             self._schedule_next(slot, run)
         if self._retired:
@@ -322,7 +326,8 @@ class StepThreads(DueTasks):
         self.kind_of: dict[int, str] = {}
         """Of each task that has not begun."""
         self.busy: dict[threading.Thread, str] = {}
-        """The kind that each thread works for, unless its step hangs or waits for a permit."""
+        """The kind that each thread works for, unless its step hangs or waits."""
+        self._waiting: Counter[str] = Counter()
         self._ready: defaultdict[str, OrderedDict[int, None]] = defaultdict(OrderedDict)
         """The kind that was served last comes last."""
 
@@ -347,13 +352,19 @@ class StepThreads(DueTasks):
                 self._ready[kind].pop(number, None)
 
     @contextlib.contextmanager
-    def spare_thread(self) -> Iterator[None]:
-        """See `DueTasks`."""
-        kind = self.busy.pop(threading.current_thread(), None)
-        with super().spare_thread():
-            yield
-        if kind is not None:
-            self.busy[threading.current_thread()] = kind
+    def spare_for(self, kind: str) -> Iterator[None]:
+        """Within the block, in which a step only waits, another step may run in its place."""
+        with self.lock:
+            was_busy = self.busy.pop(threading.current_thread(), None)
+            self._waiting[kind] += 1
+        try:
+            with self.spare_thread():
+                yield
+        finally:
+            with self.lock:
+                self._waiting[kind] -= 1
+                if was_busy is not None:
+                    self.busy[threading.current_thread()] = was_busy
 
     def _run_next(self) -> bool:
         continues = super()._run_next()
@@ -366,6 +377,8 @@ class StepThreads(DueTasks):
                 self._ready[self.kind_of[number]][number] = None
         busy = list(self.busy.values())
         counts = {kind: busy.count(kind) for kind, due in self._ready.items() if due}
+        if self._spare >= _MOST_WAITING:  # not for other kinds, which these may be waiting for
+            counts = {kind: count for kind, count in counts.items() if not self._waiting[kind]}
         if self._room + self._idle <= 0:
             counts = {k: n for k, n in counts.items() if not (n and k in self._leaving_one)}
         if not counts:
@@ -416,10 +429,6 @@ class ThreadStepDriver:
             for run in runs:
                 self._pool_of(run).cancel(run.timer)
 
-    def spare_thread(self) -> contextlib.AbstractContextManager[None]:
-        """Within the block, in which a step only waits, another step may run in its place."""
-        return self._pool.spare_thread()
-
     def stop(self) -> None:
         """Begin no more steps."""
         self._pool.stop()
@@ -437,23 +446,24 @@ class ThreadStepDriver:
 
     def _step(self, slot: AgentSlot, run: AgentRun) -> bool:
         """Run a step if one is due; False if its thread was replaced meanwhile."""
+        waits = StepWaits(run.session, partial(self._pool_of(run).spare_for, slot.kind.name))
         with self._lock:
             wait_s = slot.begin_step(run)
             if wait_s == 0:  # else another thread may be in a step of this run
-                run.task = threading.current_thread()
+                run.task, run.waits = threading.current_thread(), waits
             elif wait_s < NEVER:  # under the same lock, or forget() could come in between
                 self._schedule(suspended_clock() + wait_s, slot, run)
         if wait_s > 0:
             return True
         result, problem = None, None
         try:
-            with ObservedStep(run.session, slot.kind.name):
+            with waits, ObservedStep(run.session, slot.kind.name):
                 result = run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit is a failed step, too
             problem = error
         end_forked_process(self._pid, problem)
         with self._lock:
-            run.task = None
+            run.task, run.waits = None, None if waits.has_returned else waits
             replaced = run in self._stuck
             self._stuck.discard(run)
         if self._on_end(slot, run, result, problem):

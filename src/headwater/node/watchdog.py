@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 
 from headwater.agent.lease import Lease
@@ -94,9 +94,7 @@ class NodeWatchdog:
 
     @contextmanager
     def _waiting_for_permit(self, ticket: Ticket) -> Iterator[None]:
-        """Surrounds a wait for a limit: if it is a step's, that step's deadline is stopped, and its
-        thread does not count.
-        """
+        """Surrounds a wait for a limit: if it is a step's, that step's deadline is stopped."""
         slot = None if ticket.owner is None else self._host.slots.get(ticket.owner.agent_id)
         if slot is None or (run := slot.run) is None or run.session is not ticket.owner:
             yield
@@ -104,9 +102,7 @@ class NodeWatchdog:
         try:
             ticket.notify = partial(self._host.places.proceed, slot, ticket.notify)
             slot.begin_wait(run, ticket)
-            is_busy = slot.kind.is_async or ticket.is_ended
-            with nullcontext() if is_busy else self._host.thread_steps.spare_thread():
-                yield
+            yield
         finally:
             slot.end_wait(ticket)
 

@@ -17,7 +17,7 @@ from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import PATCHING, Admission, Agent, admit, is_in_parts
 from headwater.log.records import StateChange
 from headwater.recovery.recover import Recovery
-from headwater.threads import check_cancelled
+from headwater.threads import pause
 
 Records = Iterator[tuple[int, StateChange]]
 """Records, each with its offset."""
@@ -147,9 +147,8 @@ class AgentLog:
             except LogEndsEarlier:  # another leader has the records
                 if time.monotonic() > deadline_s:
                     raise
-            check_cancelled()
             self._recovery.doubt_leaders()
-            time.sleep(_AGAIN_S)
+            pause(_AGAIN_S)
 
     def _scan(self, until: int) -> None:
         subscription, size_bytes = self.subscription, 0

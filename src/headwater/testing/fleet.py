@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -42,6 +41,7 @@ from headwater.threads import (
     current_caller,
     detached,
     retire_threads,
+    wait_until,
 )
 
 _THREADS_END_S = 5.0
@@ -162,7 +162,7 @@ class MemoryFleet:
                     return has_ended
                 has_news = partial(self._differs_from, len(cluster.records), cluster.now_ms)
             pause_s = min(patience_s, (due_ms - cluster.now_ms) / 1000)
-            if self._has_company() and _await_others(has_news, pause_s):
+            if self._has_company() and wait_until(has_news, _POLL_S, pause_s):
                 continue
             if due_ms == math.inf:
                 raise AssertionError(f"{what()}; no step is due, so this call would wait for ever")
@@ -178,7 +178,7 @@ class MemoryFleet:
             return is_free()
 
         if _turn_of.get() is self or self.in_step or timeout_s <= 0:
-            return _await_others(is_released, min(timeout_s, _PATIENCE_S))
+            return wait_until(is_released, _POLL_S, min(timeout_s, _PATIENCE_S))
         return self.wait(is_released, timeout_s, lambda: "an agent is not released")
 
     def _differs_from(self, records: int, now_ms: int) -> bool:
@@ -327,14 +327,6 @@ def _drain(tasks: deque[Callable[[], object]]) -> None:
         except IndexError:
             return
         detached(task)
-
-
-def _await_others(is_over: Callable[[], bool], timeout_s: float) -> bool:
-    deadline_s = time.monotonic() + timeout_s
-    while not (has_ended := is_over()) and time.monotonic() < deadline_s:
-        check_cancelled()
-        time.sleep(_POLL_S)
-    return has_ended
 
 
 def _report_unless_crash(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

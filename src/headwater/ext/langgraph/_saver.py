@@ -61,7 +61,7 @@ from headwater.ext.langgraph._checkpoints import (
     load_tuple,
     place_of,
 )
-from headwater.threads import waker
+from headwater.threads import WakeUp
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import DeltaChannelHistory
@@ -498,10 +498,9 @@ class _OptionalCoroutine(Coroutine[Any, Any, None]):
 
 async def _result_of(future: Future[T]) -> T:
     """As ``asyncio.wrap_future``, but calls that end together wake the event loop once."""
-    ended, wake = asyncio.Event(), waker().wake
-    future.add_done_callback(lambda _: wake(ended))
+    future.add_done_callback((ended := WakeUp()).set)
     try:
-        await ended.wait()
+        await ended.wait_async()
     finally:
         future.cancel()  # unless it has begun
     return future.result()

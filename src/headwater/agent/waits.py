@@ -1,0 +1,168 @@
+"""The one way to wait for another agent or process: a reply, result, version, message, permit or
+claim. Within a hosted step, such a wait gives the step's thread away and ends with the step.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+from headwater.config import Config
+from headwater.errors import ConfigError, HeadwaterError
+from headwater.state.model import Document
+from headwater.threads import WakeUp
+
+
+class AwaitedAgent(NamedTuple):
+    """The agent that has to act before a wait can end. ``is_open`` says whether it has yet to, by
+    its newest state; it is False for a wait that a timeout will end.
+    """
+
+    config: Config
+    agent_id: str
+    is_open: Callable[[Document], bool]
+
+
+class AgentWait(WakeUp):
+    """A wait for ``what``, such as "a permit". If the caller's step is abandoned, it raises the
+    error of that step's session.
+    """
+
+    __slots__ = ("awaited", "what")
+
+    def __init__(self, what: str, awaited: AwaitedAgent | None = None) -> None:
+        super().__init__()
+        self.what, self.awaited = what, awaited
+
+    def wait(self, timeout_s: float = math.inf) -> bool:
+        """See `WakeUp`."""
+        with self.blocking():
+            return super().wait(timeout_s)
+
+    @contextmanager
+    def blocking(self) -> Iterator[None]:
+        """Surrounds a wait that blocks this thread. Raises :class:`ConfigError` if it would close a
+        cycle of waiting steps.
+        """
+        if (step := _step.get()) is None or step.has_returned:
+            yield
+        else:
+            with step.waiting(self), step.blocking(self):
+                yield
+
+    async def wait_async(self, timeout_s: float = math.inf) -> bool:
+        """See `WakeUp`."""
+        step = _step.get()
+        with nullcontext() if step is None or step.has_returned else step.waiting(self):
+            return await super().wait_async(timeout_s)
+
+
+class StepWaits:
+    """The waits of one step, which runs within this block. Tasks and threads that inherit its
+    context count too. ``spare_thread`` lets another step run within its block; None for an async
+    step, which holds no thread.
+    """
+
+    __slots__ = ("_error", "_session", "_spare_thread", "_thread", "has_returned", "open")
+
+    def __init__(
+        self, session: Any, spare_thread: Callable[[], AbstractContextManager[None]] | None = None
+    ) -> None:
+        self._session, self._spare_thread = session, spare_thread
+        self._thread = threading.current_thread() if spare_thread else None
+        self._error: HeadwaterError | None = None
+        self.has_returned = False
+        """From then on, the waits of its background tasks are no longer the step's."""
+        self.open: set[AgentWait] = set()
+
+    def __enter__(self) -> None:
+        _step.set(self)
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        _step.set(None)
+        self.has_returned = kind is None and self._error is None
+        self._session = None  # a background task's context must not keep the state alive
+
+    def interrupt(self, error: HeadwaterError) -> None:
+        """Raise ``error`` in the present waits and in all later ones. Thread-safe."""
+        if not self.has_returned:
+            self._error = error
+            for wait in list(self.open):
+                wait.set()
+
+    @contextmanager
+    def waiting(self, wait: AgentWait) -> Iterator[None]:
+        """Surrounds each wait."""
+        try:
+            self.open.add(wait)  # first, so that an interruption either wakes it or is seen here
+            self._check()
+            yield
+            self._check()
+        finally:
+            self.open.discard(wait)
+
+    def _check(self) -> None:
+        if self._error is not None:
+            raise copy.copy(self._error)  # many waits may get it
+
+    @contextmanager
+    def blocking(self, wait: AgentWait) -> Iterator[None]:
+        """Surrounds a wait that blocks a thread."""
+        session = self._session
+        is_own = session is not None and threading.current_thread() is self._thread
+        with (
+            _unless_in_cycle(session, wait.awaited) if is_own and wait.awaited else nullcontext(),
+            nullcontext() if self._spare_thread is None else self._spare_thread(),
+        ):
+            yield
+
+
+_step: ContextVar[StepWaits | None] = ContextVar("headwater_step", default=None)
+
+_blocked: dict[tuple[str, str, str], tuple[Any, AwaitedAgent]] = {}
+"""The sessions of this process whose plain steps wait for an agent, by topics and agent id."""
+_blocked_lock = threading.Lock()
+
+
+def _address(config: Config, agent_id: str) -> tuple[str, str, str]:
+    return config.bootstrap_servers, config.prefix, agent_id
+
+
+@contextmanager
+def _unless_in_cycle(session: Any, awaited: AwaitedAgent) -> Iterator[None]:
+    """Refuse a wait that provably never ends: each step of the cycle is blocked, so its state is
+    final. Steps in other processes, and async ones, may still act; their deadlines end a cycle.
+    """
+    own, entry = _address(session._context.config, session.agent_id), (session, awaited)
+    try:
+        with _blocked_lock:  # so that only the last step to join a cycle fails
+            _blocked[own] = entry
+            if cycle := _cycle_from(own):
+                del _blocked[own]
+                raise ConfigError(
+                    f"agents wait for each other, so no step could end: {' -> '.join(cycle)}; use "
+                    "send() for one of them, or return a Wait"
+                )
+        yield
+    finally:
+        with _blocked_lock:
+            if _blocked.get(own) is entry:  # else this step was abandoned, and is being repeated
+                del _blocked[own]
+
+
+def _cycle_from(start: tuple[str, str, str]) -> list[str]:
+    path = [start]
+    while True:
+        awaited = _blocked[path[-1]][1]
+        address = _address(awaited.config, awaited.agent_id)
+        session, _ = _blocked.get(address, (None, None))
+        if session is None or session.ended or not awaited.is_open(session._document):
+            return []
+        if address in path:
+            return [repr(each[2]) for each in (*path, start)] if address == start else []
+        path.append(address)

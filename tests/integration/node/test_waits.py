@@ -1,0 +1,312 @@
+"""Every wait of a step gives its thread away and ends with the step; and all waits for an agent
+agree on how it has ended.
+"""
+
+import asyncio
+import secrets
+import threading
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+import headwater
+from headwater import AsyncClient, Done, HostedAgent, Wait
+from headwater.agent.inbox_writer import InboxWriter
+from headwater.fleet.records import RouteStatus
+from headwater.life import calling
+from headwater.node import step_drivers
+from headwater.node.hosted import kind_of
+from headwater.node.node import Node, NodeSettings
+from tests.support.clusters import fresh_config
+from tests.support.processes import eventually
+
+pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
+
+PATIENCE_S = 60
+TAKEN = headwater.Limit("taken", concurrency=1)
+
+
+def enter(block):
+    with block:
+        pass
+
+
+WAITS = {
+    "call": lambda hw, agent: hw.call("silent", 1, topic="unread"),
+    "call with a timeout": lambda hw, agent: hw.call("silent", 1, topic="unread", timeout=600),
+    "result": lambda hw, agent: hw.result("silent"),
+    "watch": lambda hw, agent: list(hw.watch("silent")),
+    "message": lambda hw, agent: agent.wait_for_message("never"),
+    "permit": lambda hw, agent: enter(TAKEN),
+    "claim": lambda hw, agent: hw.open("owned", timeout=600),
+}
+errors = defaultdict(list)
+
+
+class Waiter(HostedAgent):
+    def step(self, agent):
+        try:
+            WAITS[agent.state.task](self.hw, agent)
+        except BaseException as error:
+            errors[agent.agent_id].append(error)
+            raise
+
+
+class AsyncWaiter(Waiter):
+    """Cancelling its task does not stop the thread that waits."""
+
+    async def step(self, agent):
+        await asyncio.to_thread(Waiter.step, self, headwater.current_agent())
+
+
+class Quick(HostedAgent):
+    def step(self, agent):
+        return Done("ran")
+
+
+class Silent(HostedAgent):
+    max_attempts = 1
+
+    def step(self, agent):
+        with agent.change() as state:
+            for message in state.inbox.take("end"):
+                state.data["end"] = message.payload
+        if (end := agent.state.data.get("end")) == "raise":
+            raise ValueError("no quota")
+        return {"done": Done(7), "fail": headwater.Failed("no stock"), None: Wait("end")}[end]
+
+
+class Ring(HostedAgent):
+    """Waits for the agent in its task, before it would answer."""
+
+    def step(self, agent):
+        how, other = agent.state.task
+        if not agent.state.inbox.peek("go"):
+            return Wait("go")
+        try:
+            self.hw.result(other) if how == "result" else self.hw.call(other, 1, topic="ask")
+        except headwater.HeadwaterError as error:
+            return Done(repr(error))
+        return Done("")
+
+
+class AsyncRing(HostedAgent):
+    async def step(self, agent):
+        if not agent.state.inbox.peek("go"):
+            return Wait("go")
+        await AsyncClient(self.hw).call(agent.state.task, 1, topic="ask", key="k")
+        return Done()
+
+
+class Single(AsyncRing):
+    max_running = 1
+
+
+@pytest.fixture(scope="module")
+def config(headwater_kafka):
+    return fresh_config(headwater_kafka, partitions=1, lease="30s")
+
+
+@pytest.fixture(scope="module")
+def node(config):
+    classes = Waiter, AsyncWaiter, Quick, Silent, Ring, AsyncRing, Single
+    kinds = {cls.__name__: kind_of(cls) for cls in classes}
+    with closing(Node(config.with_(node_id="n"), kinds, NodeSettings(threads=1))) as made:
+        made.start()
+        yield made
+
+
+@pytest.fixture(scope="module")
+def hw(config, node):
+    with headwater.connect(config) as client, client.agent("owned"), TAKEN.using(client):
+        client.start("silent", kind=Silent)
+        yield client
+
+
+def started(hw, kind, task=None):
+    hw.start(name := f"{kind.__name__}-{secrets.token_hex(4)}", kind=kind, task=task)
+    return name
+
+
+def await_wait(node, name):
+    def waits():
+        run = (slot := node.host.slots.get(name)) and slot.run
+        return run and run.waits and run.waits.open
+
+    eventually(waits, PATIENCE_S, f"{name} waits")
+
+
+def time_out(node, name):
+    """The error of a step whose deadline passes now."""
+    slot = node.host.slots[name]
+    eventually(lambda: node.host._awaited(slot), PATIENCE_S, f"{name} waits")
+    slot.extend_deadline(-600)
+    eventually(lambda: slot.last_error, PATIENCE_S, "the step times out")
+    return slot.last_error
+
+
+@pytest.mark.parametrize("kind", [Waiter, pytest.param(AsyncWaiter, marks=pytest.mark.long)])
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_wait_gives_its_thread_away_and_ends_with_its_step(hw, node, wait, kind):
+    name = started(hw, kind, wait)
+    await_wait(node, name)
+    assert hw.result(started(hw, Quick), timeout=PATIENCE_S) == "ran"  # on the only thread
+    assert not errors[name]
+    node.host.abandon(node.host.slots[name], headwater.SessionClosed("abandoned"))
+    eventually(lambda: errors[name], PATIENCE_S, "the abandoned wait ends")
+    await_wait(node, name)
+    hw.cancel(name)
+    eventually(lambda: len(errors[name]) == 2, PATIENCE_S, "the cancelled wait ends")
+    assert all(isinstance(each, headwater.SessionClosed) for each in errors[name])
+    eventually(lambda: not node.host.thread_steps.stuck, PATIENCE_S, "its threads end")
+
+
+def test_a_send_to_a_full_inbox_does_not_wait(hw, config):
+    name = started(hw, Silent)
+    with headwater.connect(config.with_(max_inbox_messages=1)) as sender:
+        sender.send(name, 1)
+        for send in (sender.send, sender.call):
+            with pytest.raises(headwater.InboxFull):
+                send(name, 2)
+
+
+def test_the_most_waiting_steps_leave_threads_to_other_kinds(hw, node, monkeypatch):
+    monkeypatch.setattr(step_drivers, "_MOST_WAITING", 2)
+    names = [started(hw, Waiter, "message") for _ in range(4)]
+
+    def stepping():
+        return [name for name in names if (slot := node.host.slots.get(name)) and slot.stepping]
+
+    eventually(lambda: len(stepping()) == 2, PATIENCE_S, "two steps wait")
+    assert hw.result(started(hw, Quick), timeout=PATIENCE_S) == "ran"
+    assert len(stepping()) == 2
+    hw.cancel(*names)
+
+
+@pytest.mark.parametrize("ways", [["result"], ["call", "call"], ["call", "result", "call"]])
+def test_a_cycle_of_plain_steps_fails_at_once_and_names_its_agents(hw, ways):
+    names = [f"ring-{secrets.token_hex(4)}" for _ in ways]
+    for name, how, other in zip(names, ways, [*names[1:], names[0]], strict=True):
+        hw.start(name, kind=Ring, task=[how, other])
+    for name in names:
+        hw.send(name, None, topic="go")
+    results = [hw.result(name, timeout=PATIENCE_S) for name in names]
+    (error,) = [each for each in results if "ConfigError" in each]
+    assert "wait for each other" in error and all(name in error for name in names)
+
+
+def test_any_other_cycle_is_named_by_the_errors_of_its_deadlines(hw, node):
+    for name, other in ("ab", "ba"):
+        hw.start(name, kind=AsyncRing, task=other)
+    for name in "ab":
+        hw.send(name, None, topic="go")
+    assert time_out(node, "a").endswith("waiting for the reply of agent 'b'")
+    assert time_out(node, "b").endswith("waiting for the reply of agent 'a'")
+    hw.cancel("a", "b")
+
+
+def test_a_caller_that_keeps_the_place_of_its_callee_is_told_so(hw, node):
+    hw.start("callee", kind=Single)
+    hw.start("caller", kind=Single, task="callee")
+    eventually(lambda: hw.status("callee") == "waiting", PATIENCE_S, "the callee has had a step")
+    hw.send("caller", None, topic="go")
+    await_wait(node, "caller")
+    hw.wake("callee")
+    slot = node.host.slots["caller"]
+    eventually(lambda: "max_running" in node.host._awaited(slot), PATIENCE_S, "it is queued")
+    assert "agent 'callee', which needs one of the places" in time_out(node, "caller")
+    hw.cancel("caller", "callee")
+
+
+def blocking(hw, method, *args, **options):
+    found = getattr(hw, method)(*args, **options)
+    return list(found) if method == "watch" else found
+
+
+def awaiting(hw, method, *args, **options):
+    async def wait():
+        found = getattr(AsyncClient(hw), method)(*args, **options)
+        return [each async for each in found] if method == "watch" else await found
+
+    return asyncio.run(wait())
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("owner", "method", "error"),
+    [
+        (calling.ReplyReader, "recover", headwater.Unavailable),
+        (InboxWriter, "_is_admitted", headwater.InDoubt),
+    ],
+)
+def test_the_timeout_of_a_call_covers_requests_that_hang(
+    hw, monkeypatch, is_async, owner, method, error
+):
+    """Neither error is a ResultTimeout, which says that the message is stored."""
+    name, answers, real = started(hw, Silent), threading.Event(), getattr(owner, method)
+    monkeypatch.setattr(owner, method, lambda *args: answers.wait(PATIENCE_S) and real(*args))
+    timeout_s = 0.5 if owner is calling.ReplyReader else 5
+
+    async def call():
+        try:
+            if is_async:
+                await AsyncClient(hw).call(name, 1, timeout=timeout_s)
+            else:
+                await asyncio.to_thread(hw.call, name, 1, timeout=timeout_s)
+        finally:
+            answers.set()
+
+    with pytest.raises(error, match="in time"):
+        asyncio.run(call())
+
+
+def quarantine(hw, name):
+    hw.stop(name)
+    hw._directory.set_status(name, "Silent", RouteStatus.QUARANTINED, 9, "it crashed nodes")
+
+
+def delete(hw, name):
+    hw.stop(name)
+    hw.delete(name)
+
+
+def ends(how):
+    return lambda hw, name: hw.send(name, how, topic="end")
+
+
+ENDINGS = {
+    "done": (ends("done"), None),
+    "failed": (ends("fail"), headwater.AgentFailed),
+    "paused": (ends("raise"), headwater.AgentFailed),
+    "cancelled": (lambda hw, name: hw.cancel(name), headwater.AgentCancelled),
+    "quarantined": (quarantine, headwater.AgentFailed),
+    "deleted": (delete, headwater.AgentNotFound),
+}
+
+
+@pytest.mark.parametrize("status", ENDINGS)
+def test_result_call_and_watch_agree_on_how_an_agent_has_ended(hw, status):
+    (end, error), name = ENDINGS[status], started(hw, Silent)
+    with ThreadPoolExecutor(6) as pool:
+        waits = [
+            [
+                pool.submit(style, hw, "watch", name, until_finished=True, timeout=PATIENCE_S),
+                pool.submit(style, hw, "result", name, timeout=PATIENCE_S),
+                pool.submit(style, hw, "call", name, 1, topic="unread", timeout=PATIENCE_S),
+            ]
+            for style in (blocking, awaiting)
+        ]
+        eventually(lambda: len(hw.inbox(name)) == 2, PATIENCE_S, "the calls wait")
+        end(hw, name)
+    for watch, result, call in waits:
+        outcome = watch.result()[-1].outcome
+        assert outcome.status == status
+        if error is None:
+            assert result.result() == outcome.value == 7
+            assert isinstance(call.exception(), headwater.CallFailed)
+        else:
+            assert type(result.exception()) is type(call.exception()) is error
+            assert status in ("deleted", "cancelled") or outcome.error in str(result.exception())
+            assert status == "deleted" or str(call.exception()) == str(result.exception())
