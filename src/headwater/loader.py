@@ -85,8 +85,8 @@ def add_project_folder(folder: Path) -> None:
     """Let the application import from ``folder`` first, as a script in it would."""
     if str(folder) not in _standard_modules.folders and (hidden := _hidden_files(folder)):
         log.warning(
-            "%s cannot be imported, because Python's own modules of these names are in use; rename "
-            "those that your code imports",
+            "%s cannot be imported, because Python's own modules of these names are in use; if "
+            "your code imports such a file, rename it",
             ", ".join(hidden),
         )
     _standard_modules.folders.add(str(folder))

@@ -18,9 +18,9 @@ takeover          |     9.5 |        2.5 |     41.5 |    58.3 |               37
 MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.35}
 OTHER_MARGIN = 1.15
 """Any change of the code gives another schedule, and so other batches."""
-SEED = "2"
-"""In a few schedules, a detector makes 300 empty fetches at the end of `snapshots` within a second.
-That alone exceeds a margin, and hides other changes."""
+SEEDS = "1", "2", "3"
+"""If the first schedule exceeds a budget, the median of all decides. A single one can be unlucky: a
+reader polls for a commit marker that the simulator delays, or a wave of starts is split in two."""
 
 (_, *MEASURES), *ROWS = (
     [cell.strip() for cell in line.split("|")] for line in BUDGETS.strip("\n").splitlines()
@@ -48,12 +48,30 @@ def table(costs):
     return "\n".join(lines)
 
 
-def test_counts_are_within_their_budgets(tmp_path):
-    command = [sys.executable, "-m", "tests.simulation.costs", SEED]
+def measured(seed, folder):
+    command = [sys.executable, "-m", "tests.simulation.costs", seed]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("HEADWATER_")}
-    environment["XDG_DATA_HOME"] = str(tmp_path)
-    root = Path(__file__).parents[2]
-    costs = json.loads(subprocess.check_output(command, cwd=root, env=environment))
+    environment["XDG_DATA_HOME"] = str(folder / seed)
+    return json.loads(
+        subprocess.check_output(command, cwd=Path(__file__).parents[2], env=environment)
+    )
+
+
+def medians(runs):
+    """For each case and measure, the counts of the run with the middle total."""
+    return {
+        case: {
+            measure: sorted(runs, key=lambda run: total(run, case, measure))[1][case][measure]
+            for measure in MEASURES
+        }
+        for case, *_ in ROWS
+    }
+
+
+def test_counts_are_within_their_budgets(tmp_path):
+    costs = measured(SEEDS[0], tmp_path)
+    if any(overruns(costs)):
+        costs = medians([costs, *(measured(seed, tmp_path) for seed in SEEDS[1:])])
     print(f"\nTo accept the present counts, make this the table BUDGETS:\n{table(costs)}")
     grown = list(overruns(costs))
     assert not grown, "\n".join(grown)

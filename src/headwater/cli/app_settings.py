@@ -28,7 +28,8 @@ _IMPORT_S = 60.0
 
 class AppSettings:
     """Imports an application in a child process, and copies the variables that it sets into this
-    one. ``names`` are those that are Headwater's. ``names_kafka``: whether they choose the brokers.
+    one. ``names`` lists Headwater's own variables among them, and ``names_kafka`` says whether
+    they include the address of the brokers.
     """
 
     def __init__(self, specs: Sequence[str]) -> None:

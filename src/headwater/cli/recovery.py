@@ -5,11 +5,11 @@ and ``skip-record``.
 from __future__ import annotations
 
 import re
-import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -52,6 +52,7 @@ from headwater.errors import (
     PointNotFound,
     Unavailable,
 )
+from headwater.loader import add_project_folder
 from headwater.text import suggested
 
 if TYPE_CHECKING:
@@ -322,8 +323,7 @@ def load_function(name: str) -> Callable[..., Any]:
     module, _, attribute = name.partition(":")
     if not module or not attribute:
         raise click.UsageError(f"--through must be MODULE:FUNCTION, not {name!r}")
-    if "" not in sys.path:
-        sys.path.insert(0, "")
+    add_project_folder(Path.cwd())
     try:
         found: Any = import_module(module)
         for part in attribute.split("."):
