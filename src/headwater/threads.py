@@ -292,7 +292,7 @@ def call_within(timeout_s: float, submit: Callable[[], Future[T]]) -> Future[T] 
         call = context.run(submit)
         call.add_done_callback(has_ended.set)
         has_ended.wait(timeout_s)
-        return call if call.done() else None
+        return None if call.cancel() or not call.done() else call
     finally:
         cancelled.set()
 

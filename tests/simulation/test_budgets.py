@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 BUDGETS = """
                   | records | kB written | requests | kB read | services' requests | services' kB
 idle minute       |   600.0 |       55.7 |   1530.0 |    55.7 |             3776.0 |        178.9
@@ -68,6 +70,7 @@ def medians(runs):
     }
 
 
+@pytest.mark.timeout(720)
 def test_counts_are_within_their_budgets(tmp_path):
     costs = measured(SEEDS[0], tmp_path)
     if any(overruns(costs)):

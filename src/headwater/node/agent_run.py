@@ -55,8 +55,12 @@ class AgentRun:
         self._agent: HostedAgent | None = None
 
     def invalidate(self, error: HeadwaterError) -> None:
-        """Refuse all further changes with this error, and raise it in the waits of the step."""
+        """Refuse all further changes with this error, and :meth:`end_waits`."""
         self.control.invalidate(error)
+        self.end_waits(error)
+
+    def end_waits(self, error: HeadwaterError) -> None:
+        """Raise an error in the waits of the step, including those of its tasks and threads."""
         if self.waits is not None:
             self.waits.interrupt(error)
 

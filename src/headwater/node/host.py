@@ -540,15 +540,17 @@ class AgentHost:
     ) -> None:
         """Refuse all further changes of abandoned runs, and cancel their steps."""
         for _, run in ended:
-            run.invalidate(error)
+            run.control.invalidate(error)
         for driver in (self.async_steps, self.thread_steps):
             driver.forget(*(run for slot, run in ended if self.driver(slot) is driver))
             driver.cancel(*(r for s, r in ended if r.interrupted and self.driver(s) is driver))
-        self.changed.update(slot for slot, _ in ended)
+        for slot, run in ended:
+            run.end_waits(error)  # last, so that an async step gets its CancelledError instead
+            self.changed.add(slot)
 
-    def time_out(self, slot: AgentSlot) -> None:
-        """Abandon a step that exceeded its deadline."""
-        run, fault = slot.run, failures.timed_out(slot.kind.deadline_s, self._awaited(slot))
+    def time_out(self, slot: AgentSlot, awaited: str = "") -> None:
+        """Abandon a step that exceeded its deadline. ``awaited`` says what it was waiting for."""
+        run, fault = slot.run, failures.timed_out(slot.kind.deadline_s, awaited)
         if run is None or (verdict := slot.fail(run, fault)) is None:
             return
         text = fault.text
@@ -557,18 +559,6 @@ class AgentHost:
         slot.kind.statistics.timed_out()
         log.warning("agent %s: %s", slot.agent_id, text)
         self._carry_out(slot, verdict)
-
-    def _awaited(self, slot: AgentSlot) -> str:
-        """Names what a step waits for, and whether the step itself keeps that agent queued."""
-        run = slot.run
-        if run is None or run.waits is None or not (waits := list(run.waits.open)):
-            return ""
-        name = "" if (awaited := waits[0].awaited) is None else awaited.agent_id
-        other, route = self.slots.get(name), self.routes.known(name)
-        is_queued = other.awaits_limit if other else route is not None and route.pending
-        is_same = run.place and route and self.kinds_by_name.get(route.kind) is slot.kind
-        hint = ", which needs one of the places in max_running that its callers keep"
-        return waits[0].what + hint * bool(is_queued and is_same)
 
     def _on_step_end(
         self, slot: AgentSlot, run: AgentRun, result: Any, problem: BaseException | None

@@ -363,6 +363,8 @@ class StepThreads(DueTasks):
         finally:
             with self.lock:
                 self._waiting[kind] -= 1
+                if any(self._ready.values()):  # they may have been held back for this wait
+                    self._call_thread()
                 if was_busy is not None:
                     self.busy[threading.current_thread()] = was_busy
 

@@ -170,7 +170,7 @@ class NodeWatchdog:
             if slot.kind.is_async and self._host.async_steps.loop.is_blocked:
                 (self._replace_event_loop if self._restart is None else self._check_event_loop)()
             if slot.is_overdue(now_s):  # else another step had blocked it
-                self._host.time_out(slot)
+                self._host.time_out(slot, awaited_by(self._host, slot))
 
     def _check_event_loop(self) -> None:
         loop = self._host.async_steps.loop
@@ -237,6 +237,18 @@ class NodeWatchdog:
                 abandon_unless_in_call(self._host, slot, "another agent blocked the event loop")
             else:
                 self._host.schedule(slot)
+
+
+def awaited_by(host: AgentHost, slot: AgentSlot) -> str:
+    """What a step is waiting for, and whether it keeps that agent queued; empty if it is not."""
+    if (run := slot.run) is None or (step := run.waits) is None or not (waits := list(step.open)):
+        return ""
+    name = "" if (awaited := waits[0].awaited) is None else awaited.agent_id
+    other, route = host.slots.get(name), host.routes.known(name)
+    is_queued = other.awaits_limit if other else route is not None and route.pending
+    shares_places = run.place and route and host.kinds_by_name.get(route.kind) is slot.kind
+    hint = ", which needs one of the places in max_running that its callers keep"
+    return waits[0].what + hint * bool(is_queued and shares_places)
 
 
 def find_blocker(

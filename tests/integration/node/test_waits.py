@@ -19,6 +19,7 @@ from headwater.life import calling
 from headwater.node import step_drivers
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.node.watchdog import awaited_by
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 
@@ -59,6 +60,22 @@ class AsyncWaiter(Waiter):
 
     async def step(self, agent):
         await asyncio.to_thread(Waiter.step, self, headwater.current_agent())
+
+
+class Gatherer(HostedAgent):
+    """Waits in its own task, and in one that it does not await."""
+
+    async def step(self, agent):
+        async def wait():
+            try:
+                await AsyncClient(self.hw).result("silent")
+            except BaseException as error:
+                errors[agent.agent_id].append(type(error))
+                raise
+
+        self.background = asyncio.create_task(wait())
+        self.background.add_done_callback(asyncio.Task.exception)
+        await wait()
 
 
 class Quick(HostedAgent):
@@ -111,7 +128,7 @@ def config(headwater_kafka):
 
 @pytest.fixture(scope="module")
 def node(config):
-    classes = Waiter, AsyncWaiter, Quick, Silent, Ring, AsyncRing, Single
+    classes = Waiter, AsyncWaiter, Gatherer, Quick, Silent, Ring, AsyncRing, Single
     kinds = {cls.__name__: kind_of(cls) for cls in classes}
     with closing(Node(config.with_(node_id="n"), kinds, NodeSettings(threads=1))) as made:
         made.start()
@@ -141,7 +158,7 @@ def await_wait(node, name):
 def time_out(node, name):
     """The error of a step whose deadline passes now."""
     slot = node.host.slots[name]
-    eventually(lambda: node.host._awaited(slot), PATIENCE_S, f"{name} waits")
+    eventually(lambda: awaited_by(node.host, slot), PATIENCE_S, f"{name} waits")
     slot.extend_deadline(-600)
     eventually(lambda: slot.last_error, PATIENCE_S, "the step times out")
     return slot.last_error
@@ -161,6 +178,15 @@ def test_a_wait_gives_its_thread_away_and_ends_with_its_step(hw, node, wait, kin
     eventually(lambda: len(errors[name]) == 2, PATIENCE_S, "the cancelled wait ends")
     assert all(isinstance(each, headwater.SessionClosed) for each in errors[name])
     eventually(lambda: not node.host.thread_steps.stuck, PATIENCE_S, "its threads end")
+
+
+def test_an_async_step_is_cancelled_and_the_waits_of_its_other_tasks_end(hw, node):
+    name = started(hw, Gatherer)
+    await_wait(node, name)
+    eventually(lambda: len(node.host.slots[name].run.waits.open) == 2, PATIENCE_S, "both wait")
+    hw.cancel(name)
+    eventually(lambda: len(errors[name]) == 2, PATIENCE_S, "both waits end")
+    assert set(errors[name]) == {asyncio.CancelledError, headwater.SessionClosed}
 
 
 def test_a_send_to_a_full_inbox_does_not_wait(hw, config):
@@ -215,7 +241,7 @@ def test_a_caller_that_keeps_the_place_of_its_callee_is_told_so(hw, node):
     await_wait(node, "caller")
     hw.wake("callee")
     slot = node.host.slots["caller"]
-    eventually(lambda: "max_running" in node.host._awaited(slot), PATIENCE_S, "it is queued")
+    eventually(lambda: "max_running" in awaited_by(node.host, slot), PATIENCE_S, "it is queued")
     assert "agent 'callee', which needs one of the places" in time_out(node, "caller")
     hw.cancel("caller", "callee")
 
