@@ -7,7 +7,6 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
 
 from confluent_kafka import Message
-from confluent_kafka.admin import ClusterMetadata
 from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
@@ -19,7 +18,6 @@ from headwater.config import Config
 from headwater.encryption.local import temporary_cipher
 from headwater.errors import ConfigError, HeadwaterError, PointNotFound, Unavailable, Unprovable
 from headwater.kafka import clients
-from headwater.kafka.errors import mapped
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.positions import PositionCheck
@@ -170,15 +168,10 @@ class Source:
         return Manifest(
             partitions=self.partitions,
             prefix=self.config.prefix,
-            cluster_id=str(self._metadata().cluster_id),
+            cluster_id=str(clients.metadata(clients.admin(self.config), self.config).cluster_id),
             created_at=topics_created_at(self._readers),
             format=FORMAT,
         )
-
-    def _metadata(self) -> ClusterMetadata:
-        admin = clients.admin(self.config)
-        with mapped(f"listing the topics of {self.config.bootstrap_servers}"):
-            return admin.list_topics(timeout=self.config.read_timeout.total_seconds())
 
     def close(self) -> None:
         """Disconnect."""

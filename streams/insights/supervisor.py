@@ -46,7 +46,7 @@ def run(
         raise ConfigError(f"insights needs Faust: {install_hint('streams')}")
     environment = _environment(config, environ or os.environ)
     monitor = Monitor(config, ProcessRole.INSIGHTS)
-    with stop_on_signal(stop) as stopping, monitor.serving():
+    with stop_on_signal(stop, limit_s=config.stop_limit_s) as stopping, monitor.serving():
         outlast(partial(_supervise, config, monitor, environment, windows or Windows()), stopping)
 
 

@@ -150,7 +150,7 @@ class Compactor:
         self._is_idle = False
         """Whether the partitions that it reads are paused, and watched."""
         self._closed_counts = Counts()
-        self._lag = Lag()
+        self._lag = Lag(self._ends_of)
         self._report = Throttle(_REPORT_S)
         self._lag_s = -math.inf
         self._shown_offsets: dict[int, int | None] = {}
@@ -179,7 +179,6 @@ class Compactor:
         self._start_places(range(self._partitions))
         self._member = self._join()
         self._watch = EventWatch(self._config)
-        self._lag.ask = self._ends_of
         log.info(
             "compactor %s started: %d partitions, commits within %g ms",
             self._config.node_id, self._partitions,

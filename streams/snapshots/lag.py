@@ -19,9 +19,9 @@ class Lag:
     as their leaders answer; it may block.
     """
 
-    def __init__(self, ask: Callable[[Collection[int]], Mapping[int, int]] | None = None) -> None:
+    def __init__(self, ask: Callable[[Collection[int]], Mapping[int, int]]) -> None:
         self.ends: dict[int, int] = {}
-        self.ask = ask
+        self._ends_of = ask
         self._looking: Future[None] | None = None
         self._waited: dict[int, tuple[int, int]] = {}
 
@@ -32,8 +32,7 @@ class Lag:
 
     def _ask(self, numbers: Collection[int]) -> None:
         try:
-            if self.ask is not None:
-                self.ends.update(self.ask(numbers))
+            self.ends.update(self._ends_of(numbers))
         except HeadwaterError as error:
             log.debug("end offsets of events not updated: %s", error)
 

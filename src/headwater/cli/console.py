@@ -48,7 +48,7 @@ def console(address: str | None, socket_fd: int | None) -> None:
     config = load_config()
     with _listen(address) if socket_fd is None else socket.socket(fileno=socket_fd) as listening:
         silence_client_logs()
-        with stop_on_signal() as stop, withholding_content(config):
+        with stop_on_signal(limit_s=config.stop_limit_s) as stop, withholding_content(config):
             if socket_fd is None:
                 echo(url_of(listening))
             _serve(config, listening, stop, _program(config))

@@ -20,10 +20,10 @@ import click
 from headwater.cli.app_settings import keeping_settings
 from headwater.cli.connection import child_command, load_config
 from headwater.cli.errors import Exit
-from headwater.cli.node_process import SILENCE_S, exit_now
+from headwater.cli.node_process import SILENCE_S
 from headwater.cli.output import say
 from headwater.errors import ConfigError
-from headwater.process.signals import STOPS, handling
+from headwater.process.signals import STOPS, exit_now, handling
 from headwater.text import LogFormatter, keep_loggers_enabled, printable
 
 if TYPE_CHECKING:

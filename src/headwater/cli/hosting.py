@@ -14,7 +14,6 @@ from headwater.cli.services import bind, check_strategy, check_webhooks, default
 from headwater.process.services import SERVICES, missing_services
 
 _ALIVE_S = 1.0
-_STOP_S = 30.0
 _PATIENT = {"retention", "backup", "insights"}
 """No agent waits for these, and they catch up with what they have missed."""
 
@@ -31,7 +30,7 @@ def services(names: tuple[str, ...], socket_fd: int | None) -> None:
     """
     from headwater.kafka.checked import checking_once
     from headwater.process.hosting import hosting
-    from headwater.process.program import beating_together, exit_after, stop_on_signal
+    from headwater.process.program import beating_together, stop_on_signal
     from headwater.process.supervise import connect_to_supervisor
 
     alive = connect_to_supervisor() or (lambda: None)
@@ -52,7 +51,7 @@ def services(names: tuple[str, ...], socket_fd: int | None) -> None:
             node_id = f"{config.node_id}-{name}"
             runs[name] = bind(name, default_options(name), HEADWATER_NODE_ID=node_id)
     later = _PATIENT if "compactor" in runs else ()
-    with stop_on_signal() as stop, checking_once(), beating_together(config), hosting(runs, later):
+    signals = stop_on_signal(limit_s=config.stop_limit_s)
+    with signals as stop, checking_once(), beating_together(config), hosting(runs, later):
         while not stop.wait(_ALIVE_S):
             alive()
-        exit_after(_STOP_S)

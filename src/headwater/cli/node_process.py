@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
-import sys
-import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from pathlib import Path
-from types import FrameType
-from typing import Any, NoReturn
+from typing import Any
 
 import click
 
@@ -27,7 +22,7 @@ from headwater.cli.options import (
 )
 from headwater.cli.output import say
 from headwater.errors import ConfigError
-from headwater.process.signals import STOPS, handling
+from headwater.process.signals import exit_now
 from headwater.text import install_hint, keep_loggers_enabled
 
 log = logging.getLogger("headwater.node")
@@ -110,7 +105,7 @@ def run(
         from headwater.node.node import run as run_node
         from headwater.process.endpoint import Monitor
         from headwater.process.logs import withholding_content
-        from headwater.process.program import settled
+        from headwater.process.program import stop_on_signal
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] == "headwater":
             raise
@@ -134,7 +129,9 @@ def run(
     )
     monitor = Monitor(config, "node")
     click.get_current_context().with_resource(withholding_content(config))
-    with settled(), monitor.serving(), _stop_event(settings.grace_s + SHUTDOWN_S) as stopping:
+    signals = stop_on_signal(limit_s=settings.grace_s + SHUTDOWN_S)
+    stopping = click.get_current_context().with_resource(signals)  # until the process ends
+    with monitor.serving():
         with checking_once():
             made = connect_node(config, kinds, settings, alive, stopping)
         if made is not None:
@@ -169,30 +166,3 @@ def _supervise(
         ),
         say,
     )
-
-
-@contextlib.contextmanager
-def _stop_event(limit_s: float) -> Iterator[threading.Event]:
-    """An event that the first signal sets. The process ends at the second signal, or ``limit_s``
-    after the first.
-    """
-    from headwater.process.program import exit_after
-
-    stopping = threading.Event()
-
-    def handle(number: int, frame: FrameType | None) -> None:
-        if stopping.is_set():
-            exit_now(128 + number)
-        stopping.set()
-        exit_after(limit_s)
-
-    click.get_current_context().with_resource(handling(STOPS, handle))  # until the process ends
-    yield stopping
-
-
-def exit_now(code: int) -> NoReturn:
-    """End the process, whatever its threads do."""
-    with contextlib.suppress(OSError):
-        sys.stdout.flush()
-        sys.stderr.flush()
-    os._exit(code)

@@ -1,15 +1,22 @@
-"""What happens to a process's connections when it forks, or exits without closing them."""
+"""What happens to a process's connections when they close, when it forks, and when it exits."""
 
 from __future__ import annotations
 
 import atexit
 import ctypes
+import logging
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import wait
 from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
+
+from headwater.threads import ElasticThreads
+
+log = logging.getLogger("headwater.client")
 
 T = TypeVar("T")
 
@@ -54,6 +61,23 @@ def never_free(objects: Iterable[object]) -> None:
     """
     for each in objects:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(each))
+
+
+def close_within(limit_s: float, close: Callable[[], object], what: str) -> None:
+    """Call ``close`` on another thread, and wait at most ``limit_s`` for it. A request to a broker
+    that does not answer cannot be interrupted; that thread finishes once the request times out.
+    """
+    threads, closed = ElasticThreads(1, "headwater-close"), None
+    # While the interpreter ends, starting a thread hangs, or since Python 3.12 raises.
+    with suppress(RuntimeError):
+        closed = None if sys.is_finalizing() else threads.submit(close)
+    if closed is None:
+        close()
+    elif wait([closed], limit_s).done:
+        threads.retire()
+        closed.result()
+    else:
+        log.warning("%s has not stopped in time, and finishes in the background", what)
 
 
 def before_executors_stop(call: Callable[[], None]) -> None:

@@ -6,6 +6,7 @@ import heapq
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta, tzinfo
@@ -31,7 +32,7 @@ from headwater.agent.transaction import Transaction, TransactionWriters
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.green import check_real_threads
 from headwater.client.history import AgentHistories
-from headwater.client.lifetime import WeakRegistry, follow_process, never_free
+from headwater.client.lifetime import WeakRegistry, close_within, follow_process, never_free
 from headwater.client.migrations import Migrations, StateUpgrades
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.client.watching import StateWatch, Update, UpdateWatch, Watch, WatchedState
@@ -1178,7 +1179,18 @@ class Client:
             if self._blocked is not None:
                 return
             self._block(SessionClosed("this connection was closed"))
-        with ExitStack() as rest:  # done even if a signal ends one of these waits
+        began_s = time.monotonic()
+        try:
+            self._permits.close(min(timeout_s, self.config.timing.lease.total_seconds()))
+            if left := self._publisher.close(began_s + timeout_s - time.monotonic()):
+                log.error("%d changes were never acknowledged", left)
+        finally:  # also if a signal ends one of these waits
+            left_s = began_s + self.config.stop_limit_s - time.monotonic()
+            close_within(left_s, partial(self._disconnect, release=release), "the connection")
+
+    def _disconnect(self, *, release: bool) -> None:
+        # From the last line to the first, also after an error. Releases need the lease's producer.
+        with ExitStack() as rest:
             rest.callback(flush_log)
             rest.callback(self._context.waves.retire)
             rest.callback(self._calls.threads.retire)
@@ -1190,9 +1202,6 @@ class Client:
             rest.callback(self._claims.close, self.config.timing.lease.total_seconds())
             for session in self._sessions if release else ():
                 rest.callback(session.release_soon)
-            self._permits.close(min(timeout_s, self.config.timing.lease.total_seconds()))
-            if left := self._publisher.close(timeout_s):
-                log.error("%d changes were never acknowledged", left)
 
     def _at_exit(self) -> None:
         """Close a connection that the program left open, and release its agents as those of dropped

@@ -311,6 +311,13 @@ class Config:
         )
 
     @property
+    def stop_limit_s(self) -> float:
+        """How long a service or a connection may take to stop: the send timeout for its last
+        records, and ten seconds to leave its groups and disconnect.
+        """
+        return self.send_timeout.total_seconds() + 10.0
+
+    @property
     def erase_step_ms(self) -> int:
         """The time for each step of an erasure, such as closing a segment or compacting it."""
         within = self.erase_within

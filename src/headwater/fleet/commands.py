@@ -188,10 +188,10 @@ class CommandClient:
         sender: Sender | None = None,
         via: SharedConsumer | None = None,
     ) -> None:
+        self._feed = Feed(config, "replies", "end", via)  # first: if it fails, nothing is open
         self._sender = sender or Sender(config)
         self._owns_sender = sender is None
         self._issued_by = issued_by
-        self._feed = Feed(config, "replies", "end", via)
 
     def command(
         self,

@@ -10,6 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -296,8 +297,9 @@ class Sender:
         self._producer.poll(0)
 
     def close(self) -> None:
-        """Flush for a few seconds at most."""
-        self._producer.flush(min(self._timeout_s, 5.0))
+        """Flush for a few seconds at most, and disconnect."""
+        with closing(self._producer):
+            self._producer.flush(min(self._timeout_s, 5.0))
 
     def disconnect(self) -> None:
         """End the producer's threads and connections."""

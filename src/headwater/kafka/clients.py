@@ -26,7 +26,7 @@ from headwater.kafka.errors import is_refused_login, mapped, to_headwater
 from headwater.kafka.leaders import KnownLeaders, LeaderSearch
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
-from headwater.kafka.producer import CheckedProducer
+from headwater.kafka.producer import CheckedProducer, ClosedProducer
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
 from headwater.kafka.quotas import Throttling
 from headwater.kafka.resent_ends import EndTxnLog
@@ -176,19 +176,6 @@ def producer(config: Config, **properties: Any) -> Producer:
     return cast("Producer", CheckedProducer(client, merged, ends))
 
 
-class _ClosedProducer:
-    """In place of a producer that was closed, for threads that still call it."""
-
-    def produce(self, *_: object, **__: object) -> None:
-        raise KafkaException(KafkaError(KafkaError._STATE, "this connection was closed"))
-
-    def poll(self, *_: object) -> int:
-        return 0
-
-    list_topics = produce
-    flush = purge = __len__ = poll
-
-
 class LastingProducer:
     """A producer that outlasts fatal errors. After one, as when brokers have lost records,
     librdkafka refuses all further records, so a new client takes its place, as it does for one that
@@ -279,7 +266,7 @@ class LastingProducer:
         Its own ``close`` would free it under such a call.
         """
         with self._lock:
-            client, self.client = self.client, cast("Producer", _ClosedProducer())
+            client, self.client = self.client, cast("Producer", ClosedProducer())
             self._refused = None
         self._stranded.reset()
         with suppress(KafkaException, SystemError):  # after a fatal error

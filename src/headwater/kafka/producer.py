@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.cimpl import Producer
@@ -95,6 +95,21 @@ class _Lane:
         if self.check.invented >= 0:
             self.check = _ReportCheck()
         return self.check
+
+
+class ClosedProducer:
+    """In place of a producer that was closed, for threads that still call it."""
+
+    def produce(self, *_: object, **__: object) -> None:
+        """Refuse the call."""
+        raise KafkaException(KafkaError(KafkaError._STATE, "this connection was closed"))
+
+    def poll(self, *_: object) -> int:
+        """Do nothing."""
+        return 0
+
+    begin_transaction = list_topics = produce
+    close = flush = purge = __len__ = poll
 
 
 class CheckedProducer:
@@ -237,6 +252,17 @@ class CheckedProducer:
                 place = {"topic": record.topic, "partition": record.partition, "key": record.key}
                 record.to(error, Message(**place, value=record.value, error=error))
         return count
+
+    def abort_transaction(self, timeout: float) -> None:
+        """As that of librdkafka's producer. After a timeout it disconnects, because the client's
+        ``close`` would wait for the same abort, without a time limit.
+        """
+        try:
+            self.client.abort_transaction(timeout)
+        except KafkaException as error:
+            if error.args[0].code() == KafkaError._TIMED_OUT:
+                self.client = cast("Producer", ClosedProducer())
+            raise
 
     def begin_transaction(self) -> None:
         """As that of librdkafka's producer, unless the end of an earlier one may still arrive."""

@@ -186,7 +186,7 @@ class CommandQueue:
         self._node_id = node_id
         self._outbox = outbox
         self._execute, self._on_open = execute, on_open
-        self._tasks = tasks or TaskPool(_PARALLEL)
+        self.tasks = tasks or TaskPool(_PARALLEL)
         self._lock = threading.Lock()
         self._open: list[QueuedCommand] = []
         self._replies: dict[str, ReplyStream] = {}
@@ -225,7 +225,7 @@ class CommandQueue:
             return
         agents = frozenset(each.agent_id for each in command.agents)
         queued = QueuedCommand(command, reply, agents, suspended_clock())
-        self._enter(queued, lambda each: self._tasks.submit(partial(self._run, each)))
+        self._enter(queued, lambda each: self.tasks.submit(partial(self._run, each)))
 
     def _enter(self, queued: QueuedCommand, proceed: Callable[[QueuedCommand], object]) -> None:
         with self._lock:
@@ -243,7 +243,7 @@ class CommandQueue:
         """Take a command out of the order until ``is_over``, and then put it last."""
         has_turn = threading.Event()
         self._remove(queued)
-        with self._tasks.spare_thread():
+        with self.tasks.spare_thread():
             try:
                 queued.reply.keep_alive_until(is_over)
             finally:

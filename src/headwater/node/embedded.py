@@ -24,13 +24,14 @@ from headwater.client.aio import AsyncClient
 from headwater.client.connection import resolved_config
 from headwater.client.green import check_real_threads
 from headwater.client.hosting import use_migrations
-from headwater.client.lifetime import before_executors_stop, never_free
+from headwater.client.lifetime import before_executors_stop, close_within, never_free
 from headwater.config import Config, Settings
 from headwater.config.convert import DurationLike, as_address, as_count, as_duration
 from headwater.errors import ConfigError, LocalKafkaError, describe
 from headwater.local.lock import file_lock
 from headwater.local.paths import nodes_dir
 from headwater.loops import LoopThreads
+from headwater.node import SHUTDOWN_S
 from headwater.node.debugging import allowing_breakpoints
 from headwater.node.hosted import AgentKind, HostedAgent, by_every_name, kinds_of
 from headwater.process.logs import withholding_content
@@ -166,16 +167,20 @@ class _RunningHost:
         keep_loggers_enabled()
         _warn_if_unintended()
         self._close_outdated()
-        with ExitStack() as parts:
+        with ExitStack() as parts, ExitStack() as node:
             parts.enter_context(withholding_content(config))
             parts.enter_context(allowing_breakpoints())
-            name, folder = parts.enter_context(_reserved_name(config, kinds))
+            # A node that outlasts its time limit must keep its name, and log no content.
+            node.enter_context(withholding_content(config))
+            name, folder = node.enter_context(_reserved_name(config, kinds))
             # Not the node's client: this one outlasts a node that is drained or replaced.
             self.client = _HostClient(config.with_(node_id=f"{name}-client"), settings.types, self)
             parts.callback(Client.close, self.client)
             use_migrations(self.client, {n: k.migrations for n, k in by_every_name(kinds).items()})
             settings = replace(settings, data_dir=folder)
-            parts.enter_context(_running(config.with_(node_id=name), kinds, settings))
+            node.enter_context(_running(config.with_(node_id=name), kinds, settings))
+            limit_s = settings.grace_s + SHUTDOWN_S
+            parts.callback(close_within, limit_s, node.pop_all().close, f"node {name}")
             self._parts = parts.pop_all()
         _hosts.add(self)
         # The newest hook runs first, so the node drains before its connection is closed.

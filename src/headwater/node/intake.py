@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 from headwater.agent.inboxes import offsets_in_inbox
 from headwater.agent.progress import LoggedProgress
@@ -25,7 +26,7 @@ from headwater.fleet.conditions import Condition
 from headwater.fleet.records import NodeMode
 from headwater.kafka.reader import Topic
 from headwater.kafka.source_consumer import RawRecord, SourceConsumer, SourcePartition
-from headwater.kafka.writer import Writer, open_writer
+from headwater.kafka.writer import OnDemandWriter, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES, DeadLetter, encode_letter
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
@@ -123,7 +124,8 @@ class SourceIntake:
         self._dead: list[DeadLetter] = []
         self._last_dead = -math.inf, ""
         self._rewound = 0, ""
-        self._writer: Writer | None = None
+        make = partial(open_writer, self._config, "writing dead letters")
+        self._writer = OnDemandWriter(partial(make, message_max_bytes=MESSAGE_BYTES))
         self._reading = self._longest = _Stall()
 
     def conditions(self) -> Iterator[Condition]:
@@ -154,7 +156,7 @@ class SourceIntake:
             finally:
                 self._unmapped, self._by_agent, self._dead = {}, {}, []
                 self.lags, self._longest = {}, _Stall()
-                self._close_writer()
+                self._writer.close()
 
     def _join(self, stop: threading.Event) -> None:
         context, since = self._host.life.context, since_ms(self.source)
@@ -317,15 +319,9 @@ class SourceIntake:
     def _write_dead_letters(self) -> None:
         if not (letters := self._dead):
             return
-        config, last = self._config, letters[-1]
-        if self._writer is None:
-            doing = "writing dead letters"
-            self._writer = open_writer(config, doing, message_max_bytes=MESSAGE_BYTES)
-        for letter in letters:
-            self._writer.put(
-                config.topic("dead-letters"), 0, None, encode_letter(letter.of_kind(self.kind.name))
-            )
-        self._writer.settle()
+        records = [(None, encode_letter(each.of_kind(self.kind.name))) for each in letters]
+        self._writer.write(self._config.topic("dead-letters"), 0, records)
+        last = letters[-1]
         log.warning(
             "%s: %d dead letters; %s: %s",
             self._about,
@@ -335,8 +331,3 @@ class SourceIntake:
         )
         self.dead_letters += len(letters)
         self._dead, self._last_dead = [], (suspended_clock(), last.place)
-
-    def _close_writer(self) -> None:
-        writer, self._writer = self._writer, None
-        if writer is not None:
-            writer.close()

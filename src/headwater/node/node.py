@@ -402,21 +402,21 @@ class Node:
 
     def close(self) -> None:
         """Stop at once. Other processes may claim its agents when the lease has expired."""
-        self.host.abandon_all(SessionClosed("the node is shutting down"))
-        self.host.async_steps.stop()
-        self.host.thread_steps.stop()
-        for pool in (self.tasks, self._moves, self._executions, self.host.wakes):
-            pool.stop()
-        self._loops.stopping.set()
-        self.health.wake()
-        self._loops.stop()
-        self.outbox.flush()
-        self.client.close()
-        self._sender.close()
-        self._sender.disconnect()
-        self.fleet.consumer.close()
-        if self._store is not None:
-            self._store.close()
+        host = self.host
+        pools = (self.tasks, self._moves, self._executions, self.commands.tasks, host.wakes)
+        with ExitStack() as rest:  # from the last line to the first, also after an error
+            if self._store is not None:
+                rest.callback(self._store.close)
+            for part in (self.fleet.consumer, self._sender, self.client):
+                rest.callback(part.close)
+            # After the loops that fill it, and before the client sends its last heartbeat.
+            rest.callback(self.outbox.flush)
+            for call in (self._loops.stop, self.health.wake, self._loops.stopping.set):
+                rest.callback(call)
+            # Before the loops, so that no step runs without the watchdog.
+            for each in (*pools, host.thread_steps, host.async_steps):
+                rest.callback(each.stop)
+            host.abandon_all(SessionClosed("the node is shutting down"))
 
     def _preceded_crash(self, command: Command) -> bool:
         """Whether the previous process may have crashed while it executed a command. A recovery's

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import logging
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,7 +21,8 @@ from headwater.kafka.topics import connect_topics
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import Monitor
 from headwater.process.logs import shown_error, withholding_content
-from headwater.process.signals import STOPS, handling
+from headwater.process.signals import STOPS, exit_now, handling
+from headwater.process.startup import is_own_program
 from headwater.text import log_to_stderr
 
 log = logging.getLogger("headwater")
@@ -60,10 +61,8 @@ def end_forked_process(parent: int, problem: BaseException | None) -> None:
             status = problem.code or 0
         else:
             os.write(2, f"{shown_error(problem)}\n".encode())
-        sys.stdout.flush()
-        sys.stderr.flush()
     finally:
-        os._exit(status & 0xFF)
+        exit_now(status & 0xFF)
 
 
 def exit_after(seconds: float) -> None:
@@ -80,9 +79,9 @@ def exit_after(seconds: float) -> None:
 
 @contextmanager
 def settled() -> Iterator[None]:
-    """For the length of the block garbage is looked for more rarely, and not among what is in
-    memory now. Looking through all of it held up the threads of a node that took 500 agents over
-    for half a second, on busy processors, of which its lease had 0.6.
+    """Within the block, the garbage collector runs more rarely, and skips the objects that exist
+    now. On busy processors a full collection stops all threads for half a second, which is almost
+    a whole lease of the fast profile.
     """
     before = gc.get_threshold()
     gc.collect()
@@ -96,15 +95,29 @@ def settled() -> Iterator[None]:
 
 
 @contextmanager
-def stop_on_signal(given: threading.Event | None = None) -> Iterator[threading.Event]:
+def stop_on_signal(
+    given: threading.Event | None = None, *, limit_s: float | None = None
+) -> Iterator[threading.Event]:
     """Within the block, SIGTERM and SIGINT set the event that it yields. Main thread only, unless
-    the event is ``given``: signals are then its owner's task.
+    the event is ``given``: its owner then handles the signals.
+
+    With ``limit_s``, one of Headwater's own programs exits that long after the first signal, or at
+    the second. Some calls of librdkafka cannot be interrupted, so only an exit bounds a stop. It
+    loses nothing, because every program must also survive SIGKILL.
     """
     if given is not None:
         yield given
         return
-    stop = threading.Event()
-    with handling(STOPS, lambda *_: stop.set()), settled():
+    stop, signals = threading.Event(), itertools.count()
+
+    def handle(number: int, _: object) -> None:
+        if limit_s is not None and is_own_program.is_set():
+            if next(signals):
+                exit_now(128 + number)
+            exit_after(limit_s)
+        stop.set()
+
+    with handling(STOPS, handle), settled():
         yield stop
 
 
@@ -166,7 +179,8 @@ def serve(
         with heartbeats_of(config, role, monitor), _guarded(config, stop):
             outlast(work, stop)
 
-    with stop_on_signal(stop) as stopping, monitor.serving(), withholding_content(config):
+    signals = stop_on_signal(stop, limit_s=config.stop_limit_s)
+    with signals as stopping, monitor.serving(), withholding_content(config):
         outlast(beating, stopping)
 
 

@@ -1,14 +1,15 @@
-"""Signal handlers for the length of a block."""
+"""Signal handlers for the length of a block, and the exit that a signal may ask for."""
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 STOPS = (signal.SIGTERM, signal.SIGINT)
 
@@ -33,6 +34,15 @@ def handling(
         _blocks.remove((handler, before))
         for number, former in before.items():
             signal.signal(number, former)
+
+
+def exit_now(code: int) -> NoReturn:
+    """End the process, whatever its threads do."""
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)
 
 
 def _before_fork() -> None:

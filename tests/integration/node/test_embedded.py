@@ -278,8 +278,12 @@ def test_a_process_drains_at_its_exit_and_its_forks_take_nothing_along(config):
         from tests.integration.node.test_embedded import *
         import logging.config, psutil
         gc.disable()
-        count = lambda: sum("rdk:main" in open(f"/proc/self/task/{each}/comm").read()
-                            for each in os.listdir("/proc/self/task"))
+        def count():
+            try:
+                return sum("rdk:main" in open(f"/proc/self/task/{each}/comm").read()
+                           for each in os.listdir("/proc/self/task"))
+            except OSError:  # a thread has just ended
+                return 1
         with headwater.host(Asker):
             pass
         if sys.platform == "linux":

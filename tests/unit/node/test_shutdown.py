@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from unittest.mock import MagicMock
 
 import pytest
+
+from headwater.node.node import Node
 
 STUCK = """
 import sys, threading
@@ -26,6 +29,14 @@ node = SimpleNamespace(
 node.stopping.set()
 sys.exit(module.run(node, threading.Event()))
 """
+TWICE = """
+import signal
+from headwater.process import program, startup
+startup.is_own_program.set()
+with program.stop_on_signal(limit_s=120):
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)
+"""
 
 
 @pytest.mark.parametrize(
@@ -43,3 +54,16 @@ def test_the_exit_code_of_a_node(drain: str, fault: str, status: int) -> None:
     assert (
         subprocess.run([sys.executable, "-c", code], timeout=180, check=False).returncode == status
     )
+
+
+def test_a_node_closes_its_other_parts_if_one_fails() -> None:
+    node = MagicMock()
+    node.host.abandon_all.side_effect = node.outbox.flush.side_effect = ValueError
+    with pytest.raises(ValueError):
+        Node.close(node)
+    for part in (node.client, node._sender, node.fleet.consumer, node._store):
+        part.close.assert_called_once()
+
+
+def test_a_second_signal_ends_a_program_at_once() -> None:
+    assert subprocess.run([sys.executable, "-c", TWICE], timeout=180, check=False).returncode == 143
