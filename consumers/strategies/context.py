@@ -33,6 +33,7 @@ from headwater.fleet.records import (
 from headwater.fleet.sizes import pieces
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.lifecycle import Lifecycle
+from headwater.threads import wait_until
 
 from .fleet_view import FleetView
 from .journal import CLEARED, MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded
@@ -171,8 +172,8 @@ class RecoveryContext:
         If the process was suspended for so long that another instance may have taken over, wait
         until the main thread has asked the group.
         """
-        while not self._over.is_set() and suspended_clock() - self._shared.polled_s > STALL_S:
-            time.sleep(_LOOK_S)
+        is_over, shared = self._over.is_set, self._shared
+        wait_until(lambda: is_over() or suspended_clock() - shared.polled_s <= STALL_S, _LOOK_S)
         if not self._over.is_set():
             return
         if self._covered_by:

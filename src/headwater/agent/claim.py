@@ -36,7 +36,7 @@ from headwater.log.limits import PermitHolder
 from headwater.log.records import Encoder
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import look_many
-from headwater.threads import ElasticThreads, check_cancelled
+from headwater.threads import ElasticThreads, check_cancelled, pause
 
 log = logging.getLogger("headwater.claim")
 
@@ -395,21 +395,22 @@ class Takeover:
                 explain_s = deadline
             # A probe is read within moments, and the claims are not to wait for a read of the log.
             read_s = max(read_s, self._probes.written_s) if wanted else now_s
-            if wanted and now_s >= read_s + min(_READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)):
-                try:
-                    deque(self._advance(wanted.values()), maxlen=0)
-                except RetryableError as error:
-                    log.info("the log is not read for releases now: %s", error)
-                read_s = time.monotonic()
-            if self._reads and self._reader is None:
-                wait(self._reads, _POLL_S, FIRST_COMPLETED)
-                continue
-            owners = AgentWait(f"the claim of agent {next(iter(wanted), '')!r}")
-            if self._reader is None:
-                owners.wait(_POLL_S)
-            else:
-                with owners.blocking():
+            what = f"agent {next(iter(wanted))!r}" if wanted else "an agent"
+            with AgentWait(f"the claim of {what}").blocking():
+                if wanted and now_s >= read_s + min(
+                    _READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)
+                ):
+                    try:
+                        deque(self._advance(wanted.values()), maxlen=0)
+                    except RetryableError as error:
+                        log.info("the log is not read for releases now: %s", error)
+                    read_s = time.monotonic()
+                if self._reader is not None:
                     self._reader.read(_POLL_S)
+                elif self._reads:
+                    wait(self._reads, _POLL_S, FIRST_COMPLETED)
+                else:
+                    pause(_POLL_S)
 
     def _refusal(self, head: Head, owner: bytes, *, ours: bool) -> AgentOwned | None:
         """Why an agent is not to be claimed, or not any more: another process was faster."""

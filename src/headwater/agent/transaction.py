@@ -60,7 +60,7 @@ from headwater.log.fold import Admission, Head, admit
 from headwater.log.records import IdLike, Kind, as_id, check_agent_id, parse
 from headwater.recovery import Recovered
 from headwater.state.draft import StateView
-from headwater.threads import check_cancelled
+from headwater.threads import check_cancelled, pause
 from headwater.tracing import span
 
 log = logging.getLogger("headwater.transaction")
@@ -540,9 +540,8 @@ class Transaction:
                     "a transaction was aborted again and again, because others change the same "
                     "agents, and changed nothing; run the block again"
                 )
-            check_cancelled()
             # Two transactions that stopped each other must not meet again.
-            time.sleep(random.uniform(0, next(pauses)))
+            pause(random.uniform(0, next(pauses)))
             self._renew()
 
     def _attempt(self, patches: Patches) -> bool:

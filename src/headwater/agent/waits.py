@@ -4,7 +4,9 @@ claim. Within a hosted step, such a wait gives the step's thread away and ends w
 
 from __future__ import annotations
 
+import asyncio
 import copy
+import logging
 import math
 import threading
 from collections.abc import Callable, Iterator
@@ -15,7 +17,12 @@ from typing import Any, NamedTuple
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError
 from headwater.state.model import Document
+from headwater.text import Throttle
 from headwater.threads import WakeUp
+
+log = logging.getLogger("headwater.node")
+
+_warnings = Throttle(60.0)
 
 
 class AwaitedAgent(NamedTuple):
@@ -114,6 +121,12 @@ class StepWaits:
     def blocking(self, wait: AgentWait) -> Iterator[None]:
         """Surrounds a wait that blocks a thread."""
         session = self._session
+        if asyncio._get_running_loop() and not self._spare_thread and _warnings.allow() is not None:
+            log.warning(
+                "an async step blocks the event loop of its node while it waits for %s; await "
+                "that call on headwater.AsyncClient(self.hw)",
+                wait.what,
+            )
         is_own = session is not None and threading.current_thread() is self._thread
         with (
             _unless_in_cycle(session, wait.awaited) if is_own and wait.awaited else nullcontext(),

@@ -30,6 +30,7 @@ from headwater.life.outcomes import (
     stored_outcome,
 )
 from headwater.life.selecting import glanced_life, route_of_life
+from headwater.log.causes import TIMEOUT, is_cause
 from headwater.log.fold import PATCHING, Admission, Agent, advance
 from headwater.log.lives import NO_LIFE
 from headwater.log.records import StateChange
@@ -194,7 +195,8 @@ class ResultWatch(FollowedAgent):
         except HeadwaterError:  # the caller expects a ResultTimeout
             return None, doing
         if situation is Situation.FAILING and report is not None:
-            return situation, f"its last step raised {report.last_error}"
+            verb = "failed:" if is_cause(report.cause, TIMEOUT) else "raised"
+            return situation, f"its last step {verb} {report.last_error}"
         return situation, _DOING.get(situation, doing)
 
     def _begin(self) -> None:

@@ -78,6 +78,11 @@ class Gatherer(HostedAgent):
         await wait()
 
 
+class Blocker(HostedAgent):
+    async def step(self, agent):
+        return Done(len(list(self.hw.watch("silent", timeout=0.05))))
+
+
 class Quick(HostedAgent):
     def step(self, agent):
         return Done("ran")
@@ -128,7 +133,7 @@ def config(headwater_kafka):
 
 @pytest.fixture(scope="module")
 def node(config):
-    classes = Waiter, AsyncWaiter, Gatherer, Quick, Silent, Ring, AsyncRing, Single
+    classes = Waiter, AsyncWaiter, Gatherer, Blocker, Quick, Silent, Ring, AsyncRing, Single
     kinds = {cls.__name__: kind_of(cls) for cls in classes}
     with closing(Node(config.with_(node_id="n"), kinds, NodeSettings(threads=1))) as made:
         made.start()
@@ -187,6 +192,11 @@ def test_an_async_step_is_cancelled_and_the_waits_of_its_other_tasks_end(hw, nod
     hw.cancel(name)
     eventually(lambda: len(errors[name]) == 2, PATIENCE_S, "both waits end")
     assert set(errors[name]) == {asyncio.CancelledError, headwater.SessionClosed}
+
+
+def test_a_wait_that_blocks_the_event_loop_gets_a_warning(hw, caplog):
+    assert hw.result(started(hw, Blocker), timeout=PATIENCE_S) == 1
+    assert "event loop of its node while it waits for the next version of agent" in caplog.text
 
 
 def test_a_send_to_a_full_inbox_does_not_wait(hw, config):
