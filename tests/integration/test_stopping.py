@@ -33,8 +33,8 @@ LIMIT_S, DRAIN_S = SEND_S + 10, GRACE_S + SHUTDOWN_S
 """As in the manual."""
 SLACK_S = 20
 """For a busy machine."""
-PAUSE_S = 3
-"""For so long a slow Kafka answers nothing."""
+PAUSES, PAUSE_S = 15, 0.3
+"""A slow Kafka runs only between pauses. After a long one, it would fence its own broker."""
 WORKING = ("healthy", "slow")
 
 BLOCKS = {f"{what}-{how}": ("tests.support.leaving", [what, how]) for what, how in WAYS}
@@ -104,15 +104,17 @@ def stops(request, tmp_path_factory):
                 name: Stop(each, psutil.Process(each.pid).children(recursive=True))
                 for name, each in start_all(started).items()
             }
-            if state != "healthy":
+            if state not in WORKING:
                 (kafka.kill if state == "dead" else kafka.pause)(*kafka.nodes)
                 time.sleep(1)  # until requests are open
             began_s = time.monotonic()
             for each in found.values():
                 each.program.send_signal(signal.SIGTERM)
-            if state == "slow":
+            for _ in range(PAUSES if state == "slow" else 0):
+                kafka.pause(*kafka.nodes)
                 time.sleep(PAUSE_S)
                 kafka.resume(*kafka.nodes)
+                time.sleep(PAUSE_S / 10)
             # Only a request without an answer may keep a thread after the end of a block.
             await_ends(found, began_s, DRAIN_S + SLACK_S if state in WORKING else 300)
             if state in WORKING:
