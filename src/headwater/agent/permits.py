@@ -184,7 +184,7 @@ class Permits(PermitStore):
                 writer.thread.join(max(0.0, until_s - time.monotonic()))
         finally:
             self.closed.set()
-            self._watching.stop(timeout_s)
+            self._watching.stop(max(0.0, until_s - time.monotonic()))
 
     def _watch(self, stop: threading.Event) -> None:
         generation = 0

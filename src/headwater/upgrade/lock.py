@@ -22,7 +22,7 @@ from headwater.kafka import clients
 from headwater.kafka.layout import format_headers, read_layout
 from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.reader import Reader
-from headwater.kafka.writer import Headers, Writer
+from headwater.kafka.writer import Headers, open_writer
 from headwater.loops import LoopThreads, Restart
 
 _KEY = b"!lease"
@@ -48,7 +48,7 @@ class UpgradeLock:
         self._config, self._lease_s = config, lease_s
         self._topic = config.topic("layout")
         self._timeout_s = config.send_timeout.total_seconds()
-        self._writer = Writer(clients.producer(config), self._timeout_s, "locking the topics")
+        self._writer = open_writer(config, "locking the topics")
         self._reader = Reader(config, clients.POINT_READS)
         self._mutex = threading.Lock()
         self._next_offset = 0
