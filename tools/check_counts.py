@@ -73,7 +73,9 @@ def allowed(text: str) -> Counts:
 
 
 def problems(found: Counts, listed: Counts) -> Iterator[str]:
-    """A complaint for each count that has risen."""
+    """A complaint for each count that has risen, or has fallen and would leave room for a rise."""
+    for name, path in sorted(listed - found):
+        yield f"{path}: has only {found[name, path]} {name} now: update tools/counts.txt"
     for name, path in sorted(found - listed):
         yield (
             f"{path}: has {found[name, path]} {name}, and tools/counts.txt allows "

@@ -73,6 +73,9 @@ REPLAY = "src/headwater/recovery/replay.py"
 BORROWERS = ("src/headwater/kafka/", "src/headwater/recovery/log_reader.py")
 """They alone borrow a reader from a pool."""
 
+KAFKA = "src/headwater/kafka/"
+"""It alone asks for offsets, constructs a `Writer`, and keeps admin clients."""
+
 THREADS = "src/headwater/threads.py"
 """It alone reads the frames of other threads, which can freeze Python 3.11."""
 
@@ -150,6 +153,21 @@ def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
                 yield node.lineno, "borrows a reader: use Topic"
             if name == "sleep" and path in UNCLAIMED_WRITERS:
                 yield node.lineno, "sleeps: use GroupCommit or repeat"
+
+
+def own_kafka_clients(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Line and complaint for each offset request, writer or kept client outside of `kafka`."""
+    if not path.startswith(("src/", "streams/", "consumers/")) or path.startswith(KAFKA):
+        return
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(ast.Name("list_offsets" | "told_offsets")):
+                yield node.lineno, "asks for offsets: use OffsetSurvey"
+            case ast.Call(ast.Name("Writer")):
+                yield node.lineno, "constructs a Writer: use open_writer"
+            case ast.Assign([ast.Attribute()], value) | ast.AnnAssign(ast.Attribute(), _, value):
+                if value is not None and ast.unparse(value).startswith("clients.admin("):
+                    yield node.lineno, "keeps an admin client: use LastingAdmin"
 
 
 def slot_assignments(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
@@ -270,6 +288,7 @@ def problems(path: str, source: str) -> Iterator[str]:
     for line, problem in (
         *long_functions(tree),
         *second_ways(path, tree),
+        *own_kafka_clients(path, tree),
         *slot_assignments(path, tree),
         *unsafe_frames(path, tree),
         *invented_offsets(path, tree),

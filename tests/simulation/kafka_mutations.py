@@ -24,6 +24,7 @@ OF_KAFKA = (
         module="headwater.kafka.offsets",
         replace={"if found is None or not 0 < found[0] == found[1]:": "if True:"},
         seeds=30,
+        found_by=3,
         only=("newcomers", "readers", "kills"),
     ),
     Mutation(

@@ -59,3 +59,11 @@ def test_what_is_allowed(source):
 def test_a_slot_changes_only_through_its_methods(source):
     (found,) = problems("src/headwater/node/x.py", source)
     assert "use a method of AgentSlot" in found
+
+
+@pytest.mark.parametrize(
+    "source", ["told_offsets(admin)", "Writer(producer)", "self._admin = clients.admin(config)"]
+)
+def test_only_the_kafka_package_owns_these_clients_and_requests(source):
+    assert len(list(problems("consumers/a/x.py", source))) == 1
+    assert not list(problems("src/headwater/kafka/x.py", source))

@@ -15,7 +15,7 @@ from headwater.config import Config
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import AgentResult, CommandKind, CommandReply, Route
 from headwater.kafka.round_trips import round_trips_of
-from headwater.life import results
+from headwater.life import outcomes, results
 from headwater.log.fold import genesis
 from headwater.log.lives import LifeEntry
 from headwater.node import starting
@@ -53,7 +53,7 @@ def result_watch(monkeypatch, round_trip_s):
     clock, checks = ManualClock(), []
     monkeypatch.setattr(results, "time", SimpleNamespace(monotonic=clock))
     running = genesis("a"), LifeEntry(kind="Job", status="RUNNING")
-    monkeypatch.setattr(results, "glanced_life", lambda *_: checks.append(clock.now_s) or running)
+    monkeypatch.setattr(outcomes, "glanced_life", lambda *_: checks.append(clock.now_s) or running)
     context = SimpleNamespace(recovery=None, config=cluster(round_trip_s))
     life = SimpleNamespace(context=context, recovery=None, statuses=None, lives=None)
     watch = results.ResultWatch(life, list, "a", None)

@@ -129,7 +129,7 @@ def run(
     )
     monitor = Monitor(config, "node")
     click.get_current_context().with_resource(withholding_content(config))
-    signals = stop_on_signal(limit_s=settings.grace_s + SHUTDOWN_S)
+    signals = stop_on_signal(limit_s=settings.grace_s + SHUTDOWN_S, second_exits=True)
     stopping = click.get_current_context().with_resource(signals)  # until the process ends
     with monitor.serving():
         with checking_once():

@@ -432,7 +432,8 @@ class Client:
         Raises :class:`CallFailed` if the agent refuses the call, or takes the message or finishes
         without a reply; :class:`AgentFailed` as :meth:`result` does; :class:`AgentNotFound`;
         :class:`ReplyExpired`; and the errors of :meth:`send`. After ``timeout`` it raises
-        :class:`ResultTimeout`, and the agent may still take the message.
+        :class:`ResultTimeout`, and the agent may still take the message. If the brokers have not
+        stored the message by then, it raises :class:`Unavailable` or :class:`InDoubt`.
         """
         return self._call(agent_id, payload, topic, key, timeout).wait()
 
@@ -661,7 +662,8 @@ class Client:
 
         Raises :class:`AgentFailed` if it has failed, is quarantined, or was paused for failing
         steps, and its subclass :class:`AgentCancelled`; :class:`ResultTimeout` after ``timeout``;
-        and :class:`AgentNotFound`.
+        and :class:`AgentNotFound`. The timeout does not interrupt a read, which can take up to
+        ``read_timeout`` if the brokers do not answer.
         """
         return self._result(agent_id, timeout).wait()
 

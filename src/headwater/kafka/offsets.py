@@ -30,6 +30,7 @@ from headwater.errors import Unavailable
 from headwater.kafka.errors import is_retryable, mapped
 from headwater.kafka.leaders import KnownLeaders
 from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, RoundTrips
+from headwater.threads import pause
 
 EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
@@ -179,7 +180,7 @@ def _of_leaders(
             patience_s = min(timeout_s, _patience_s(failed.args[0]))
             if not left or time.monotonic() + _AGAIN_S >= began + patience_s:
                 break
-            time.sleep(jittered(next(pauses)))
+            pause(jittered(next(pauses)))
     return found, failed if left else None
 
 

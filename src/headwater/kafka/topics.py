@@ -64,6 +64,7 @@ from headwater.kafka.topic_specs import (
     SOURCES,
     TopicSpec,
 )
+from headwater.threads import pause
 
 __all__ = [
     "ALL",
@@ -197,7 +198,7 @@ def _binding_here(
     def ask() -> dict[str, str | None]:
         ids = told_ids(ask_ids(admin, config, map(config.topic, binding.BOUND)))
         if must_exist and None in ids.values():
-            time.sleep(0.02)
+            pause(0.02)
             raise Unavailable(f"a broker does not know all topics {config.prefix}*; try again")
         return {name: ids[config.topic(name)] for name in binding.BOUND}
 
@@ -223,7 +224,7 @@ def check_not_deleted(admin: AdminClient, config: Config, cluster: ClusterMetada
     try:
         check()
     except TopicsReplaced:
-        time.sleep(_LAGGING_S)  # a broker may not have heard of new topics yet
+        pause(_LAGGING_S)  # a broker may not have heard of new topics yet
         check()
 
 
@@ -488,7 +489,7 @@ def _refusal(future: Future[None], doing: str) -> str | None:
         if cause.code() in _REFUSALS:
             return str(cause.str())
         if cause.code() == KafkaError.THROTTLING_QUOTA_EXCEEDED:
-            time.sleep(_THROTTLED_S)
+            pause(_THROTTLED_S)
             raise Unavailable(f"{doing}: {cause.str()}; try again") from error
         # Another process connected for the first time at the same moment.
         if cause.code() != KafkaError.TOPIC_ALREADY_EXISTS:
@@ -524,7 +525,7 @@ def _await_leaders(
             return metadata
         if time.monotonic() > deadline:
             raise Unavailable("new topics have no leaders yet; try again")
-        time.sleep(0.02)
+        pause(0.02)
 
 
 def _problems(

@@ -31,6 +31,7 @@ from headwater.node.hosted import AgentKind
 from headwater.node.sources import REFUSALS, Source, SourceLetter, map_record, record_of, refused
 from headwater.recovery.replaced import read_letter_table
 from headwater.text import error_text
+from headwater.threads import pause
 from headwater.waves import WAVE_SIZE, Staged
 
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.05, 1.0
@@ -169,7 +170,7 @@ class LetterRedelivery:
                 queues = [each for each in queues if each]
                 if not queues or time.monotonic() - moved_s >= patience_s:
                     break
-                time.sleep(back_off(idle_rounds, _FIRST_WAIT_S, _LONGEST_WAIT_S))
+                pause(back_off(idle_rounds, _FIRST_WAIT_S, _LONGEST_WAIT_S))
 
     def _first_notes(self) -> Iterable[LetterNote]:
         """Repeats come first: once the original is erased, nothing shows that they are repeats."""

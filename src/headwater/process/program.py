@@ -96,14 +96,17 @@ def settled() -> Iterator[None]:
 
 @contextmanager
 def stop_on_signal(
-    given: threading.Event | None = None, *, limit_s: float | None = None
+    given: threading.Event | None = None,
+    *,
+    limit_s: float | None = None,
+    second_exits: bool = False,
 ) -> Iterator[threading.Event]:
     """Within the block, SIGTERM and SIGINT set the event that it yields. Main thread only, unless
     the event is ``given``: its owner then handles the signals.
 
-    With ``limit_s``, one of Headwater's own programs exits that long after the first signal, or at
-    the second. Some calls of librdkafka cannot be interrupted, so only an exit bounds a stop. It
-    loses nothing, because every program must also survive SIGKILL.
+    With ``limit_s``, one of Headwater's own programs exits that long after the first signal, and
+    with ``second_exits`` at the second. Some calls of librdkafka cannot be interrupted, so only an
+    exit bounds a stop. It loses nothing, because every program must also survive SIGKILL.
     """
     if given is not None:
         yield given
@@ -112,9 +115,10 @@ def stop_on_signal(
 
     def handle(number: int, _: object) -> None:
         if limit_s is not None and is_own_program.is_set():
-            if next(signals):
+            if not next(signals):
+                exit_after(limit_s)
+            elif second_exits:
                 exit_now(128 + number)
-            exit_after(limit_s)
         stop.set()
 
     with handling(STOPS, handle), settled():

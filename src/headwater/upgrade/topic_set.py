@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, suppress
@@ -23,6 +22,7 @@ from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import partition_counts
 from headwater.kafka.writer import Writer, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES
+from headwater.threads import wait_until
 from headwater.upgrade.spool import FILLER_KEY, LogRecord
 
 _AGAIN_S = 0.05
@@ -130,11 +130,8 @@ class TopicSet:
         return False
 
     def _until(self, done: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + self._timeout_s
-        while not done():
-            if time.monotonic() > deadline:
-                raise Unavailable(f"topics {self.config.prefix}* were not recreated; try again")
-            time.sleep(_AGAIN_S)
+        if not wait_until(done, _AGAIN_S, self._timeout_s):
+            raise Unavailable(f"topics {self.config.prefix}* were not recreated; try again")
 
     def fill(self, name: str, ranges: Ranges, records: Iterable[tuple[int, LogRecord]]) -> None:
         """Write consecutive records into an empty topic, which then has the offsets ``ranges``.

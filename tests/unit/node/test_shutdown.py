@@ -33,7 +33,7 @@ TWICE = """
 import signal
 from headwater.process import program, startup
 startup.is_own_program.set()
-with program.stop_on_signal(limit_s=120):
+with program.stop_on_signal(limit_s=120, second_exits={}):
     signal.raise_signal(signal.SIGTERM)
     signal.raise_signal(signal.SIGTERM)
 """
@@ -65,5 +65,8 @@ def test_a_node_closes_its_other_parts_if_one_fails() -> None:
         part.close.assert_called_once()
 
 
-def test_a_second_signal_ends_a_program_at_once() -> None:
-    assert subprocess.run([sys.executable, "-c", TWICE], timeout=180, check=False).returncode == 143
+@pytest.mark.parametrize(("is_node", "status"), [(True, 143), (False, 0)])
+def test_a_second_signal_ends_only_a_node_at_once(is_node, status) -> None:
+    """Some tools signal both a process and its group, and a service must still stop in order."""
+    command = [sys.executable, "-c", TWICE.format(is_node)]
+    assert subprocess.run(command, timeout=180, check=False).returncode == status
