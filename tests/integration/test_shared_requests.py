@@ -16,6 +16,7 @@ from headwater.fleet.records import ProcessRole, Route
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
+from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import connect_fleet
 from headwater.process.program import beating_together, heartbeats_of
 from tests.support.clusters import fresh_config
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.kafka
 
 @pytest.fixture
 def stage(headwater_kafka, monkeypatch):
-    monkeypatch.setattr("headwater.kafka.survey._SOON_S", 30)
+    monkeypatch.setitem(OffsetSurvey.__init__.__kwdefaults__, "soon_s", 30)
     with closing(Stage(fresh_config(headwater_kafka, partitions=2))) as made:
         with compacting(made.config):
             for name in "abcdef":

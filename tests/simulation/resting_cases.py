@@ -74,8 +74,10 @@ class Limited(Chat):
 
 class RestingWorld(World):
     def _populate(self):
-        choose = Sleepers._choose
-        Sleepers._choose = lambda *given: [s for s in choose(*given) if s.agent_id in allowed]
+        check = Sleepers.check
+        Sleepers.check = lambda sleepers, slots, needed: check(
+            sleepers, [s for s in slots if s.agent_id in allowed], needed
+        )
         self.start("compactor", services.run_compactor)
         self.sim.process("judge", self._judge)
 

@@ -297,6 +297,8 @@ class Takeover:
         tracker: HeartbeatTracker | None = None,
         objection: Callable[[Head], str] | None = None,
     ) -> None:
+        self.is_of_act = True
+        """False if a program opens the agents for itself; see `AgentWait`."""
         self._objection = objection
         self._recovery = recovery
         self._lease = lease
@@ -396,7 +398,7 @@ class Takeover:
             # A probe is read within moments, and the claims are not to wait for a read of the log.
             read_s = max(read_s, self._probes.written_s) if wanted else now_s
             what = f"agent {next(iter(wanted))!r}" if wanted else "an agent"
-            with AgentWait(f"the claim of {what}").blocking():
+            with AgentWait(f"the claim of {what}", is_of_act=self.is_of_act).blocking():
                 if wanted and now_s >= read_s + min(
                     _READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)
                 ):

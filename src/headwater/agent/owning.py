@@ -23,7 +23,13 @@ AnySession = TypeVar("AnySession", Session, UnclaimedSession, Session | Unclaime
 
 
 def own(
-    context: Context, who: Claimant, policy: ClaimPolicy, timeout_s: float, seen: int | None = None
+    context: Context,
+    who: Claimant,
+    policy: ClaimPolicy,
+    timeout_s: float,
+    seen: int | None = None,
+    *,
+    is_of_act: bool = True,
 ) -> Session:
     """Claim an agent once it is free, or raise :class:`AgentOwned`: at once under ``"refuse"``,
     otherwise after ``timeout_s``. ``"steal"`` first asks the owner's node to release it.
@@ -45,6 +51,7 @@ def own(
         if policy == "steal":
             claimer.ask_for_release(agent_id, recovered.head.node_id, recovered.head.epoch)
     takeover = claimer.takeover(objection=refuse_deleted)
+    takeover.is_of_act = is_of_act
     try:
         known, timeout_s = {agent_id: recovered}, 0.0 if policy == "refuse" else timeout_s
         with closing(takeover.run((agent_id,), lambda _: who, timeout_s, known)) as outcomes:

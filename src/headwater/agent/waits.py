@@ -37,14 +37,17 @@ class AwaitedAgent(NamedTuple):
 
 class AgentWait(WakeUp):
     """A wait for ``what``, such as "a permit". If the caller's step is abandoned, it raises the
-    error of that step's session.
+    error of that step's session, unless it ``is_of_act``: a step that cancels or deletes its own
+    agent is abandoned halfway, and the act must still be completed.
     """
 
-    __slots__ = ("awaited", "what")
+    __slots__ = ("awaited", "is_of_act", "what")
 
-    def __init__(self, what: str, awaited: AwaitedAgent | None = None) -> None:
+    def __init__(
+        self, what: str, awaited: AwaitedAgent | None = None, *, is_of_act: bool = False
+    ) -> None:
         super().__init__()
-        self.what, self.awaited = what, awaited
+        self.what, self.awaited, self.is_of_act = what, awaited, is_of_act
 
     def wait(self, timeout_s: float = math.inf) -> bool:
         """See `WakeUp`."""
@@ -107,14 +110,14 @@ class StepWaits:
         """Surrounds each wait."""
         try:
             self.open.add(wait)  # first, so that an interruption either wakes it or is seen here
-            self._check()
+            self._check(wait)
             yield
-            self._check()
+            self._check(wait)
         finally:
             self.open.discard(wait)
 
-    def _check(self) -> None:
-        if self._error is not None:
+    def _check(self, wait: AgentWait) -> None:
+        if self._error is not None and not wait.is_of_act:
             raise copy.copy(self._error)  # many waits may get it
 
     @contextmanager

@@ -254,7 +254,8 @@ class Client:
             opened = UnclaimedSession(self._context, who, self._reads.newest(who.agent_id))
         else:
             claim = as_choice(claim, "claim", CLAIM_POLICIES)
-            opened = own(self._context, who, claim, as_duration(timeout, "timeout").total_seconds())
+            timeout_s = as_duration(timeout, "timeout").total_seconds()
+            opened = own(self._context, who, claim, timeout_s, is_of_act=False)
             self._lease.announce(wait=bool(who.kind))  # a node continues only what detectors know
         self._sessions.add(opened)
         try:
@@ -292,6 +293,7 @@ class Client:
         self._check()
         names = dict.fromkeys(map(check_agent_id, as_ids(agent_ids)))
         takeover = self._context.claimer.takeover(heartbeats, objection)
+        takeover.is_of_act = False
         timeout_s = as_duration(timeout, "timeout").total_seconds()
         taken = takeover.run(names, same_session, timeout_s, replicas or {}, ours=ours, owner=owner)
         with closing(taken):

@@ -253,7 +253,7 @@ class CheckedProducer:
                 record.to(error, Message(**place, value=record.value, error=error))
         return count
 
-    def abort_transaction(self, timeout: float) -> None:
+    def abort_transaction(self, timeout: float = -1) -> None:
         """As that of librdkafka's producer. After a timeout it disconnects, because the client's
         ``close`` would wait for the same abort, without a time limit.
         """

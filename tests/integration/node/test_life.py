@@ -109,7 +109,7 @@ def test_a_stopped_agent_keeps_its_messages_until_it_is_started(hw, config):
 
 def test_a_stolen_agent_returns_before_it_counts_as_orphaned(hw, monkeypatch):
     monkeypatch.setattr("headwater.node.reclaim.ORPHANED_AFTER_S", 3600)
-    monkeypatch.setattr("headwater.node.starting._UNCLAIMED_S", 3600)
+    monkeypatch.setattr("headwater.node.reclaim._UNCLAIMED_S", 3600)
     hw.start("stolen", kind=Echo)
     await_wait(hw, "stolen")
     with hw.agent("stolen", claim="steal") as agent, agent.change() as state:
