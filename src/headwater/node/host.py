@@ -488,6 +488,12 @@ class AgentHost:
             yield from run.control.releasing()
         except Fenced:
             log.warning("agent %s was already owned by another process", slot.agent_id)
+        except HeadwaterError:
+            # The session has ended, so no message could wake the agent. The reclaimer finds out
+            # whether the release took effect; for an ending agent, the next release does.
+            if slot.ending is None:
+                slot.abandon(run)
+            raise
 
     @contextmanager
     def hold(self, slot: AgentSlot, timeout_s: float) -> Iterator[bool]:

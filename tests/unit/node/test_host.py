@@ -338,6 +338,16 @@ def test_a_drain_releases_an_agent_that_the_reclaimer_is_claiming(host, monkeypa
     assert session.ended
 
 
+def test_an_agent_whose_release_fails_is_claimed_again(host):
+    """Otherwise one that was about to sleep would keep a session that no message reaches."""
+    slot = abandoned(host, "a", epoch=4)
+    list(host.reclaim([slot]))
+    slot.run.control = Mock(releasing=Mock(side_effect=Unavailable("the release is in doubt")))
+    with pytest.raises(Unavailable):
+        host.release(slot, 0.0, None, "it sleeps")
+    assert host.slots == {"a": slot} and slot.claim_in_s(0.0) <= 0
+
+
 def claim_by_command(host, route):
     results = []
     execute = executor(
