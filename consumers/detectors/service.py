@@ -11,7 +11,7 @@ import logging
 import math
 import threading
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import timedelta
 from functools import partial
 from itertools import chain
@@ -101,30 +101,12 @@ class DetectionService:
         self._tend_s = min(max(self._interval_s / _TENDS_A_BEAT, _SHORTEST_TEND_S), _LONGEST_TEND_S)
         self.health = LocalHealth(self._interval_s)
         self._agents_partitions = connect_fleet(config)
-        self._consumer = via = shared_consumer(config)
-        history_s = max(_SHORTEST_HISTORY_S, _HISTORY_LEASES * self._lease_s)
-        self._heartbeats = HeartbeatFeed(config, clock, history_s=history_s, via=via)
-        self._earlier = self._heartbeats.positions.copy()
         self._lost_clients: dict[bytes, NodeProcess] = {}
-        # Routes count only for a node that has been silent for a lease, and for a failure's end.
-        self._routes = Routes(config, delay_s=self._interval_s)
-        self._journal = FailureLog(config, via)
-        self._canaries = CanarySender(config)
-        self._formats = FormatWitness(config, self._heartbeats.positions)
-        self._canaries.note = self._formats.note
-        self._membership = Membership(config, DETECTOR.group_id(config), "heartbeats")
-        self._metrics = Feed(config, "metrics", "end", via)
-        self._auditor = StateAuditor(
-            config,
-            self._agents_partitions,
-            self._routes.get,
-            audit_after,
-            sender=self._journal.sender,
-            via=via,
-        )
+        with ExitStack() as parts:
+            self._connect(parts, audit_after)
+            self._parts = parts.pop_all()
         self._saver = SweepSaver(config)
         processes, silent_s = self._heartbeats.latest, self._canaries.silent_s
-        self._operations = OperationDetector(config, self._is_mine, via)
         self._nodes = NodeFailureDetector(
             self._canaries.each,
             self.health,
@@ -143,6 +125,37 @@ class DetectionService:
         self._jobs = self._plan()
         self.open_failures: list[FailureEvent] = []
         """Those that this instance reports, for other threads."""
+
+    def _connect(self, parts: ExitStack, audit_after: timedelta) -> None:
+        """Create all parts that need Kafka. ``parts`` closes them if a later one fails, because the
+        process then tries again with a new instance.
+        """
+        config = self._config
+        self._consumer = via = parts.enter_context(closing(shared_consumer(config)))
+        history_s = max(_SHORTEST_HISTORY_S, _HISTORY_LEASES * self._lease_s)
+        self._heartbeats = HeartbeatFeed(config, self._clock, history_s=history_s, via=via)
+        self._earlier = self._heartbeats.positions.copy()
+        # Routes count only for a node that has been silent for a lease, and for a failure's end.
+        self._routes = parts.enter_context(closing(Routes(config, delay_s=self._interval_s)))
+        self._journal = parts.enter_context(closing(FailureLog(config, via)))
+        self._canaries = parts.enter_context(closing(CanarySender(config)))
+        self._formats = FormatWitness(config, self._heartbeats.positions)
+        self._canaries.note = self._formats.note
+        self._metrics = Feed(config, "metrics", "end", via)
+        self._operations = OperationDetector(config, self._is_mine, via)
+        parts.callback(self._operations.close)
+        self._auditor = StateAuditor(
+            config,
+            self._agents_partitions,
+            self._routes.get,
+            audit_after,
+            sender=self._journal.sender,
+            via=via,
+        )
+        parts.callback(self._auditor.close)
+        # Last, since no other instance watches the partitions of a member that is still connecting.
+        self._membership = Membership(config, DETECTOR.group_id(config), "heartbeats")
+        parts.callback(self._membership.close)
 
     def _plan(self) -> list[PeriodicTask]:
         """The periodic tasks. An error in one does not affect the others."""
@@ -241,16 +254,7 @@ class DetectionService:
 
     def close(self) -> None:
         """Leave the group, and close all connections."""
-        for part in (
-            self._membership,
-            self._auditor,
-            self._operations,
-            self._canaries,
-            self._journal,
-            self._routes,
-            self._consumer,
-        ):
-            part.close()
+        self._parts.close()
         log.info("detector %s stopped", self._config.node_id)
 
     def _look_back(self) -> None:

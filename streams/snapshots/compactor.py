@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -172,29 +173,35 @@ class Compactor:
 
         Raises Headwater's errors that no retry can resolve: settings, topics, access rights.
         """
-        self._partitions = connect_topics(self._config)
-        self._readers = Readers(self._config, self._partitions)
-        self._pool = ThreadPoolExecutor(2 * self._partitions + 4, "compactor")
-        # The first request connects the client, so that later ones are fast.
-        self._start_places(range(self._partitions))
-        self._member = self._join()
-        self._watch = EventWatch(self._config)
-        log.info(
-            "compactor %s started: %d partitions, commits within %g ms",
-            self._config.node_id, self._partitions,
-            (self._timing.commit_s or LONG_S * self._most_turns) * 1000,
-        )  # fmt: skip
-        self._isolated.start()
-        ends_of = self._survey.ends
-        self.reconciler = Reconciler(self._config, self._partitions, self._ledgers, ends_of)
-        self.reconciler.start()
-        try:
+        with ExitStack() as parts:  # also after a failed start, which the process repeats
+            self._start(parts)
             while not stop.is_set():
                 self._dispatch(self._poll())
                 self._tend(time.monotonic())
                 self.ran_s = suspended_clock()
-        finally:
-            self._shut_down()
+        log.info("compactor %s stopped", self._config.node_id)
+
+    def _start(self, parts: ExitStack) -> None:
+        config = self._config
+        self._partitions = connect_topics(config)
+        parts.callback(self._survey.close)
+        self._readers = parts.enter_context(closing(Readers(config, self._partitions)))
+        self._pool = parts.enter_context(ThreadPoolExecutor(2 * self._partitions + 4, "compactor"))
+        # The first request connects the client, so that later ones are fast.
+        self._start_places(range(self._partitions))
+        self.reconciler = Reconciler(config, self._partitions, self._ledgers, self._survey.ends)
+        self.reconciler.start()
+        parts.callback(self.reconciler.close)
+        self._isolated.start()
+        parts.callback(self._isolated.close)
+        self._watch = parts.enter_context(closing(EventWatch(config)))
+        self._member = parts.enter_context(closing(self._join()))
+        parts.callback(self._commit_all)
+        log.info(
+            "compactor %s started: %d partitions, commits within %g ms",
+            config.node_id, self._partitions,
+            (self._timing.commit_s or LONG_S * self._most_turns) * 1000,
+        )  # fmt: skip
 
     def stats(self) -> CompactorStats:
         """What was done so far, and the progress of each partition."""
@@ -512,19 +519,10 @@ class Compactor:
             counts.increments, counts.merges, counts.dead_letters,
         )  # fmt: skip
 
-    def _shut_down(self) -> None:
+    def _commit_all(self) -> None:
         gone = self._remove([self._place(number) for number in self._live])
         self._await([partition.close() for partition in gone])
         self._retire(gone)
-        self._member.close()
-        self._watch.close()
-        self._isolated.close()
-        if self.reconciler is not None:
-            self.reconciler.close()
-        self._pool.shutdown(wait=True)
-        self._readers.close()
-        self._survey.close()
-        log.info("compactor %s stopped", self._config.node_id)
 
 
 def to_json(stats: CompactorStats) -> dict[str, Any]:

@@ -36,7 +36,8 @@ class IsolatedNodes:
         return any(node_id in nodes for nodes in tuple(self._by_failure.values()))
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the thread, also after :meth:`close`."""
+        self._loops = LoopThreads(prefix="compactor-")
         self._loops.start("isolation", self._run, Restart())
 
     def close(self) -> None:
